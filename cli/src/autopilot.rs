@@ -83,8 +83,11 @@ impl Changes {
             ("DisableUpgradeMigration", self.disable_upgrade_migration.map(Value::from)),
             ("EnableCustomUpgrades", self.enable_custom_upgrades.map(Value::from)),
         ];
-        let given = changes.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-        settings.extend(given);
+        for (name, value) in changes {
+            if let Some(value) = value {
+                settings.insert(name.to_owned(), value);
+            }
+        }
     }
 }
 
@@ -117,38 +120,49 @@ struct Server {
 
 pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
     match command {
-        Command::GetConfig { format, connection } => {
-            let settings = settings(connection).await?;
-            if format.json {
-                println!("{}", Value::Object(settings));
-                return Ok(());
-            }
-            for name in NAMES {
-                match settings.get(name) {
-                    Some(Value::String(text)) => println!("{name} = {text}"),
-                    Some(value) => println!("{name} = {value}"),
-                    None => {}
-                }
-            }
-            Ok(())
-        }
+        Command::GetConfig { format, connection } => print_settings(format, connection).await,
         Command::Health { format, connection } => health(format, connection).await,
-        Command::SetConfig { changes, connection } => {
-            let mut settings = settings(connection).await?;
-            changes.apply(&mut settings);
-            let index = settings.get("ModifyIndex").and_then(Value::as_u64).unwrap_or_default();
-            let path = format!("{SETTINGS}?cas={index}");
-            let body = serde_json::to_vec(&settings)?.into();
-            let response = connection.send(Method::PUT, &path, body).await;
-            let response = response.map_err(failed("Error setting Autopilot configuration"))?;
-            let body = response.into_body().collect(MAX_BYTES).await?;
-            if serde_json::from_slice(&body)? {
-                println!("Configuration updated!");
-                return Ok(());
-            }
-            Err("Configuration could not be atomically updated, please try again".into())
+        Command::SetConfig { changes, connection } => change_settings(changes, connection).await,
+    }
+}
+
+async fn print_settings(format: &Format, connection: &Connection) -> Result<(), Box<dyn Error>> {
+    let settings = settings(connection).await?;
+    if format.json {
+        println!("{}", Value::Object(settings));
+        return Ok(());
+    }
+
+    for name in NAMES {
+        match settings.get(name) {
+            Some(Value::String(text)) => println!("{name} = {text}"),
+            Some(value) => println!("{name} = {value}"),
+            None => {}
         }
     }
+    Ok(())
+}
+
+/// Reads the settings, and writes them back with the changes in a compare-and-swap.
+async fn change_settings(changes: &Changes, connection: &Connection) -> Result<(), Box<dyn Error>> {
+    let mut settings = settings(connection).await?;
+    changes.apply(&mut settings);
+
+    let index = settings.get("ModifyIndex").and_then(Value::as_u64).unwrap_or_default();
+    let path = format!("{SETTINGS}?cas={index}");
+    let body = serde_json::to_vec(&settings)?.into();
+    let response = connection
+        .send(Method::PUT, &path, body)
+        .await
+        .map_err(failed("Error setting Autopilot configuration"))?;
+
+    let response_body = response.into_body().collect(MAX_BYTES).await?;
+    let is_updated: bool = serde_json::from_slice(&response_body)?;
+    if !is_updated {
+        return Err("Configuration could not be atomically updated, please try again".into());
+    }
+    println!("Configuration updated!");
+    Ok(())
 }
 
 async fn settings(connection: &Connection) -> Result<Map<String, Value>, Box<dyn Error>> {
@@ -156,16 +170,20 @@ async fn settings(connection: &Connection) -> Result<Map<String, Value>, Box<dyn
     Ok(settings.map_err(failed("Error querying Autopilot configuration"))?)
 }
 
+/// Prints the health report. Returns an error if a server is unhealthy.
 async fn health(format: &Format, connection: &Connection) -> Result<(), Box<dyn Error>> {
     let path = "/v1/operator/autopilot/health";
     let response = connection.open(Method::GET, path, Body::empty()).await?;
     let status = response.status().as_u16();
     let body = response.into_body().collect(MAX_BYTES).await?;
+
     // Status 429 has a report if a server is unhealthy, and a text if there are too many clients.
-    if status != 200 && !(status == 429 && body.starts_with(b"{")) {
+    let has_report = status == 200 || (status == 429 && body.starts_with(b"{"));
+    if !has_report {
         let text = String::from_utf8_lossy(&body);
         return Err(format!("Error querying Autopilot health: {status} ({})", text.trim()).into());
     }
+
     let report: Report = serde_json::from_slice(&body)?;
     let is_healthy = report.healthy;
     if format.json {
@@ -177,10 +195,12 @@ async fn health(format: &Format, connection: &Connection) -> Result<(), Box<dyn 
 }
 
 impl Report {
+    /// Prints a summary of the cluster, and a table with the health of each server.
     fn print(self) {
         println!("Healthy: {}", self.healthy);
         println!("FailureTolerance: {}", self.failure_tolerance);
         println!("Leader: {}", self.leader);
+
         let header = [
             "ID",
             "Name",
@@ -196,8 +216,8 @@ impl Report {
             "StableSince",
         ];
         let mut rows = vec![header.map(str::to_owned)];
-        rows.extend(self.servers.unwrap_or_default().into_iter().map(|server| {
-            [
+        for server in self.servers.unwrap_or_default() {
+            rows.push([
                 server.id,
                 server.name,
                 server.address,
@@ -210,8 +230,8 @@ impl Report {
                 server.last_term.to_string(),
                 server.last_index.to_string(),
                 server.stable_since,
-            ]
-        }));
+            ]);
+        }
         print_table(&rows);
     }
 }

@@ -41,8 +41,10 @@ impl Authority {
         params.not_after = date_time_ymd(last_year, 12, 31);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?.pem();
+
         fs::create_dir_all(directory)
             .map_err(|error| format!("{}: {error}", directory.display()))?;
         write(&directory.join("ca.crt"), &self.certificate())?;
@@ -58,6 +60,7 @@ pub(crate) fn write(path: &Path, content: &str) -> Result<(), String> {
     options.write(true).create(true).truncate(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
     let written = options.open(path).and_then(|mut file| file.write_all(content.as_bytes()));
     written.map_err(|error| format!("{}: {error}", path.display()))
 }

@@ -106,9 +106,10 @@ struct ListedPeer {
 }
 
 pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
-    // Opening a log repairs its end, and the next start would have nothing to warn about.
+    // Show warnings: opening a log repairs its end, so the next start would not report the problem.
     let warnings = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_ansi(false);
     let _guard = warnings.with_writer(io::stderr).without_time().finish().set_default();
+
     match command {
         Command::Inspect { directory, group } => match open(directory, *group).await? {
             Data::Host(host) => host::inspect(&host, directory, *group).await,
@@ -146,7 +147,14 @@ async fn inspect(
     directory: &Path,
     prefix: &str,
 ) -> Result<(), Box<dyn Error>> {
-    let mut files = snapshot_files(directory, prefix)?;
+    let files = snapshot_files(directory, prefix)?;
+    print_summary(server);
+    print_data_loss(server);
+    check_snapshots(server, files).await
+}
+
+/// Prints the identity of a server, the range of its log, and the members.
+fn print_summary(server: &StoppedServer) {
     let membership = server.membership();
     println!("server      {}", server.id());
     println!("cluster     {}", server.cluster());
@@ -154,6 +162,7 @@ async fn inspect(
     println!("last entry  {} (term:index)", server.last());
     println!("committed   {} or later", server.hard_state().commit());
     println!("log begins  after {}", server.base());
+
     for member in membership.members() {
         let role = if member.role == Role::Voter { "voter" } else { "learner" };
         println!("{role:11} {}", describe(member));
@@ -161,29 +170,45 @@ async fn inspect(
     if let Some(object) = server.witness_object() {
         println!("witness     votes, with the object {object}");
     }
-    print_data_loss(server);
-    let mut damage = None;
+}
+
+/// Prints the state of each snapshot, and returns an error if one is corrupt. `files` has the names
+/// of all snapshot files on disk.
+async fn check_snapshots(
+    server: &StoppedServer,
+    mut files: BTreeSet<String>,
+) -> Result<(), Box<dyn Error>> {
+    let mut first_error = None;
     for snapshot in server.snapshots().await? {
-        files.remove(&format!(
-            "snapshot-{:020}-{:020}",
-            snapshot.log_id.term, snapshot.log_id.index
-        ));
-        let checked = server.check_snapshot(&snapshot).await;
-        let state = if checked.is_ok() { "valid" } else { "corrupt" };
-        println!("snapshot    {}, {} bytes, {state}", snapshot.log_id, snapshot.size_bytes);
-        damage = damage.or_else(|| checked.err());
+        let log_id = snapshot.log_id;
+        files.remove(&format!("snapshot-{:020}-{:020}", log_id.term, log_id.index));
+
+        let result = server.check_snapshot(&snapshot).await;
+        let state = if result.is_ok() { "valid" } else { "corrupt" };
+        println!("snapshot    {log_id}, {} bytes, {state}", snapshot.size_bytes);
+        if first_error.is_none() {
+            first_error = result.err();
+        }
     }
+
+    // The store did not list the remaining files, so they are unreadable.
     for unreadable in &files {
         println!("{unreadable} is corrupt");
     }
     if !files.is_empty() {
         return Err("a snapshot is corrupt".into());
     }
-    damage.map_or(Ok(()), |error| Err(error.into()))
+
+    match first_error {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
 }
 
 fn print_data_loss(server: &StoppedServer) {
-    server.data_loss().into_iter().for_each(|loss| println!("data loss   {loss}"));
+    if let Some(loss) = server.data_loss() {
+        println!("data loss   {loss}");
+    }
 }
 
 /// Returns the names of all snapshot files, including corrupt ones. Those of a group begin with its
@@ -193,24 +218,32 @@ fn snapshot_files(directory: &Path, prefix: &str) -> io::Result<BTreeSet<String>
     for entry in fs::read_dir(directory.join("snapshots"))? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
-        names.extend(name.strip_prefix(prefix).map(str::to_owned));
+        if let Some(name) = name.strip_prefix(prefix)
+            && name.starts_with("snapshot-")
+        {
+            names.insert(name.to_owned());
+        }
     }
-    names.retain(|name| name.starts_with("snapshot-"));
     Ok(names)
 }
 
+/// Makes a server the only voter of a new cluster. Without `--yes`, only prints the effects.
 async fn recover(options: &Recover, mut server: StoppedServer) -> Result<(), Box<dyn Error>> {
-    if skip::select(&mut server, &options.skip).await? == Selection::AllSkippedBefore {
+    let selection = skip::select(&mut server, &options.skip).await?;
+    if selection == Selection::AllSkippedBefore {
         println!("Nothing was changed. On each other server that still has its old data, run");
         println!("`kontiki data reset`. Then start all servers.");
         return Ok(());
     }
+
     server.bump(options.bump.bump()?)?;
     let others = check_others(options, &server).await?;
     options.witness.run(&mut server, options.yes).await?;
+
     print_data_loss(&server);
     println!("server {} has all entries up to {}.", server.id(), server.last());
     println!("It {} the only voter of a new cluster.", if options.yes { "is" } else { "would be" });
+
     let id = server.id();
     if options.yes {
         server.recover(new_cluster()).await?;
@@ -244,23 +277,31 @@ fn print_next_steps(options: &Recover, id: NodeId, others: &[String]) {
     options.bump.explain();
     if !others.is_empty() {
         println!("These servers must not start with their old data:");
-        others.iter().for_each(|other| println!("  {other}"));
+        for server in others {
+            println!("  {server}");
+        }
         println!("On each of them, run `kontiki data reset`. Then they can join.");
     }
-    match options.yes {
-        true => println!("Start server {id} now."),
-        false => println!("Nothing was changed. Run the command again with --yes."),
+
+    if options.yes {
+        println!("Start server {id} now.");
+    } else {
+        println!("Nothing was changed. Run the command again with --yes.");
     }
 }
 
 /// Returns an error if another member knows a leader.
 async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), Box<dyn Error>> {
-    let own = server.membership().member(server.id()).map(|member| member.address.as_str());
-    let own = own.ok_or("this server is not a member of its cluster")?;
+    let Some(local) = server.membership().member(server.id()) else {
+        return Err("this server is not a member of its cluster".into());
+    };
+    let address = local.address.as_str();
+
+    // Listen for the responses of the members at the first address that can be bound.
     let runtime = Arc::new(Smol::new());
     let mut bound = Err("there is no address to listen at".to_owned());
-    for listen in listen_addresses(options, own) {
-        let mut tcp = Tcp::listen(listen).advertise(own);
+    for listen in listen_addresses(options, address) {
+        let mut tcp = Tcp::listen(listen).advertise(address);
         if let (Some(directory), Some(cluster)) = (&options.tls, &options.cluster) {
             tcp = tcp.tls(Tls::new(cluster, directory));
         }
@@ -271,9 +312,10 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
             break;
         }
     }
-    let bound = bound?;
+    let transport = bound?;
+
     println!("Asking the other members for a leader …");
-    match server.find_leader(&*runtime, bound, TIMEOUT).await {
+    match server.find_leader(&*runtime, transport, TIMEOUT).await {
         Some(member) => Err(format!(
             "the cluster has a leader, which {} has confirmed; it needs no recovery",
             describe(&member)
@@ -285,13 +327,16 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
 
 /// Returns the addresses to try, in order. On its own machine, a name often belongs to a loopback
 /// address, which the other members cannot reach.
-fn listen_addresses(options: &Recover, own: &str) -> Vec<String> {
-    match own.rsplit_once(':') {
-        _ if options.listen.is_some() => options.listen.iter().cloned().collect(),
+fn listen_addresses(options: &Recover, advertised: &str) -> Vec<String> {
+    if let Some(listen) = &options.listen {
+        return vec![listen.clone()];
+    }
+
+    match advertised.rsplit_once(':') {
         Some((host, port)) if !host.starts_with('[') && host.parse::<IpAddr>().is_err() => {
             ["[::]", "0.0.0.0"].map(|any| format!("{any}:{port}")).into()
         }
-        _ => vec![own.to_owned()],
+        _ => vec![advertised.to_owned()],
     }
 }
 
@@ -300,9 +345,11 @@ fn others_in(file: &Path, id: NodeId) -> Result<Vec<String>, Box<dyn Error>> {
     let failed = |error: &dyn Error| format!("{}: {error}", file.display());
     let text = kontiki::read_text(file).map_err(|error| failed(&error))?;
     let peers: Vec<ListedPeer> = serde_json::from_str(&text).map_err(|error| failed(&error))?;
-    let (own, others): (Vec<_>, Vec<_>) =
+
+    let (local, others): (Vec<_>, Vec<_>) =
         peers.into_iter().partition(|peer| peer.id.parse() == Ok(id));
-    if !own.iter().any(|peer| !peer.non_voter) {
+    let is_voter = local.iter().any(|peer| !peer.non_voter);
+    if !is_voter {
         return Err(format!("{} does not list server {id} as a voter", file.display()).into());
     }
     Ok(others.into_iter().map(|peer| format!("{} at {}", peer.id, peer.address)).collect())

@@ -28,13 +28,13 @@ pub(crate) struct Options {
     hosts: Vec<String>,
 }
 
-/// Servers accept only certificates with such names.
+/// Parses the name of a server. Servers reject certificates with other names.
 fn node_name(text: &str) -> Result<String, String> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    match !text.is_empty() && text.chars().all(is_valid) {
-        true => Ok(text.to_owned()),
-        false => Err("use only letters, digits and hyphens".to_owned()),
+    if text.is_empty() || !text.chars().all(is_valid) {
+        return Err("use only letters, digits and hyphens".to_owned());
     }
+    Ok(text.to_owned())
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Box<dyn Error>> {
@@ -45,6 +45,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         let _ = fs::remove_dir_all(directory);
         return Err(error);
     }
+
     for node in &options.nodes {
         println!("created {}", directory.join(node).display());
     }
@@ -55,13 +56,16 @@ fn issue_all(options: &Options) -> Result<(), Box<dyn Error>> {
     let Options { directory, cluster, nodes, hosts } = options;
     let authority = Authority::new(&format!("{cluster} development"))?;
     write(&directory.join("ca.crt"), &authority.certificate())?;
+
     for node in nodes {
         let files = directory.join(node);
         let names = [vec![format!("{node}.{cluster}")], hosts.clone()].concat();
-        authority.issue(&files, names, 2099)?;
+        authority.issue(&files, names, LAST_VALID_YEAR)?;
     }
     Ok(())
 }
+
+const LAST_VALID_YEAR: i32 = 2099;
 
 #[cfg(test)]
 mod tests {

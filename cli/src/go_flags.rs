@@ -1,7 +1,7 @@
 //! Accepts options in the form of Go programs, which Nomad's command line uses.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::ArgAction;
 
@@ -12,23 +12,24 @@ pub(crate) fn convert(
     command: &clap::Command,
 ) -> Vec<OsString> {
     let switches = switches(command);
-    let mut are_options = true;
-    let convert = |argument: OsString| {
-        are_options &= argument != "--";
-        let text = argument.to_str().filter(|_| are_options).unwrap_or_default();
-        let name = text.strip_prefix('-').unwrap_or_default();
-        let name = name.strip_prefix('-').unwrap_or(name);
-        if name.len() < 2 || !name.starts_with(|first: char| first.is_ascii_lowercase()) {
-            return Some(argument);
+    let mut converted = Vec::new();
+    let mut options_ended = false;
+    for argument in arguments {
+        if argument == "--" {
+            options_ended = true;
         }
-        let switch = name.split_once('=').filter(|(name, _)| switches.contains(*name));
-        match switch.and_then(|(name, value)| Some((name, parse_bool(value).ok()?))) {
-            Some((name, true)) => Some(format!("--{name}").into()),
-            Some((_, false)) => None,
-            None => Some(format!("--{name}").into()),
+
+        if !options_ended && let Some(option) = long_option(&argument) {
+            match switch_with_value(option, &switches) {
+                Some((name, true)) => converted.push(format!("--{name}").into()),
+                Some((_, false)) => {}
+                None => converted.push(format!("--{option}").into()),
+            }
+        } else {
+            converted.push(argument);
         }
-    };
-    arguments.filter_map(convert).collect()
+    }
+    converted
 }
 
 /// Parses a value as Go programs do.
@@ -40,12 +41,31 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, &'static str> {
     }
 }
 
+/// Returns a long option without its one or two dashes, or `None` for any other argument.
+fn long_option(argument: &OsStr) -> Option<&str> {
+    let option = argument.to_str()?.strip_prefix('-')?;
+    let option = option.strip_prefix('-').unwrap_or(option);
+    let is_long = option.len() >= 2 && option.starts_with(|first: char| first.is_ascii_lowercase());
+    is_long.then_some(option)
+}
+
+/// Splits an option such as `stale=true` into its name and value, if it is one of the `switches`.
+fn switch_with_value<'a>(option: &'a str, switches: &BTreeSet<&str>) -> Option<(&'a str, bool)> {
+    let (name, value) = option.split_once('=')?;
+    if !switches.contains(name) {
+        return None;
+    }
+    Some((name, parse_bool(value).ok()?))
+}
+
 /// Returns the names of all options without a value.
 fn switches(command: &clap::Command) -> BTreeSet<&str> {
-    let own = command.get_arguments();
-    let own = own.filter(|option| matches!(option.get_action(), ArgAction::SetTrue));
-    let others = command.get_subcommands().flat_map(switches);
-    own.filter_map(|option| option.get_long()).chain(others).collect()
+    command
+        .get_arguments()
+        .filter(|option| matches!(option.get_action(), ArgAction::SetTrue))
+        .filter_map(|option| option.get_long())
+        .chain(command.get_subcommands().flat_map(switches))
+        .collect()
 }
 
 #[cfg(test)]

@@ -105,9 +105,11 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         None => list(options).await,
         Some(Change::Create { group, kind, servers, endpoint }) => {
             let create = json!({ "ID": group.to_string(), "Kind": kind, "Servers": servers });
-            match change(endpoint, json!({ "Create": create })).await? {
-                true => println!("Created group {group}"),
-                false => println!("Created group {group}, which has no leader yet"),
+            let is_done = change(endpoint, json!({ "Create": create })).await?;
+            if is_done {
+                println!("Created group {group}");
+            } else {
+                println!("Created group {group}, which has no leader yet");
             }
             Ok(())
         }
@@ -118,12 +120,14 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     }
 }
 
+/// Prints a summary of the groups, the servers that do not respond, and a table of the groups.
 async fn list(options: &Options) -> Result<(), Box<dyn Error>> {
     let response = fetch(&options.endpoint).await?;
     if options.format.json {
         println!("{response:#}");
         return Ok(());
     }
+
     let list = List::deserialize(&response)?;
     let states = list.states.iter().map(|(state, count)| format!(", {count} {state}"));
     println!("{} groups{}", list.groups.len(), states.collect::<String>());
@@ -131,20 +135,23 @@ async fn list(options: &Options) -> Result<(), Box<dyn Error>> {
         let count = list.groups.iter().filter(|group| group.servers.contains(&server.id)).count();
         println!("{} does not respond. It has replicas of {count} groups.", server.title());
     }
-    let max = if options.all { usize::MAX } else { MAX_ROWS };
+
+    let max_rows = if options.all { usize::MAX } else { MAX_ROWS };
     let mut rows = vec![["Group", "Kind", "Leader", "Servers", "State"].map(str::to_owned)];
-    rows.extend(list.groups.iter().take(max).map(|group| list.row(group)));
+    rows.extend(list.groups.iter().take(max_rows).map(|group| list.row(group)));
     if !list.groups.is_empty() {
         println!();
         print_table(&rows);
     }
-    let hidden = list.groups.len().saturating_sub(max);
+
+    let hidden = list.groups.len().saturating_sub(max_rows);
     if hidden > 0 {
         println!("{hidden} more groups, which --all prints");
     }
     Ok(())
 }
 
+/// Moves a group to `servers`. Without `yes`, only warns if the group would get fewer replicas.
 async fn place(
     group: u64,
     servers: &[String],
@@ -153,20 +160,24 @@ async fn place(
 ) -> Result<(), Box<dyn Error>> {
     if !yes {
         let list = List::deserialize(fetch(endpoint).await?)?;
-        let found = list.find(group)?;
-        let (before, after) = (found.servers.len(), servers.len());
+        let current = list.find(group)?;
+        let before = current.servers.len();
+        let after = servers.len();
         if after < before {
-            let names = list.names(&found.servers);
-            println!("Group {group} ({}) has {before} replicas, on {names}.", found.kind);
+            let names = list.names(&current.servers);
+            println!("Group {group} ({}) has {before} replicas, on {names}.", current.kind);
             println!("This would leave it with {after}, and delete the data on other servers.");
             println!("Nothing was changed. Run the command again with --yes.");
             return Ok(());
         }
     }
+
     let place = json!({ "ID": group.to_string(), "Servers": servers });
-    match change(endpoint, json!({ "Place": place })).await? {
-        true => println!("Group {group} is on these servers"),
-        false => println!("Group {group} is moving. `kontiki groups` shows the end."),
+    let is_done = change(endpoint, json!({ "Place": place })).await?;
+    if is_done {
+        println!("Group {group} is on these servers");
+    } else {
+        println!("Group {group} is moving. `kontiki groups` shows the end.");
     }
     Ok(())
 }
@@ -177,10 +188,11 @@ async fn remove(group: u64, yes: bool, endpoint: &Endpoint) -> Result<(), Box<dy
         println!("Removed group {group}");
         return Ok(());
     }
+
     let list = List::deserialize(fetch(endpoint).await?)?;
-    let found = list.find(group)?;
-    let servers = list.names(&found.servers);
-    println!("This would delete the data of group {group} ({}) on {servers}.", found.kind);
+    let current = list.find(group)?;
+    let servers = list.names(&current.servers);
+    println!("This would delete the data of group {group} ({}) on {servers}.", current.kind);
     println!("Nothing was changed. Run the command again with --yes.");
     Ok(())
 }
@@ -201,8 +213,11 @@ async fn change(endpoint: &Endpoint, change: Value) -> Result<bool, Box<dyn Erro
 
 impl List {
     fn find(&self, group: u64) -> Result<&Group, String> {
-        let found = self.groups.iter().find(|one| one.id == group.to_string());
-        found.ok_or_else(|| format!("there is no group {group}"))
+        let id = group.to_string();
+        self.groups
+            .iter()
+            .find(|listed| listed.id == id)
+            .ok_or_else(|| format!("there is no group {group}"))
     }
 
     fn row(&self, group: &Group) -> [String; 5] {

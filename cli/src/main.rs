@@ -22,6 +22,7 @@ mod tests;
 mod versions;
 mod witness;
 
+use std::error::Error;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
@@ -62,12 +63,23 @@ fn main() -> ExitCode {
     let options = match Options::try_parse_from(arguments) {
         Ok(options) => options,
         Err(error) => {
-            // If it cannot be printed, the exit code still shows it.
+            // If the error cannot be printed, the exit code still shows it.
             let _ = error.print();
             return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
         }
     };
-    let done = match options.command {
+
+    match run(options.command) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("kontiki: {}", Chain(&*error));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(command: Command) -> Result<(), Box<dyn Error>> {
+    match command {
         Command::Completions { shell } => {
             let mut command = Options::command();
             let mut script = Vec::new();
@@ -83,12 +95,5 @@ fn main() -> ExitCode {
         Command::Status(options) => smol::block_on(status::run(&options)),
         Command::Versions(options) => smol::block_on(versions::run(&options)),
         Command::Witness(options) => smol::block_on(witness::run(&options)),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("kontiki: {}", Chain(&*error));
-            ExitCode::FAILURE
-        }
     }
 }

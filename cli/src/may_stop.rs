@@ -41,20 +41,27 @@ struct Verdict {
     text: String,
 }
 
+/// Checks whether a server may be stopped. If not, returns the reason as an error.
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
-    let (connection, clock) = (options.endpoint.connection(), Smol::new());
-    let began = clock.now();
-    let remaining = || options.wait.saturating_sub(clock.now() - began);
-    let path = match &options.server {
-        Some(text) => format!("may-stop-server?server={}&", find_id(&connection, text).await?),
-        None => "may-stop?".to_owned(),
+    let connection = options.endpoint.connection();
+    let clock = Smol::new();
+    let started_at = clock.now();
+    let remaining = || options.wait.saturating_sub(clock.now() - started_at);
+
+    let server_id = match &options.server {
+        Some(server) => Some(find_id(&connection, server).await?),
+        None => None,
     };
+
+    // Status 503 means that the verdict may still change, so retry until the time is up.
     let response = loop {
-        let (status, response) = request(&connection, &path, remaining().min(MAX_WAIT)).await?;
+        let wait = remaining().min(MAX_WAIT);
+        let (status, response) = request(&connection, server_id.as_deref(), wait).await?;
         if status != StatusCode::SERVICE_UNAVAILABLE || remaining().is_zero() {
             break response;
         }
     };
+
     if options.format.json {
         println!("{response:#}");
     }
@@ -69,18 +76,25 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// Requests one verdict. Without `server_id`, it concerns the server that receives the request.
 async fn request(
     connection: &Connection,
-    path: &str,
+    server_id: Option<&str>,
     wait: Duration,
 ) -> Result<(StatusCode, Value), Box<dyn Error>> {
-    let path = format!("/v1/kontiki/{path}wait={}ms", wait.as_millis());
+    let wait_ms = wait.as_millis();
+    let path = match server_id {
+        Some(id) => format!("/v1/kontiki/may-stop-server?server={id}&wait={wait_ms}ms"),
+        None => format!("/v1/kontiki/may-stop?wait={wait_ms}ms"),
+    };
+
     let response = connection.open(Method::GET, &path, Body::empty()).await?;
     let status = response.status();
     if status == StatusCode::NOT_FOUND {
         let text = "the release of this server has no such check; use `kontiki status` instead";
         return Err(text.into());
     }
+
     let body = response.into_body().collect(MAX_BYTES).await?;
     match serde_json::from_slice::<Value>(&body) {
         Ok(verdict) if verdict["MayStop"].is_boolean() => Ok((status, verdict)),

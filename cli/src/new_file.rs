@@ -34,6 +34,7 @@ impl NewFile {
         self.file.sync_all().map_err(failed(&self.path))?;
         fs::rename(temporary(&self.path), &self.path).map_err(failed(&self.path))?;
         self.unfinished.0 = None;
+
         // The operator may delete an older backup next, and a power failure could undo the rename.
         sync_name(&self.path).map_err(failed(&self.path))
     }
@@ -56,7 +57,8 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
         // Windows has no operation that fsyncs a directory.
         return Ok(());
     }
-    let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
+
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let directory = directory.unwrap_or_else(|| Path::new("."));
     match File::open(directory).and_then(|directory| directory.sync_all()) {
         // Some network file systems lack the operation, and a directory may be write-only.

@@ -65,6 +65,7 @@ impl Connection {
         if status == 200 {
             return Ok(response);
         }
+
         // The status is known even if the connection fails now.
         let text = response.into_body().collect(MAX_BYTES).await.unwrap_or_default();
         Err(self.unexpected(status, &text))
@@ -82,7 +83,7 @@ impl Connection {
         format!("Unexpected response code: {}{text}{hint}", status.as_u16()).into()
     }
 
-    /// Sends a request, and returns any response.
+    /// Sends a request, and returns the response, whatever its status.
     pub(crate) async fn open(
         &self,
         method: Method,
@@ -91,13 +92,12 @@ impl Connection {
     ) -> Result<Response<Body>, Box<dyn Error>> {
         let runtime = Arc::new(Smol::new());
         let mut net: Arc<dyn Net> = runtime.clone();
-        let Server { is_https, host, address } = Server::parse(self.address().unwrap_or(ADDRESS))?;
+        let Server { is_https, host, address } =
+            Server::parse(self.address().unwrap_or(DEFAULT_ADDRESS))?;
         if is_https {
-            let system = system_authorities();
-            let ca = self.endpoint.ca_cert.as_deref().filter(|file| !file.is_empty());
-            let ca = ca.map(Path::new).or(system.as_deref());
-            net = https_client(net, ca.ok_or("no trusted authorities were found: set -ca-cert")?)?;
+            net = https_client(net, &self.authorities_file()?)?;
         }
+
         let mut uri = path.to_owned();
         if let Some(group) = self.group {
             uri = with_parameter(&uri, "group", &group.to_string());
@@ -105,12 +105,23 @@ impl Connection {
         if let Some(region) = self.endpoint.region.as_deref().filter(|region| !region.is_empty()) {
             uri = with_parameter(&uri, "region", region);
         }
+
         let mut request = Request::builder().method(method).uri(uri).header(HOST, host);
         if let Some(token) = self.token() {
             request = request.header("x-nomad-token", token);
         }
+
         let response = Client::new(runtime, net).open(&address, request.body(body)?).await;
         response.map_err(|error| self.explain(&address, &error).into())
+    }
+
+    /// Returns the file with the trusted certificate authorities.
+    fn authorities_file(&self) -> Result<PathBuf, &'static str> {
+        let system = system_authorities();
+        match &self.endpoint.ca_cert {
+            Some(file) if !file.is_empty() => Ok(file.into()),
+            _ => system.ok_or("no trusted authorities were found: set -ca-cert"),
+        }
     }
 
     /// Returns the message for a failed connection.
@@ -137,7 +148,8 @@ impl Connection {
     /// Requests an object.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Box<dyn Error>> {
         let response = self.send(Method::GET, path, Body::empty()).await?;
-        Ok(serde_json::from_slice(&response.into_body().collect(MAX_BYTES).await?)?)
+        let body = response.into_body().collect(MAX_BYTES).await?;
+        Ok(serde_json::from_slice(&body)?)
     }
 }
 
@@ -159,7 +171,7 @@ impl Server {
     fn parse(url: &str) -> Result<Self, String> {
         let invalid = || format!("{url} is no http:// or https:// address");
         let uri: Uri = url.parse().map_err(|_| invalid())?;
-        let (is_https, port) = match uri.scheme_str() {
+        let (is_https, default_port) = match uri.scheme_str() {
             Some("http") => (false, 80),
             Some("https") => (true, 443),
             _ => return Err(invalid()),
@@ -167,10 +179,13 @@ impl Server {
         if uri.path() != "/" || uri.query().is_some() {
             return Err(format!("{url} may only contain a host and a port"));
         }
+
         let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?;
-        let port_or = |default| uri.port_u16().unwrap_or(default);
-        let address = format!("{host}:{}", port_or(port));
-        let host = uri.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
+        let address = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
+        let host = match uri.port() {
+            Some(port) => format!("{host}:{port}"),
+            None => host.to_owned(),
+        };
         Ok(Self { is_https, host, address })
     }
 }
@@ -208,15 +223,18 @@ fn with_parameter(path: &str, name: &str, value: &str) -> String {
 
 /// Escapes a value for a query.
 pub(crate) fn escaped(value: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    let escape = |byte: u8| match is_plain(byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    value.bytes().map(escape).collect()
+    let mut escaped = String::new();
+    for byte in value.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    escaped
 }
 
-const ADDRESS: &str = "http://127.0.0.1:4646";
+const DEFAULT_ADDRESS: &str = "http://127.0.0.1:4646";
 const MAX_BYTES: usize = 64 << 20;
 /// The files with the trusted authorities on common systems.
 const AUTHORITIES: [&str; 5] = [

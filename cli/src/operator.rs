@@ -160,56 +160,80 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
 
 async fn raft(command: &Raft) -> Result<(), Box<dyn Error>> {
     match command {
-        Raft::AddWitness { connection } => {
-            change_members(json!("AddWitness"), connection).await?;
-            println!("The leader adds the witness; `kontiki status` shows when it is ready");
-            Ok(())
-        }
+        Raft::AddWitness { connection } => add_witness(connection).await,
         Raft::RemoveWitness { with_peer, promote, connection } => {
-            let change = match (with_peer, promote) {
-                (Some(old), _) => json!({ "RemoveWithWitness": find_id(connection, old).await? }),
-                (_, Some(new)) => json!({ "ReplaceWitness": find_id(connection, new).await? }),
-                _ => json!("RemoveWitness"),
-            };
-            change_members(change, connection).await?;
-            println!("The cluster has no witness");
-            if with_peer.is_some() {
-                println!("The witness returns by itself when the cluster has two voters again");
-                println!("If `kontiki status` does not show it then, run `add-witness`");
-            }
-            Ok(())
+            remove_witness(with_peer.as_deref(), promote.as_deref(), connection).await
         }
         Raft::ListPeers { stale, format, connection } => {
             list_peers(*stale, format, connection).await
         }
         Raft::RemovePeer { peer_id, connection } => {
-            let peer_id = peer_id.as_deref().ok_or("Missing peer id required")?;
-            let path = format!("/v1/operator/raft/peer?id={}", escaped(peer_id));
-            let removed = connection.send(Method::DELETE, &path, Body::empty()).await;
-            removed.map_err(failed("Error removing peer"))?;
-            println!("Removed peer with id {peer_id:?}");
-            Ok(())
+            remove_peer(peer_id.as_deref(), connection).await
         }
         Raft::TransferLeadership { target, connection } => {
-            let invalid = |error: &str| format!("Error transferring leadership to peer: {error}");
-            let (key, value) = match (&target.peer_id, &target.peer_address) {
-                (Some(_), Some(_)) => {
-                    return Err(invalid("cannot give both an address and id").into());
-                }
-                (Some(id), None) => ("id", id),
-                (None, Some(address)) => ("address", address),
-                (None, None) => {
-                    let text = "an address or id is required for the destination peer";
-                    return Err(invalid(text).into());
-                }
-            };
-            let path = format!("/v1/operator/raft/transfer-leadership?{key}={}", escaped(value));
-            let transferred = connection.send(Method::PUT, &path, Body::empty()).await;
-            transferred.map_err(failed("Error transferring leadership to peer"))?;
-            println!("Transferred leadership to peer with {key} {value:?}");
-            Ok(())
+            transfer_leadership(target, connection).await
         }
     }
+}
+
+async fn add_witness(connection: &Connection) -> Result<(), Box<dyn Error>> {
+    change_members(json!("AddWitness"), connection).await?;
+    println!("The leader adds the witness; `kontiki status` shows when it is ready");
+    Ok(())
+}
+
+/// Removes the witness, and optionally removes a voter or promotes a learner in the same step.
+async fn remove_witness(
+    with_peer: Option<&str>,
+    promote: Option<&str>,
+    connection: &Connection,
+) -> Result<(), Box<dyn Error>> {
+    let change = match (with_peer, promote) {
+        (Some(old), _) => json!({ "RemoveWithWitness": find_id(connection, old).await? }),
+        (_, Some(new)) => json!({ "ReplaceWitness": find_id(connection, new).await? }),
+        _ => json!("RemoveWitness"),
+    };
+    change_members(change, connection).await?;
+
+    println!("The cluster has no witness");
+    if with_peer.is_some() {
+        println!("The witness returns by itself when the cluster has two voters again");
+        println!("If `kontiki status` does not show it then, run `add-witness`");
+    }
+    Ok(())
+}
+
+async fn remove_peer(peer_id: Option<&str>, connection: &Connection) -> Result<(), Box<dyn Error>> {
+    let peer_id = peer_id.ok_or("Missing peer id required")?;
+    let path = format!("/v1/operator/raft/peer?id={}", escaped(peer_id));
+    let removed = connection.send(Method::DELETE, &path, Body::empty()).await;
+    removed.map_err(failed("Error removing peer"))?;
+    println!("Removed peer with id {peer_id:?}");
+    Ok(())
+}
+
+async fn transfer_leadership(
+    target: &Target,
+    connection: &Connection,
+) -> Result<(), Box<dyn Error>> {
+    let invalid = |error: &str| format!("Error transferring leadership to peer: {error}");
+    let (key, value) = match (&target.peer_id, &target.peer_address) {
+        (Some(_), Some(_)) => {
+            return Err(invalid("cannot give both an address and id").into());
+        }
+        (Some(id), None) => ("id", id),
+        (None, Some(address)) => ("address", address),
+        (None, None) => {
+            let text = "an address or id is required for the destination peer";
+            return Err(invalid(text).into());
+        }
+    };
+
+    let path = format!("/v1/operator/raft/transfer-leadership?{key}={}", escaped(value));
+    let transferred = connection.send(Method::PUT, &path, Body::empty()).await;
+    transferred.map_err(failed("Error transferring leadership to peer"))?;
+    println!("Transferred leadership to peer with {key} {value:?}");
+    Ok(())
 }
 
 async fn change_members(change: Value, connection: &Connection) -> Result<(), String> {
@@ -231,9 +255,11 @@ async fn list_peers(
         println!("{configuration}");
         return Ok(());
     }
+
     let configuration = Configuration::deserialize(configuration)?;
     let mut peers = configuration.servers.unwrap_or_default();
     peers.sort_by(|a, b| a.node.cmp(&b.node));
+
     let header = ["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
     let mut rows = vec![header.map(str::to_owned)];
     for Peer { address, id, leader, node, raft_protocol, voter } in peers {
@@ -255,10 +281,12 @@ async fn save(
     if file.exists() {
         return Err(format!("Destination file already exists: {file:?}").into());
     }
+
     let query = if stale { "?stale=" } else { "" };
     let path = format!("/v1/operator/snapshot{query}");
     let response = connection.send(Method::GET, &path, Body::empty()).await;
     let response = response.map_err(failed("Failed to get snapshot file"))?;
+
     // Without a handler, a signal would end the process and leave the temporary file.
     let signal = kontiki::shutdown_signal()?;
     let interrupted = async {
@@ -266,10 +294,12 @@ async fn save(
         Err(format!("interrupted before {} was complete", file.display()).into())
     };
     smol::future::or(interrupted, download(response, &file)).await?;
+
     println!("State file written to {}", file.display());
     Ok(())
 }
 
+/// Writes the body of a response to a file, which gets its name only if the digest is correct.
 async fn download(response: Response<Body>, file: &Path) -> Result<(), Box<dyn Error>> {
     let (head, body) = response.into_parts();
     let reader = match body {
@@ -278,7 +308,9 @@ async fn download(response: Response<Body>, file: &Path) -> Result<(), Box<dyn E
         _ => return Err("unexpected response".into()),
     };
     let mut stream = Counted { reader, bar: progress::bar(None) };
-    let (mut out, mut hash) = (NewFile::create(file)?, Sha256::new());
+
+    let mut out = NewFile::create(file)?;
+    let mut hash = Sha256::new();
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let read = stream.read(&mut chunk).await.map_err(Into::into);
@@ -289,6 +321,7 @@ async fn download(response: Response<Body>, file: &Path) -> Result<(), Box<dyn E
         hash.update(&chunk[..read]);
         out.write(&chunk[..read])?;
     }
+
     let digest = format!("sha-256={}", STANDARD.encode(hash.finalize()));
     if head.headers.get("digest").is_none_or(|expected| *expected != digest) {
         return Err("Failed to download snapshot file: mismatch checksum".into());
@@ -302,10 +335,12 @@ async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Err
         let groups: Result<Value, _> = connection.get(groups::PATH).await;
         groups.map_err(failed("Error querying groups"))?;
     }
+
     let opened = smol::fs::File::open(file).await;
     let backup = opened.map_err(|error| format!("{}: {error}", file.display()))?;
     let bar = progress::bar(Some(backup.metadata().await?.len()));
     let body = Body::Stream(Box::pin(Counted { reader: backup, bar }));
+
     let restored = connection.send(Method::PUT, "/v1/operator/snapshot", body).await;
     restored.map_err(failed("Failed to get restore snapshot"))?;
     println!("Snapshot Restored");

@@ -17,9 +17,9 @@ macro_rules! println {
 
 /// Prints a text. Ends the process if it cannot be written, for example because the disk is full.
 pub(crate) fn print(text: fmt::Arguments<'_>) {
-    if let Err(error) =
-        ignore_closed(stdout().write_all(escape(&text.to_string(), &['\n', '\t']).as_bytes()))
-    {
+    let escaped = escape(&text.to_string(), &['\n', '\t']);
+    let result = stdout().write_all(escaped.as_bytes());
+    if let Err(error) = ignore_closed(result) {
         eprintln!("kontiki: cannot write the output: {error}");
         exit(1);
     }
@@ -30,9 +30,10 @@ pub(crate) fn print(text: fmt::Arguments<'_>) {
 pub(crate) fn escape(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match character.is_control() && !kept.contains(&character) {
-            true => escaped.extend(character.escape_default()),
-            false => escaped.push(character),
+        if character.is_control() && !kept.contains(&character) {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
         }
     }
     escaped

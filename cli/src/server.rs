@@ -39,15 +39,25 @@ struct Member {
 
 pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
     let Command::Members { format, connection } = command;
-    let members = connection.get("/v1/agent/members").await;
-    let members: Value = members.map_err(failed("Error querying servers"))?;
+    let response: Value =
+        connection.get("/v1/agent/members").await.map_err(failed("Error querying servers"))?;
     if format.json {
-        println!("{}", members["Members"]);
+        println!("{}", response["Members"]);
         return Ok(());
     }
-    let members = Members::deserialize(members)?;
+    let Members { members } = Members::deserialize(response)?;
+
+    // Print the members even if the request for the leader fails, and report its error afterwards.
     let leader: Result<String, _> = connection.get("/v1/status/leader").await;
-    let known = leader.as_deref().unwrap_or_default();
+    print_members(members, leader.as_deref().unwrap_or_default());
+    leader.map_err(failed("Error determining leaders"))?;
+    Ok(())
+}
+
+/// Prints a table of the members, sorted by name.
+fn print_members(mut members: Vec<Member>, leader_address: &str) {
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+
     let header = [
         "Name",
         "Address",
@@ -60,17 +70,22 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
         "Region",
     ];
     let mut rows = vec![header.map(str::to_owned)];
-    let mut all = members.members;
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    for Member { addr, name, port, status, tags } in all {
+
+    for Member { addr, name, port, status, tags } in members {
         let tag = |key: &str| tags.get(key).cloned().unwrap_or_default();
         let host = if addr.contains(':') { format!("[{addr}]") } else { addr.clone() };
-        let leads = known == format!("{host}:{}", tag("port"));
-        let (raft, build) = (tag("raft_vsn"), tag("build"));
-        let (port, leads) = (port.to_string(), leads.to_string());
-        rows.push([name, addr, port, status, leads, raft, build, tag("dc"), tag("region")]);
+        let is_leader = leader_address == format!("{host}:{}", tag("port"));
+        rows.push([
+            name,
+            addr,
+            port.to_string(),
+            status,
+            is_leader.to_string(),
+            tag("raft_vsn"),
+            tag("build"),
+            tag("dc"),
+            tag("region"),
+        ]);
     }
     print_table(&rows);
-    leader.map_err(failed("Error determining leaders"))?;
-    Ok(())
 }

@@ -22,8 +22,8 @@ pub(crate) async fn select(
 ) -> Result<Selection, SkipError> {
     let positions: BTreeSet<LogId> = positions.iter().copied().collect();
     let mut selected = 0;
-    for &at in &positions {
-        match server.skip(at).await {
+    for &position in &positions {
+        match server.skip(position).await {
             Ok(command) => {
                 println!("{}", describe(&command, &positions));
                 selected += 1;
@@ -32,14 +32,17 @@ pub(crate) async fn select(
             Err(error) => return Err(error),
         }
     }
+
     if selected > 0 {
         println!("Another server may have applied such a command and told its caller so.");
         println!("The new cluster does not have its effect. All other commands are kept.");
     }
+
     let are_all_skipped = !positions.is_empty() && selected == 0;
     Ok(if are_all_skipped { Selection::AllSkippedBefore } else { Selection::Selected })
 }
 
+/// Describes a command that the recovery drops. `selected` has the positions of all such commands.
 fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
     let mut text = format!("command {} is dropped:\n", command.log_id);
     let kind = match command.kind {
@@ -50,6 +53,7 @@ fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
         _ => "command of the application".to_owned(),
     };
     let committed = if command.is_committed { "yes" } else { "not known to this server" };
+
     // Writing to a string never fails.
     let _ = writeln!(text, "  kind       {kind}");
     let _ = writeln!(text, "  committed  {committed}");
@@ -57,15 +61,17 @@ fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
         let _ = writeln!(text, "  size       {} bytes", command.data.len());
         let _ = writeln!(text, "  content    {}", preview(&command.data));
     }
-    let others: Vec<String> = command
+
+    // Point out later commands with the same content that are not selected.
+    let suggestions: Vec<String> = command
         .repetitions
         .iter()
-        .filter(|at| !selected.contains(*at))
-        .map(|at| format!("--skip {at}"))
+        .filter(|position| !selected.contains(*position))
+        .map(|position| format!("--skip {position}"))
         .collect();
-    if !others.is_empty() {
+    if !suggestions.is_empty() {
         let _ = writeln!(text, "  Later commands have the same content. If they fail, too, add");
-        let _ = writeln!(text, "  {}", others.join(" "));
+        let _ = writeln!(text, "  {}", suggestions.join(" "));
     }
     text
 }
@@ -81,6 +87,7 @@ fn preview(data: &[u8]) -> String {
         }
         Err(_) => None,
     };
+
     let is_printable = |text: &&str| !text.chars().any(char::is_control);
     let (mut shown, len) = match text.filter(is_printable) {
         Some(text) => (text.to_owned(), text.len()),
@@ -90,6 +97,7 @@ fn preview(data: &[u8]) -> String {
             (digits.join(" "), bytes.len())
         }
     };
+
     if len < data.len() {
         shown.push_str(" …");
     }

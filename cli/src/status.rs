@@ -86,31 +86,37 @@ pub(crate) async fn find_id(connection: &Connection, text: &str) -> Result<Strin
     if text.parse::<NodeId>().is_ok() {
         return Ok(text.to_owned());
     }
+
     let Status { servers, .. } = connection.get(PATH).await?;
-    let is_selected = |one: &&Server| one.title() == text || one.address == text;
-    let found = servers.iter().find(is_selected).map(|server| server.id.clone());
-    found.ok_or_else(|| {
-        let all = servers.iter().map(Server::title).collect::<Vec<_>>().join(", ");
-        format!("no member has the name, address or id {text:?}; the members are {all}").into()
-    })
+    if let Some(server) =
+        servers.iter().find(|server| server.title() == text || server.address == text)
+    {
+        return Ok(server.id.clone());
+    }
+
+    let names = servers.iter().map(Server::title).collect::<Vec<_>>().join(", ");
+    Err(format!("no member has the name, address or id {text:?}; the members are {names}").into())
 }
 
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     if !options.watch {
         return print(options).await;
     }
+
     loop {
         if stdout().is_terminal() {
             // Clears the terminal.
             output::write(b"\x1b[2J\x1b[H")?;
         }
         match print(options).await {
-            // Programs read the output.
+            // Programs parse the JSON on the standard output, so keep errors out of it.
             Err(error) if options.format.json => eprintln!("{}", Chain(&*error)),
             Err(error) => println!("{}", Chain(&*error)),
             Ok(()) => {}
         }
-        if !output::end_paragraph() {
+
+        let is_output_open = output::end_paragraph();
+        if !is_output_open {
             return Ok(());
         }
         smol::Timer::after(Duration::from_secs(1)).await;
@@ -122,14 +128,21 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
     if options.format.json {
         println!("{response:#}");
     }
+
     let status = Status::deserialize(&response)?;
     if !options.format.json {
-        if let Some(note) = Versions::deserialize(&response).ok().and_then(|all| all.note()) {
+        if let Ok(versions) = Versions::deserialize(&response)
+            && let Some(note) = versions.note()
+        {
             println!("Versions: {note} (see `kontiki versions`)");
         }
         print_text(&status);
     }
-    status.failure().map_or(Ok(()), |text| Err(text.into()))
+
+    match status.failure() {
+        Some(failure) => Err(failure.into()),
+        None => Ok(()),
+    }
 }
 
 fn print_text(status: &Status) {
@@ -148,12 +161,16 @@ fn print_text(status: &Status) {
     if let Some(witness) = &status.witness {
         println!("Witness: {}", witness.text);
     }
+
     let leader = status.servers.iter().find(|server| server.leader);
     let leader = leader.map_or("none", Server::title);
     println!("Leader: {leader} (term {})", status.term);
-    let tolerated = status.tolerated_failures;
-    let tolerated = tolerated.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+    let tolerated = match status.tolerated_failures {
+        Some(count) => count.to_string(),
+        None => "unknown".to_owned(),
+    };
     println!("Servers that may still fail: {tolerated}\n");
+
     let mut rows = vec![["Name", "Address", "Role", "State", "Log", "ID"].map(str::to_owned)];
     rows.extend(status.servers.iter().map(|server| server.row(status)));
     print_table(&rows);
@@ -165,19 +182,23 @@ impl Status {
         if self.outage.is_some() {
             return self.outage.clone();
         }
+
         // A server that is behind may have a leader that is not in its list of servers yet.
         let has_leader = self.ready || !self.leader_address.is_empty();
-        let problem = match (self.majority_lost, has_leader) {
-            (true, _) => "the server reaches no quorum of the voters",
-            (false, false) => "the server knows no leader",
-            (false, true) => return None,
+        let problem = if self.majority_lost {
+            "the server reaches no quorum of the voters"
+        } else if !has_leader {
+            "the server knows no leader"
+        } else {
+            return None;
         };
+
         let silent = self.servers.iter().filter(|server| server.responds == Some(false));
         let silent: Vec<&str> = silent.map(Server::title).collect();
-        Some(match silent.is_empty() {
-            true => problem.to_owned(),
-            false => format!("{problem}: no response from {}", silent.join(", ")),
-        })
+        if silent.is_empty() {
+            return Some(problem.to_owned());
+        }
+        Some(format!("{problem}: no response from {}", silent.join(", ")))
     }
 }
 
@@ -192,20 +213,32 @@ impl Server {
             Some(false) => "does not respond",
             None => "unknown",
         });
-        // In older releases, each entry has its own index.
-        let missing =
-            || self.matched_index.map(|matched| status.commit_index.saturating_sub(matched));
-        let log = match self.missing_entries.or_else(missing) {
-            _ if self.leader => "up to date".to_owned(),
-            // No leader responds, so the server does not know what the cluster has committed.
-            _ if status.tolerated_failures.is_none() => "unknown".to_owned(),
-            None => "unknown".to_owned(),
-            Some(0) => "up to date".to_owned(),
-            Some(1) => "1 entry behind".to_owned(),
-            Some(missing) => format!("{missing} entries behind"),
-        };
+        let log = self.log_state(status);
         let role = if self.leader { "leader" } else { &self.role };
         [self.title(), &self.address, role, state, &log, &self.id].map(|cell| escape(cell, &[]))
+    }
+
+    /// Describes how far the log of this server is behind.
+    fn log_state(&self, status: &Status) -> String {
+        if self.leader {
+            return "up to date".to_owned();
+        }
+        if status.tolerated_failures.is_none() {
+            // No leader responds, so the server does not know what the cluster has committed.
+            return "unknown".to_owned();
+        }
+
+        let missing = match (self.missing_entries, self.matched_index) {
+            (Some(missing), _) => missing,
+            // In older releases, each entry has its own index.
+            (None, Some(matched)) => status.commit_index.saturating_sub(matched),
+            (None, None) => return "unknown".to_owned(),
+        };
+        match missing {
+            0 => "up to date".to_owned(),
+            1 => "1 entry behind".to_owned(),
+            _ => format!("{missing} entries behind"),
+        }
     }
 }
 

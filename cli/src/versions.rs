@@ -51,16 +51,19 @@ struct Server {
     version: u32,
 }
 
+/// Pins or releases the active version if requested, and then prints the versions.
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let connection = &options.connection;
-    let changed = match options.action {
+    let new_membership = match options.action {
         Some(action) => Some(change(connection, action).await?),
         None => None,
     };
+
     let mut status: Value = connection.get("/v1/kontiki/status").await?;
-    match changed {
-        // A follower stores the change later than the leader confirms it.
-        Some(after) if after["Index"].as_u64() > status["Index"].as_u64() => {
+    match new_membership {
+        // A follower stores the change later than the leader confirms it, so its status may not
+        // show the change yet.
+        Some(membership) if membership["Index"].as_u64() > status["Index"].as_u64() => {
             status["VersionHeld"] = (options.action == Some(Action::Hold)).into();
         }
         None if status["Ready"] == false => {
@@ -69,21 +72,26 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         }
         _ => {}
     }
+
     if options.format.json {
         println!("{status:#}");
         return Ok(());
     }
-    let versions = Versions::deserialize(&status)?;
-    let kontiki = known(versions.active_kontiki_version);
+    print_versions(Versions::deserialize(&status)?);
+    Ok(())
+}
+
+fn print_versions(versions: Versions) {
+    let kontiki = version_text(versions.active_kontiki_version);
     println!("Active version: application {}, kontiki {kontiki}", versions.active_version);
     println!("State: {}", versions.note().unwrap_or("all servers support the active version"));
     println!("Servers announce kontiki 6 only with a witness, and 7 with a companion (SQLite).\n");
+
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
     for Server { address, kontiki_version, name, version } in versions.servers {
-        rows.push([name, address, known(Some(version)), known(kontiki_version)]);
+        rows.push([name, address, version_text(Some(version)), version_text(kontiki_version)]);
     }
     print_table(&rows);
-    Ok(())
 }
 
 /// Returns the membership after the change.
@@ -91,20 +99,22 @@ async fn change(connection: &Connection, action: Action) -> Result<Value, Box<dy
     let change = json!({ "Change": { "HoldVersion": action == Action::Hold } });
     let response =
         connection.send(Method::POST, "/v1/kontiki/membership", change.to_string().into()).await?;
-    Ok(serde_json::from_slice(&response.into_body().collect(MAX_BYTES).await?)?)
+    let body = response.into_body().collect(MAX_BYTES).await?;
+    Ok(serde_json::from_slice(&body)?)
 }
 
 impl Versions {
     /// Describes an upgrade that is in progress.
     pub(crate) fn note(&self) -> Option<&'static str> {
-        let is_newer = |server: &Server| server.version > self.active_version.max(1);
+        let has_newer_application =
+            self.servers.iter().any(|server| server.version > self.active_version.max(1));
         let announced = self.servers.iter().filter_map(|server| server.kontiki_version);
         let announced: Vec<u32> = announced.filter(|version| *version > 0).collect();
+        let has_mixed_kontiki = announced.iter().any(|version| *version != announced[0]);
+
         if self.version_held {
             Some("the active version is pinned, and rises after `kontiki versions release`")
-        } else if self.servers.iter().any(is_newer)
-            || announced.iter().any(|one| *one != announced[0])
-        {
+        } else if has_newer_application || has_mixed_kontiki {
             Some("the active version rises when all servers support a newer one")
         } else {
             None
@@ -112,8 +122,11 @@ impl Versions {
     }
 }
 
-fn known(version: Option<u32>) -> String {
-    version.filter(|version| *version > 0).map_or_else(|| "unknown".to_owned(), |it| it.to_string())
+fn version_text(version: Option<u32>) -> String {
+    match version {
+        None | Some(0) => "unknown".to_owned(),
+        Some(version) => version.to_string(),
+    }
 }
 
 const MAX_BYTES: usize = 1 << 20;

@@ -60,50 +60,59 @@ pub(crate) struct Retirement {
 
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let store = SharedFolder::new(&options.directory);
-    // A missing directory may be a disk that is not mounted. Only a write finds one that is
-    // read-only, or has no hard links.
+
+    // Test the directory first. A missing one may be a disk that is not mounted, and only a write
+    // shows that it is read-only or has no hard links.
     let tag = store.read("start").await?.map(|(_, tag)| tag);
     store.replace("start", tag.as_deref(), "a test of the directory\n".into()).await?;
+
     // A closed output must not end the witness.
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .log_internal_errors(false)
         .init();
+
     let mut handler = WitnessHandler::new(store);
     match &options.token_file {
         Some(file) => handler = handler.with_token(&read_token(file)?),
         None => println!("Every client can change the objects; see --token-file."),
     }
+
     let signal = kontiki::shutdown_signal()?;
-    let (runtime, listen) = (Arc::new(Smol::new()), &options.listen);
+    let runtime = Arc::new(Smol::new());
     let config = ServerConfig::default();
-    let server = Server::bind(runtime.clone(), runtime, listen, Arc::new(handler), config).await?;
+    let server =
+        Server::bind(runtime.clone(), runtime, &options.listen, Arc::new(handler), config).await?;
     println!("The witness is at http://{}", server.local_address());
     signal.await;
     Ok(())
 }
 
 impl Retirement {
-    /// Prints what the recovery loses. If `changes` is set, also takes the witness away from the
-    /// other server.
+    /// Prints which commands the recovery loses. If `is_confirmed` is set, also retires the
+    /// witness, so that the other server no longer gets its vote.
     pub(crate) async fn run(
         &self,
         server: &mut StoppedServer,
-        changes: bool,
+        is_confirmed: bool,
     ) -> Result<(), Box<dyn Error>> {
         if !server.needs_witness() {
             return Ok(());
         }
+
         let runtime = Arc::new(Smol::new());
         let loss = match self.store.open()? {
             Some(store) => {
-                let loss = server.check_witness(runtime.clone(), store.clone()).await?;
-                let since = match changes {
-                    true => server.retire_witness(runtime, store).await?,
-                    false => None,
-                };
-                since.map_or(loss, |since| RecoveryLoss::Alone { since })
+                let mut loss = server.check_witness(runtime.clone(), store.clone()).await?;
+                if is_confirmed {
+                    // The other server may have begun to work alone since the check.
+                    let alone_since = server.retire_witness(runtime, store).await?;
+                    if let Some(since) = alone_since {
+                        loss = RecoveryLoss::Alone { since };
+                    }
+                }
+                loss
             }
             None if self.skip_witness => {
                 server.skip_witness();
@@ -111,9 +120,10 @@ impl Retirement {
             }
             None => return Err("the cluster has a witness; set --witness or --skip-witness".into()),
         };
+
         println!("Never start the other server again with its old data.");
         println!("If it still runs, stop it now.");
-        print_loss(loss, if changes { "are" } else { "would be" });
+        print_loss(loss, if is_confirmed { "are" } else { "would be" });
         Ok(())
     }
 }
@@ -122,51 +132,60 @@ impl Store {
     /// Returns the witness that a restore must retire, if the option is set.
     pub(crate) fn old_witness(&self) -> Result<Option<OldWitness>, Box<dyn Error>> {
         let Some(store) = self.open()? else { return Ok(None) };
+
+        // List the objects if the store is a directory.
         let mut names = Vec::new();
-        if let Some(folder) = self.witness.as_ref().filter(|place| !place.contains("://")) {
-            for entry in std::fs::read_dir(folder).map_err(|error| format!("{folder}: {error}"))? {
+        if let Some(directory) = &self.witness
+            && !directory.contains("://")
+        {
+            for entry in
+                std::fs::read_dir(directory).map_err(|error| format!("{directory}: {error}"))?
+            {
                 // The files of an object have the names `NAME-NUMBER`.
                 let file = entry?.file_name().to_string_lossy().into_owned();
-                names.extend(file.rsplit_once('-').map(|(name, _)| name.to_owned()));
+                if let Some((name, _)) = file.rsplit_once('-') {
+                    names.push(name.to_owned());
+                }
             }
         }
         Ok(Some(OldWitness::new(Arc::new(Smol::new()), store).with_listing(names)))
     }
 
     fn open(&self) -> Result<Option<Arc<dyn Witness>>, Box<dyn Error>> {
-        let Some(place) = &self.witness else { return Ok(None) };
-        let store = match place.split_once("://") {
-            None => return Ok(Some(Arc::new(SharedFolder::new(place)))),
-            Some(("http", _)) => HttpWitness::new(Smol::new(), place)?,
+        let Some(location) = &self.witness else { return Ok(None) };
+        let mut store = match location.split_once("://") {
+            None => return Ok(Some(Arc::new(SharedFolder::new(location)))),
+            Some(("http", _)) => HttpWitness::new(Smol::new(), location)?,
             Some(("https", _)) => {
                 let ca = self.witness_ca_cert.clone().or_else(system_authorities);
                 let ca = ca.ok_or("no trusted authorities were found: set --witness-ca-cert")?;
                 let runtime = Arc::new(Smol::new());
                 let net = https_client(runtime.clone(), &ca)?;
-                HttpWitness::https(Client::new(runtime, net), place)?
+                HttpWitness::https(Client::new(runtime, net), location)?
             }
             Some(_) => return Err(OTHER_STORE.into()),
         };
-        Ok(Some(Arc::new(match &self.witness_token_file {
-            Some(file) => store.with_token(read_token(file)?),
-            None => store,
-        })))
+
+        if let Some(file) = &self.witness_token_file {
+            store = store.with_token(read_token(file)?);
+        }
+        Ok(Some(Arc::new(store)))
     }
 }
 
-fn print_loss(loss: RecoveryLoss, are: &str) {
+fn print_loss(loss: RecoveryLoss, verb: &str) {
     match loss {
         RecoveryLoss::Alone { since } => {
             let time = humantime::format_rfc3339_seconds(since.min(UNIX_EPOCH + LAST_PRINTABLE));
-            println!("It worked alone since {time} or earlier; its commands {are} lost.");
+            println!("It worked alone since {time} or earlier; its commands {verb} lost.");
         }
         RecoveryLoss::Behind => {
-            println!("This server lacks commands that were committed; they {are} lost.");
+            println!("This server lacks commands that were committed; they {verb} lost.");
         }
         RecoveryLoss::Nothing => {
             println!("The witness knows of no command that this server lacks.")
         }
-        _ => println!("It is unknown whether it worked alone. If so, its commands {are} lost."),
+        _ => println!("It is unknown whether it worked alone. If so, its commands {verb} lost."),
     }
 }
 

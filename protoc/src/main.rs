@@ -65,18 +65,21 @@ fn run(request: Request) -> Result<(), Box<dyn Error>> {
 }
 
 fn compile(mut compilation: Compilation) -> Result<(), Box<dyn Error>> {
-    let Some(output) = compilation.output.filter(|_| !compilation.files.is_empty()) else {
-        return Err(format!("the output or the input is missing\n{USAGE}").into());
+    let output = match compilation.output {
+        Some(output) if !compilation.files.is_empty() => output,
+        _ => return Err(format!("the output or the input is missing\n{USAGE}").into()),
     };
     if compilation.includes.is_empty() {
         compilation.includes.push(PathBuf::from("."));
     }
+
     // Unlike `Display`, `Debug` of this error contains the file and the line.
     let located = |error: protox::Error| format!("{error:?}");
     let mut compiler = protox::Compiler::new(compilation.includes).map_err(located)?;
     compiler.include_imports(compilation.include_imports);
     compiler.include_source_info(compilation.include_source_info);
     compiler.open_files(compilation.files).map_err(located)?;
+
     let written = fs::write(&output, compiler.encode_file_descriptor_set());
     Ok(written.map_err(|error| format!("cannot write {}: {error}", output.display()))?)
 }

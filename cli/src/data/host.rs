@@ -16,21 +16,24 @@ pub(super) async fn inspect(
     directory: &Path,
     group: Option<u64>,
 ) -> Result<(), Box<dyn Error>> {
-    let Some(group) = group else {
-        let server = host.server().await?;
-        let inspected = super::inspect(&server, directory, &("0".repeat(32) + "-")).await;
-        for group in host.groups().await? {
-            let last = match group.last {
-                Some(last) => format!("last entry {last}"),
-                None => "no data on this server".to_owned(),
-            };
-            println!("group       {} ({}), {last}", group.id, group.kind);
-            print_data_loss(host, &group).await?;
-        }
-        return inspected;
-    };
-    let replica = host.group(GroupId(group)).await?;
-    super::inspect(&replica, directory, &(replica.id().to_string().replace('-', "") + "-")).await
+    if let Some(group) = group {
+        let replica = host.group(GroupId(group)).await?;
+        let prefix = format!("{}-", replica.id().to_string().replace('-', ""));
+        return super::inspect(&replica, directory, &prefix).await;
+    }
+
+    // List the groups even if a snapshot of the server is corrupt, and report that afterwards.
+    let server = host.server().await?;
+    let result = super::inspect(&server, directory, SERVER_SNAPSHOT_PREFIX).await;
+    for group in host.groups().await? {
+        let last = match group.last {
+            Some(last) => format!("last entry {last}"),
+            None => "no data on this server".to_owned(),
+        };
+        println!("group       {} ({}), {last}", group.id, group.kind);
+        print_data_loss(host, &group).await?;
+    }
+    result
 }
 
 pub(super) async fn recover(options: &Recover, host: StoppedHost) -> Result<(), Box<dyn Error>> {
@@ -45,16 +48,20 @@ pub(super) async fn recover(options: &Recover, host: StoppedHost) -> Result<(), 
     Ok(())
 }
 
+/// Makes this replica the only one of its group. Without `--yes`, only prints the effects.
 async fn recover_group(
     options: &Recover,
     mut replica: StoppedServer,
 ) -> Result<(), Box<dyn Error>> {
-    if skip::select(&mut replica, &options.skip).await? == Selection::AllSkippedBefore {
+    let selection = skip::select(&mut replica, &options.skip).await?;
+    if selection == Selection::AllSkippedBefore {
         println!("Nothing was changed.");
         return Ok(());
     }
+
     replica.bump(options.bump.bump()?)?;
     replica.ensure_majority_lost()?;
+
     options.bump.explain();
     super::print_data_loss(&replica);
     println!("This server has all entries of the group up to {}.", replica.last());
@@ -63,22 +70,29 @@ async fn recover_group(
         println!("Nothing was changed. Run the command again with --yes.");
         return Ok(());
     }
+
     replica.recover(new_cluster()).await?;
     println!("It is the only one with a replica. Start it now. Others then get replicas, too.");
     Ok(())
 }
 
+/// Makes this server the only one of a new cluster, with all groups of which it has data. Without
+/// `--yes`, only prints the effects.
 async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box<dyn Error>> {
     host.bump(options.bump.bump()?).await?;
     let server = host.server().await?;
-    let (id, last, members) = (server.id(), server.last(), server.membership().clone());
-    let others = match server.others().next() {
-        Some(_) => check_others(options, &server).await?,
-        // An earlier call was interrupted.
-        None => Vec::new(),
-    };
+    let id = server.id();
+    let last = server.last();
+    let members = server.membership().clone();
+
+    // Check that the old cluster has no leader. If an earlier recovery was interrupted, no other
+    // servers may be left to ask.
+    let has_others = server.others().next().is_some();
+    let others = if has_others { check_others(options, &server).await? } else { Vec::new() };
     super::print_data_loss(&server);
     drop(server);
+
+    // Report which groups the recovery keeps, and which it loses.
     let (kept, lost): (Vec<_>, Vec<_>) =
         host.groups().await?.into_iter().partition(|group| group.last.is_some());
     for group in &kept {
@@ -89,10 +103,13 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     println!("It {verb} the only server of a new cluster with these groups.");
     if !lost.is_empty() {
         println!("It has no data of {} groups:", lost.len());
-        lost.iter().for_each(|group| println!("  {}", describe(group, &members)));
+        for group in &lost {
+            println!("  {}", describe(group, &members));
+        }
         println!("If another server still has its disk, save these groups before you reset it.");
         println!("The page kontiki::guide::tasks::recover of the documentation explains how.");
     }
+
     if options.yes {
         host.recover(new_cluster()).await?;
     }
@@ -120,3 +137,6 @@ fn describe(group: &StoppedGroup, members: &Membership) -> String {
     let servers: Vec<String> = group.servers.iter().map(|id| name(*id)).collect();
     format!("{} ({}) on {}", group.id, group.kind, servers.join(", "))
 }
+
+/// The prefix of the snapshot files that belong to the server itself, not to one of its groups.
+const SERVER_SNAPSHOT_PREFIX: &str = "00000000000000000000000000000000-";

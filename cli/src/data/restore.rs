@@ -38,23 +38,37 @@ pub(crate) struct Restore {
     bump: BumpOptions,
 }
 
+/// Creates a data directory from a backup. With `--witness`, also retires the witness of the old
+/// cluster, which prevents split brain.
 pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
-    let (name, directory) = (options.file.display(), &options.directory);
+    let name = options.file.display();
+    let directory = &options.directory;
     let bump = options.bump.bump()?;
     let opened = smol::fs::File::open(&options.file).await;
     let backup = Box::pin(opened.map_err(|error| format!("{name}: {error}"))?);
-    let old = old_server(directory).await.map(|server| server.witness_object());
+
+    // Data that `reset` has moved aside shows whether the old cluster has a witness. A backup does
+    // not, so without such data, assume that there may be one.
+    let mut old_object = None;
+    let mut may_have_witness = true;
+    if let Some(server) = old_server(directory).await {
+        old_object = server.witness_object();
+        may_have_witness = old_object.is_some();
+    }
+
+    // Without `--witness`, only restore the data.
     let Some(mut witness) = options.store.old_witness()? else {
         bump.restore_directory(backup, &Smol::new(), directory).await?;
         println!("restored {name} to {}", directory.display());
         options.bump.explain();
-        // The old data of this server may be lost, and a backup does not tell.
-        if old.is_none_or(|object| object.is_some()) {
-            eprintln!("{UNRETIRED}");
+        if may_have_witness {
+            eprintln!("{WITNESS_NOT_RETIRED}");
         }
         return Ok(());
     };
-    let object = options.witness_object.clone().or_else(|| old.flatten());
+
+    // Select the object of the witness, and retire it as part of the restore.
+    let object = options.witness_object.clone().or(old_object);
     let advice = if object.is_some() { CHECK_STORE } else { NAME_OBJECT };
     if let Some(object) = object {
         witness = witness.with_object(object);
@@ -65,9 +79,12 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
         }
         restored => restored?,
     };
+
     println!("restored {name} to {}", directory.display());
     options.bump.explain();
-    retired.iter().for_each(|object| println!("retired the witness {object}"));
+    for object in &retired {
+        println!("retired the witness {object}");
+    }
     println!("If a server of the old cluster still runs, stop it now.");
     Ok(())
 }
@@ -75,14 +92,16 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
 pub(super) async fn reset(directory: &Path) -> Result<(), Box<dyn Error>> {
     let old = recovery::move_aside(directory).await?;
     if directory.join("keep").exists() {
-        // It protects the old data, not that of the new member.
+        // The file `keep` protects the old data, not that of the new member.
         fs::rename(directory.join("keep"), old.join("keep"))?;
         sync_name(&old.join("keep"))?;
         sync_name(&directory.join("keep"))?;
     }
+
     println!("moved the data to {}", old.display());
     println!("The server joins as a new one at its next start.");
     println!("{DATABASE_STAYS}");
+
     // Corrupt data is a common reason for a reset, so it is no error.
     if recovery::open(&old).await.is_ok_and(|server| server.needs_witness()) {
         eprintln!("{STILL_VOTES}");
@@ -99,7 +118,8 @@ async fn old_server(directory: &Path) -> Option<StoppedServer> {
         // `reset` reuses the numbers of deleted directories, so a higher one may be older.
         Some((entry.metadata().ok()?.modified().ok()?, number, entry.path()))
     });
-    recovery::open(old.max()?.2).await.ok()
+    let (_, _, newest) = old.max()?;
+    recovery::open(newest).await.ok()
 }
 
 const CHECK_STORE: &str = "check --witness, or select another object with --witness-object";
@@ -112,7 +132,7 @@ const STILL_VOTES: &str = "\
 warning: this data belongs to a cluster with a witness. A reset does not change the witness. To
 replace that cluster from a backup, pass --witness to `kontiki data restore`. Otherwise, the other
 server and the witness can continue beside the new cluster (split brain).";
-const UNRETIRED: &str = "\
+const WITNESS_NOT_RETIRED: &str = "\
 warning: no witness was retired. If the old cluster has a witness, one old server that starts with
 its data accepts writes beside the new cluster (split brain). Unless the old cluster must continue,
 run `kontiki data reset` on all of its servers before you start this one. If one cannot be reached,
