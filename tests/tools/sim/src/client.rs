@@ -15,6 +15,7 @@ use crate::cluster::Cluster;
 use crate::dropped_calls::OrderedSession;
 use crate::history::{Call, Done, OperationId, Request, Response};
 use crate::machine::{Registers, Write, found, with_number};
+use crate::numbering::add_number;
 use crate::random::{Stream, stream};
 use crate::releases::{draw_needs, needs, with_needs};
 use crate::sessions::ClientSession;
@@ -166,8 +167,6 @@ impl Client {
     /// Records that a command is about to be proposed. Returns its final bytes.
     pub(crate) fn begin(&self, raft: &Raft, command: Prepared) -> (Pending, Bytes) {
         let Prepared { number, command, call } = command;
-        // Commands of a custom workload already have their final size.
-        let is_padded = call.is_some();
         let operation = call.map(|(key, call)| self.invoke(key, call));
         operation.iter().for_each(|&operation| self.cluster.checker.invoked(number, operation));
         let since = self.cluster.sim.elapsed();
@@ -177,8 +176,13 @@ impl Client {
                 call.map_or_else(String::new, |(key, call)| format!(": {call} at key {key}"));
             format!("client proposes {} at server {}{call}", command_name(number), raft.id())
         });
-        let padding = if is_padded { self.cluster.padding(number) } else { Vec::new() };
-        (Pending { number, operation, since }, with_number(number, &command, &padding))
+
+        let command = match self.cluster.workload {
+            // A user's commands already have their final size.
+            Some(_) => add_number(number, &command),
+            None => with_number(number, &command, &self.cluster.padding(number)),
+        };
+        (Pending { number, operation, since }, command)
     }
 
     /// Waits until all servers support the commands of this release.

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use kontiki::StateMachine;
 
 use crate::checker::Violation;
-use crate::options::Options;
+use crate::options::{Kind, Options};
 use crate::plan::Plan;
+use crate::real_database::RealDatabase;
 use crate::run::{Report, run_workload};
 
 /// A state machine and the commands of its clients.
@@ -52,8 +53,11 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// Runs a cluster with your state machine for each seed. Each run takes one to two minutes of
-/// virtual time. The runs do not use your [`companion`](StateMachine::companion), so all commands
-/// reach [`StateMachine::apply`]. For a state in a database, use [`check_database`].
+/// virtual time. For a state in a database, use [`check_database`].
+///
+/// If the state machine has a [`companion`](StateMachine::companion), every server runs it, and its
+/// envelopes reach [`StateMachine::apply_envelopes`]. Such runs have no rolling upgrades. To find
+/// the companion, this function first creates a state machine that never starts.
 ///
 /// Servers on which no caller waits for the responses apply some commands with
 /// [`StateMachine::apply_without_responses`].
@@ -63,17 +67,10 @@ impl std::error::Error for Failure {}
 /// Returns the first violation. If two replicas respond differently to the same command, it is a
 /// violation of [`Invariant::StateMachineSafety`](crate::Invariant::StateMachineSafety).
 pub fn check(workload: Arc<dyn Workload>, seeds: Range<u64>) -> Result<Vec<Report>, Failure> {
+    let has_companion = has_companion(&*workload);
     let mut reports = Vec::new();
     for seed in seeds {
-        let mut options = Options::from_seed(seed);
-        // The size of the state machine's commands and responses is not known.
-        (options.bytes_per_second, options.waiting_bytes) = (0, Options::default().waiting_bytes);
-        // The groups of a host have the simulator's own state machine.
-        options.groups = 0;
-        if workload.database().is_some() {
-            // The leases of the simulator would replace the deadlines of the state machine.
-            (options.database, options.batches, options.lease_every) = (true, true, 0);
-        }
+        let options = draw_options(seed, &*workload, has_companion);
         let plan = Plan::from_options(&options);
         let report = run_workload(&options, &plan, Some(Arc::clone(&workload)));
         if let Some(violation) = report.violation {
@@ -100,6 +97,41 @@ pub fn check_database(
     seeds: Range<u64>,
 ) -> Result<Vec<Report>, Failure> {
     check(Arc::new(InDatabase { open: Box::new(open), command }), seeds)
+}
+
+/// Draws the options of a run, and adapts them to a user's state machine.
+fn draw_options(seed: u64, workload: &dyn Workload, has_companion: bool) -> Options {
+    let mut options = Options::from_seed(seed);
+
+    // The size of the state machine's commands and responses is not known.
+    options.bytes_per_second = 0;
+    options.waiting_bytes = Options::default().waiting_bytes;
+    // The groups of a host have the simulator's own state machine.
+    options.groups = 0;
+
+    if workload.database().is_some() {
+        options.database = true;
+        options.batches = true;
+        // A real database does not store the simulator's leases.
+        options.lease_every = 0;
+    }
+
+    if has_companion {
+        options.companions = true;
+        options.batches = true;
+        // The older releases of the simulator stand for applications without a companion.
+        options.switch_off(&[Kind::Upgrade]);
+        // A companion may decode the responses to its own proposals, so they must not be padded.
+        options.response_bytes = 0;
+    }
+    options
+}
+
+fn has_companion(workload: &dyn Workload) -> bool {
+    let Some(open) = workload.database() else { return workload.machine().companion().is_some() };
+    let database = RealDatabase::new();
+    let machine = open(database.path());
+    machine.companion().is_some()
 }
 
 struct InDatabase<C> {

@@ -56,6 +56,7 @@ pub mod linearizable;
 mod log;
 mod log_files;
 mod machine;
+mod numbering;
 mod operator;
 mod options;
 mod own_id;

@@ -21,6 +21,7 @@ use crate::checker::{Checker, Invariant, hash};
 use crate::database::Database;
 use crate::features::companions::{WatchedCompanion, open_envelope};
 use crate::leases::Leases;
+use crate::numbering::{UserCompanion, UserDecoder, take_number};
 use crate::own_id::OwnId;
 use crate::real_database::RealDatabase;
 use crate::responses::Responses;
@@ -28,6 +29,8 @@ use crate::responses::Responses;
 /// Removes the number from each command and reports it to the checker.
 pub(crate) struct WatchedMachine {
     pub(crate) inner: Box<dyn StateMachine>,
+    /// Whether `inner` is a user's state machine, and not the simulator's own.
+    pub(crate) is_from_user: bool,
     pub(crate) watch: Watch,
     /// The index of the last applied command, and a hash of all commands up to it.
     pub(crate) at: u64,
@@ -38,7 +41,19 @@ pub(crate) struct WatchedMachine {
     pub(crate) durable: Option<Durable>,
     /// The database of `inner`, if it has its own.
     pub(crate) real: Option<Arc<RealDatabase>>,
+    /// The simulator's companion. Its envelopes are opened before they reach `inner`.
     pub(crate) companion: Option<Arc<WatchedCompanion>>,
+    /// The companion of `inner`, which opens the envelopes itself.
+    pub(crate) user_companion: Option<Arc<dyn Companion>>,
+    /// The head of the backup that a user's state machine has accepted last.
+    pub(crate) checked_head: Option<SnapshotHead>,
+}
+
+/// The part of a snapshot that belongs to the [`WatchedMachine`] itself.
+pub(crate) struct SnapshotHead {
+    at: u64,
+    chain: u64,
+    leases: Option<Leases>,
 }
 
 /// The method with which the node has passed commands to the state machine.
@@ -150,12 +165,7 @@ impl WatchedMachine {
                 continue;
             }
             let count = part.len();
-            let new = if method != Method::WithoutResponses {
-                self.inner.apply(part).await?
-            } else {
-                self.inner.apply_without_responses(part).await?;
-                Vec::new()
-            };
+            let new = self.apply_inner(part, method).await?;
             let (mut last, mut known) = (LogId::default(), new.iter());
             for (log_id, number, what) in heads.by_ref().take(count) {
                 self.chain = hash(self.chain, &what.to_le_bytes());
@@ -186,6 +196,71 @@ impl WatchedMachine {
         Ok(responses)
     }
 
+    /// Passes commands to the matching method of the inner state machine.
+    async fn apply_inner(
+        &mut self,
+        commands: Vec<Command>,
+        method: Method,
+    ) -> BoxResult<Vec<Bytes>> {
+        match method {
+            Method::Envelopes if self.user_companion.is_some() => {
+                self.inner.apply_envelopes(commands).await
+            }
+            Method::Envelopes | Method::WithResponses => self.inner.apply(commands).await,
+            Method::WithoutResponses => {
+                self.inner.apply_without_responses(commands).await?;
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    /// Reads all that a snapshot contains before the inner state.
+    async fn read_head(&mut self, snapshot: &mut ByteReader) -> BoxResult<SnapshotHead> {
+        let mut bytes = [0; HEAD_BYTES];
+        snapshot.read_exact(&mut bytes).await?;
+        check_readable(&bytes)?;
+
+        // The third field, the release that wrote the snapshot, is not needed.
+        let mut fields = &bytes[..];
+        let at = fields.get_u64_le();
+        let chain = fields.get_u64_le();
+
+        let mut leases = None;
+        if self.leases.is_some() {
+            let mut bytes = [0; Leases::BYTES];
+            snapshot.read_exact(&mut bytes).await?;
+            leases = Some(Leases::decode(&bytes));
+        }
+
+        let mut padding = vec![0; self.watch.state_bytes];
+        snapshot.read_exact(&mut padding).await?;
+        Ok(SnapshotHead { at, chain, leases })
+    }
+
+    /// Continues from the head of a snapshot, and reports it to the checker. Call this before the
+    /// inner state is replaced. It may be repeated for the same snapshot.
+    fn restore_head(&mut self, head: SnapshotHead, meta: &SnapshotMeta) {
+        let Watch { checker, id, .. } = &self.watch;
+        self.leases = head.leases;
+
+        if meta.system.is_empty() {
+            // A backup, which replaces a newer state at this position of the log.
+            self.at = meta.log_id.index;
+            self.chain = checker.replaced(id.get(), head.at, head.chain, meta.log_id);
+            if let Some(leases) = &mut self.leases {
+                leases.restored(meta.log_id, checker);
+            }
+        } else {
+            self.at = head.at;
+            self.chain = head.chain;
+            checker.restored(id.get(), head.at, head.chain, meta.log_id);
+        }
+
+        if let Some(real) = &self.real {
+            real.may_reach(meta.log_id, (self.at, self.chain));
+        }
+    }
+
     /// Records the positions that a real database is about to reach.
     fn expect_commands(&self, heads: &[(LogId, u64, u64)]) {
         let (Some(real), mut chain) = (&self.real, self.chain) else { return };
@@ -201,8 +276,10 @@ impl WatchedMachine {
         let (Watch { checker, id, release, .. }, at) = (&self.watch, command.log_id);
         let is_envelope = method == Method::Envelopes;
         checker.check_method(id.get(), at, is_envelope);
-        let stamp = if is_envelope { open_envelope(&mut command.data)? } else { 0 };
-        let number = command.data.try_get_u64_le()?;
+        let has_stamp = is_envelope && self.user_companion.is_none();
+        let stamp = if has_stamp { open_envelope(&mut command.data)? } else { 0 };
+        let number =
+            if self.is_from_user { take_number(command) } else { command.data.try_get_u64_le()? };
         checker.check_release(id.get(), *release, number);
         Ok((at, number, hash(number ^ stamp, &command.data)))
     }
@@ -260,6 +337,7 @@ impl WatchedMachine {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default would hide the method of `inner`")]
 impl StateMachine for WatchedMachine {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
         self.inner.attach(runtime);
@@ -291,9 +369,12 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn sync(&mut self) -> Result<LogId, BoxError> {
-        if self.real.is_some() {
-            return self.inner.sync().await;
+        if self.is_from_user {
+            let synced = self.inner.sync().await?;
+            // Only a real database survives a restart. Any other state needs snapshots.
+            return Ok(if self.real.is_some() { synced } else { LogId::default() });
         }
+
         let Some(mut database) = self.database() else { return Ok(LogId::default()) };
         let syncs_late = self.durable.as_ref().is_some_and(|durable| durable.syncs_late);
         let is_late = syncs_late && self.watch.process.random().is_multiple_of(2);
@@ -305,7 +386,7 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
-        if self.real.is_some() {
+        if self.is_from_user {
             return self.inner.claim(owner).await;
         }
         Ok(self.database().map_or(owner, |mut database| database.claim(owner)))
@@ -315,6 +396,11 @@ impl StateMachine for WatchedMachine {
         if self.real.is_some() {
             return self.inner.has_existing_data().await;
         }
+        if self.is_from_user {
+            // With `None`, the node would mistake the padding of a snapshot for existing data.
+            let has_data = self.inner.has_existing_data().await?;
+            return Ok(Some(has_data.unwrap_or(false)));
+        }
         Ok(Some(self.database().is_some_and(|database| database.is_from_before_kontiki())))
     }
 
@@ -323,14 +409,22 @@ impl StateMachine for WatchedMachine {
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
-        match self.watch.application {
-            Some(_) => Some(Arc::new(StateDecoder)),
-            None => self.inner.decoder(),
+        match self.inner.decoder() {
+            Some(inner) => Some(Arc::new(UserDecoder { inner, head_bytes: self.head_bytes() })),
+            None if self.watch.application.is_some() => Some(Arc::new(StateDecoder)),
+            None => None,
         }
     }
 
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        self.companion.as_ref().map(WatchedCompanion::for_node)
+        match &self.user_companion {
+            Some(companion) => Some(Arc::new(UserCompanion(Arc::clone(companion)))),
+            None => self.companion.as_ref().map(WatchedCompanion::for_node),
+        }
+    }
+
+    fn keeps_commands(&self) -> bool {
+        self.inner.keeps_commands()
     }
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
@@ -339,8 +433,11 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn apply_envelopes(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        let companion = self.companion.clone().ok_or("the state machine has no companion")?;
-        companion.before_envelopes().await;
+        if self.user_companion.is_none() {
+            let companion = self.companion.clone().ok_or("the state machine has no companion")?;
+            companion.before_envelopes().await;
+        }
+
         let responses = self.apply_watched(commands, Method::Envelopes).await?;
         Ok(self.watch.responses.count(responses, self.watch.id.get(), &self.watch.checker))
     }
@@ -356,7 +453,8 @@ impl StateMachine for WatchedMachine {
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
-        self.leases.as_ref().map_or_else(|| self.inner.next_deadline(), Leases::next_deadline)
+        let lease_deadline = self.leases.as_ref().and_then(Leases::next_deadline);
+        [lease_deadline, self.inner.next_deadline()].into_iter().flatten().min()
     }
 
     async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
@@ -376,10 +474,28 @@ impl StateMachine for WatchedMachine {
         let process = &self.watch.process;
         let time = Duration::from_millis(process.random() % (self.watch.check_ms + 1));
         process.timer(process.now() + time).await;
-        if self.real.is_some() {
-            snapshot.read_exact(&mut vec![0; self.head_bytes()]).await?;
+        if !self.is_from_user {
+            return self.inner.check(snapshot).await;
         }
-        self.inner.check(snapshot).await
+
+        // Keep the head for `restore_checked`, which does not receive the backup again.
+        self.checked_head = None;
+        let head = self.read_head(&mut snapshot).await?;
+        self.inner.check(snapshot).await?;
+        self.checked_head = Some(head);
+        Ok(())
+    }
+
+    async fn restore_checked(&mut self, meta: &SnapshotMeta) -> Result<bool, BoxError> {
+        let Some(head) = self.checked_head.take() else { return Ok(false) };
+        self.restore_head(head, meta);
+
+        // After `false`, the node calls `restore` with the same backup.
+        let is_restored = self.inner.restore_checked(meta).await?;
+        if is_restored {
+            self.watch.checker.state_reached(self.watch.id.get(), meta.log_id);
+        }
+        Ok(is_restored)
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
@@ -418,28 +534,9 @@ impl StateMachine for WatchedMachine {
         meta: &SnapshotMeta,
         mut snapshot: ByteReader,
     ) -> Result<(), BoxError> {
-        let mut head = [0; HEAD_BYTES];
-        snapshot.read_exact(&mut head).await?;
-        check_readable(&head)?;
-        let mut head = &head[..];
-        // The release that wrote the snapshot follows.
-        (self.at, self.chain) = (head.get_u64_le(), head.get_u64_le());
-        if let Some(leases) = &mut self.leases {
-            let mut bytes = [0; Leases::BYTES];
-            snapshot.read_exact(&mut bytes).await?;
-            *leases = Leases::decode(&bytes);
-        }
-        snapshot.read_exact(&mut vec![0; self.watch.state_bytes]).await?;
-        let Watch { checker, id, .. } = &self.watch;
-        if meta.system.is_empty() {
-            // A backup, which replaces a newer state at this position of the log.
-            self.chain = checker.replaced(id.get(), self.at, self.chain, meta.log_id);
-            self.at = meta.log_id.index;
-            self.leases.iter_mut().for_each(|leases| leases.restored(meta.log_id, checker));
-        } else {
-            checker.restored(id.get(), self.at, self.chain, meta.log_id);
-        }
-        self.real.iter().for_each(|real| real.may_reach(meta.log_id, (self.at, self.chain)));
+        let head = self.read_head(&mut snapshot).await?;
+        self.restore_head(head, meta);
+
         let situation = match self.database() {
             Some(_) => "a server crashed while it restored a database",
             None => "a server crashed while it restored a snapshot",
@@ -449,6 +546,8 @@ impl StateMachine for WatchedMachine {
         if restored.is_ok() || self.database().is_none() {
             self.store(meta.log_id, None);
         }
+
+        let Watch { checker, id, .. } = &self.watch;
         checker.busy(id.get(), None);
         checker.state_reached(id.get(), meta.log_id);
         restored
@@ -471,6 +570,7 @@ struct WatchedSnapshot {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default would hide the method of `inner`")]
 impl Snapshot for WatchedSnapshot {
     async fn size(&mut self) -> Result<Option<u64>, BoxError> {
         if let Some(head) = self.real_head {

@@ -171,6 +171,36 @@ fn order_of_a_hash_set_is_no_difference() {
     assert_eq!(summary.seeds, 2);
 }
 
+#[test]
+fn servers_without_a_caller_skip_some_responses() {
+    static APPLIED: AtomicU64 = AtomicU64::new(0);
+    static ENCODED: AtomicU64 = AtomicU64::new(0);
+
+    #[derive(Clone, Debug, Deserialize, PartialEq)]
+    struct Receipt(u8);
+    impl Serialize for Receipt {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            ENCODED.fetch_add(1, Ordering::Relaxed);
+            serializer.serialize_u8(self.0)
+        }
+    }
+
+    #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+    struct Last(u8);
+    impl State for Last {
+        type Command = u8;
+        type Response = Receipt;
+        fn apply(&mut self, _: LogId, value: u8) -> Receipt {
+            APPLIED.fetch_add(1, Ordering::Relaxed);
+            self.0 = value;
+            Receipt(value)
+        }
+    }
+
+    Simulation::new(Last(0), |rng| rng.u8(..)).run(0..6).unwrap();
+    assert!(ENCODED.load(Ordering::Relaxed) < APPLIED.load(Ordering::Relaxed));
+}
+
 fn seats<const DEFECT: u8>() -> Result<Summary, String> {
     let simulation =
         Simulation::new(faulty_seats::Seats::<DEFECT>::default(), faulty_seats::command);

@@ -94,10 +94,25 @@ impl Cluster {
             responses: Responses::new(&self.options),
         };
         let leases = (self.options.lease_every > 0).then(Leases::default);
-        let has_companion = self.options.has_companion(watch.release);
+
+        // A user's companion takes the place of the simulator's.
+        let user_companion = inner.companion();
+        let has_companion = user_companion.is_none() && self.options.has_companion(watch.release);
         let companion = has_companion.then(|| WatchedCompanion::new(&watch));
-        let real = self.real_database(n);
-        WatchedMachine { inner, watch, at: 0, chain: 0, leases, durable, real, companion }
+
+        WatchedMachine {
+            inner,
+            is_from_user: self.workload.is_some(),
+            watch,
+            at: 0,
+            chain: 0,
+            leases,
+            durable,
+            real: self.real_database(n),
+            companion,
+            user_companion,
+            checked_head: None,
+        }
     }
 
     /// Opens the stores of a server.

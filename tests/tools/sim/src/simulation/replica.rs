@@ -12,11 +12,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::io::{AsyncWrite, AsyncWriteExt as _};
-use kontiki::runtime::ByteReader;
-use kontiki::storage::SnapshotMeta;
+use kontiki::runtime::Runtime;
 use kontiki::typed::{self, Input, Shared};
+use kontiki::wrapper::{self, Apply, Restore, Wrapper};
 use kontiki::{
-    BoxError, Chain, Command, LogId, LogTime, Membership, Snapshot, State, StateMachine,
+    BoxError, BoxResult, Chain, Command, Decoder, LogId, LogTime, Membership, Snapshot, State,
+    StateMachine,
 };
 use kontiki_values::{excerpt, of_values, readable, shorten};
 use serde::Serialize;
@@ -34,8 +35,10 @@ pub(super) struct Replicas<S: State> {
 }
 
 struct Results<S> {
-    /// The state after each command and its response, by index.
-    applied: BTreeMap<u64, (S, Bytes)>,
+    /// The state after each command, by index.
+    applied: BTreeMap<u64, S>,
+    /// The first response to each command, by index. Servers without a caller may return none.
+    responses: BTreeMap<u64, Bytes>,
     /// The state after each deadline and membership change, by index.
     notified: BTreeMap<u64, S>,
     jumps: Jumps,
@@ -63,8 +66,15 @@ where
     S::Response: Debug + PartialEq,
 {
     pub(super) fn new(simulation: Simulation<S>) -> Self {
-        let (applied, notified, jumps, now, term, record) = Default::default();
-        let results = Results { applied, notified, jumps, now, term, record };
+        let results = Results {
+            applied: BTreeMap::new(),
+            responses: BTreeMap::new(),
+            notified: BTreeMap::new(),
+            jumps: Jumps::default(),
+            now: LogTime::default(),
+            term: 0,
+            record: Record::default(),
+        };
         let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
         let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
         replicas.lock().record.problem = initial.err();
@@ -117,34 +127,54 @@ where
         }
     }
 
-    fn check_applied(
-        &self,
-        at: LogId,
-        now: LogTime,
-        state: &S,
-        response: &Bytes,
-    ) -> Result<(), String> {
+    /// Checks the state after a command, which was applied at the time `now`.
+    fn check_applied(&self, at: LogId, now: LogTime, state: &S) -> Result<(), String> {
         let mut results = self.lock();
-        let Some((first, first_response)) = results.applied.get(&at.index) else {
-            results.applied.insert(at.index, (state.clone(), response.clone()));
+        let Some(first) = results.applied.get(&at.index) else {
+            // This server is the first, so its state is the one that the others must reach.
+            results.applied.insert(at.index, state.clone());
             results.jumps.after_command(at.index, now, state.next_deadline());
-            (results.now, results.term) = (now, at.term);
-            self.check_invariants(state, &format!("after command {at}"))?;
-            return decode::<S>(at, response).map(drop);
+            results.now = now;
+            results.term = at.term;
+            return self.check_invariants(state, &format!("after command {at}"));
         };
-        let difference = if state != first {
-            format!("states after command {at}: {}", difference(state, first))
-        } else if response == first_response {
+        if state == first {
             return Ok(());
-        } else {
-            let (own, first) = (decode::<S>(at, response)?, decode::<S>(at, first_response)?);
-            if own == first {
-                return Ok(());
-            }
-            format!("responses to command {at}: {}", difference(&own, &first))
-        };
+        }
+
+        let difference = difference(state, first);
         results.end_commands_at(at);
-        Err(format!("two servers have different {difference}; {NOT_DETERMINISTIC}"))
+        Err(format!(
+            "two servers have different states after command {at}: {difference}; \
+             {NOT_DETERMINISTIC}"
+        ))
+    }
+
+    /// Checks the response to a command. Returns the response of the first server, because the
+    /// simulator compares bytes, and equal responses may have different encodings.
+    fn check_response(&self, at: LogId, response: &Bytes) -> Result<Bytes, String> {
+        let mut results = self.lock();
+        let Some(first) = results.responses.get(&at.index).cloned() else {
+            results.responses.insert(at.index, response.clone());
+            decode::<S>(at, response)?;
+            return Ok(response.clone());
+        };
+        if *response == first {
+            return Ok(first);
+        }
+
+        let value = decode::<S>(at, response)?;
+        let first_value = decode::<S>(at, &first)?;
+        if value == first_value {
+            return Ok(first);
+        }
+
+        let difference = difference(&value, &first_value);
+        results.end_commands_at(at);
+        Err(format!(
+            "two servers have different responses to command {at}: {difference}; \
+             {NOT_DETERMINISTIC}"
+        ))
     }
 
     /// Checks the state after a call of `expire` at the time `now`.
@@ -224,7 +254,7 @@ where
 impl<S> Results<S> {
     /// Returns the last state up to `index`, and its position. `None` is the initial state.
     fn state_at(&self, index: u64) -> (u64, Option<&S>) {
-        let command = self.applied.range(..=index).next_back().map(|(at, one)| (at, &one.0));
+        let command = self.applied.range(..=index).next_back();
         let both = command.into_iter().chain(self.notified.range(..=index).next_back());
         both.max_by_key(|(at, _)| **at).map_or((0, None), |(at, state)| (*at, Some(state)))
     }
@@ -244,7 +274,7 @@ where
 {
     fn machine(&self) -> Box<dyn StateMachine> {
         let (inner, state) = typed::machine(self.simulation.initial.clone());
-        Box::new(Replica { inner, state, all: self.clone(), offset: Duration::ZERO })
+        wrapper::machine(Replica { state, replicas: self.clone(), offset: Duration::ZERO }, inner)
     }
 
     fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
@@ -257,85 +287,142 @@ where
     }
 }
 
-/// The state machine of one server. It has no decoder, because the commands in the log begin with a
-/// number of the simulator.
+/// Wraps the state machine of one server, and compares its state with those of the others.
 struct Replica<S: State> {
-    inner: Box<dyn StateMachine>,
     state: Shared<S>,
-    all: Replicas<S>,
-    /// The time by which the clock of the state is ahead of that of the log.
+    replicas: Replicas<S>,
+    /// The time by which the clock of the state is ahead of the clock of the log.
     offset: Duration,
 }
 
-#[async_trait]
-impl<S> StateMachine for Replica<S>
+impl<S> Replica<S>
 where
     S: State + Debug + PartialEq,
     S::Response: Debug + PartialEq,
 {
-    /// Returns the response of the first server, because the simulator compares their bytes, and
-    /// equal responses may have different encodings.
-    async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
-        let Self { inner, state, all, offset } = self;
-        let mut responses = Vec::with_capacity(commands.len());
-        for command in commands {
-            let (at, now) = (command.log_id, LogTime::now() + *offset);
-            all.begin(&command);
-            let apply = async {
-                let applied = at_time(now, inner.apply(vec![command])).await;
-                let applied =
-                    applied.map_err(|error| format!("command {at} failed: {}", Chain(&*error)))?;
-                state.read(|state| all.check_applied(at, now, state, &applied[0]))
-            };
-            all.watch(|| format!("command {at}"), apply).await?;
-            let results = all.lock();
-            responses.push(results.applied[&at.index].1.clone());
-            *offset = results.jumps.offset_at(at.index);
+    /// Forwards a call with a single command, and checks the result. Returns the response, if the
+    /// call needs one.
+    async fn apply_one(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        call: Apply,
+    ) -> BoxResult<Option<Bytes>> {
+        let Self { state, replicas, offset } = self;
+        let at = call.commands[0].log_id;
+        let now = LogTime::now() + *offset;
+        replicas.begin(&call.commands[0]);
+
+        let apply = async {
+            let responses = at_time(now, call.forward(inner))
+                .await
+                .map_err(|error| format!("command {at} failed: {}", Chain(&*error)))?;
+            state.read(|state| replicas.check_applied(at, now, state))?;
+            match responses {
+                Some(responses) => replicas.check_response(at, &responses[0]).map(Some),
+                None => Ok(None),
+            }
+        };
+        let response = replicas.watch(|| format!("command {at}"), apply).await?;
+
+        *offset = replicas.lock().jumps.offset_at(at.index);
+        Ok(response)
+    }
+}
+
+#[async_trait]
+impl<S> Wrapper for Replica<S>
+where
+    S: State + Debug + PartialEq,
+    S::Response: Debug + PartialEq,
+{
+    /// Withholds the runtime, which the user's state never sees. An attached state machine begins
+    /// with JSON, but the clients of a simulation use [`State::FORMAT`] from their first command.
+    fn attach(&mut self, _: &mut dyn StateMachine, _: Arc<dyn Runtime>) {}
+
+    /// Hides the decoder, with which a node would only reject what cannot be decoded. The same
+    /// code runs in `apply` and `restore`, where an error fails the simulation.
+    fn decoder(&self, _: &dyn StateMachine) -> Option<Arc<dyn Decoder>> {
+        None
+    }
+
+    /// Applies the commands one by one, so that the state is checked after each.
+    async fn apply(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        mut call: Apply,
+    ) -> BoxResult<Option<Vec<Bytes>>> {
+        let mut responses = Vec::new();
+        while !call.commands.is_empty() {
+            let rest = call.split_off(1);
+            if let Some(response) = self.apply_one(inner, call).await? {
+                responses.push(response);
+            }
+            call = rest;
         }
-        Ok(responses)
+        Ok(call.needs_responses().then_some(responses))
     }
 
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.inner.next_deadline().map(|deadline| without_offset(deadline, self.offset))
+    fn next_deadline(&self, inner: &dyn StateMachine) -> Option<LogTime> {
+        inner.next_deadline().map(|deadline| without_offset(deadline, self.offset))
     }
 
-    async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
-        let Self { inner, state, all, offset } = self;
+    async fn expire(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        at: LogId,
+        now: LogTime,
+    ) -> BoxResult<()> {
+        let Self { state, replicas, offset } = self;
         let now = now + *offset;
         let call = async {
-            let expired = at_time(now, inner.expire(at, now)).await;
-            expired.map_err(|error| Chain(&*error).to_string())?;
-            state.read(|state| all.check_expired(at, now, state))
+            at_time(now, inner.expire(at, now)).await.map_err(error_text)?;
+            state.read(|state| replicas.check_expired(at, now, state))
         };
-        all.watch(|| format!("`expire` at {at}"), call).await
+        replicas.watch(|| format!("`expire` at {at}"), call).await
     }
 
-    async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
-        let Self { inner, state, all, .. } = self;
+    async fn membership_changed(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        at: LogId,
+        membership: &Membership,
+    ) -> BoxResult<()> {
+        let Self { state, replicas, .. } = self;
         let call = async {
-            inner.membership_changed(at, new).await.map_err(|error| Chain(&*error).to_string())?;
-            state.read(|state| all.check_notified(at, "membership_changed", state))
+            inner.membership_changed(at, membership).await.map_err(error_text)?;
+            state.read(|state| replicas.check_notified(at, "membership_changed", state))
         };
-        all.watch(|| format!("`membership_changed` at {at}"), call).await
+        replicas.watch(|| format!("`membership_changed` at {at}"), call).await
     }
 
     /// Encodes the state at once, because a node only logs a snapshot that fails.
-    async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        let (Self { inner, all, .. }, mut bytes) = (self, Vec::new());
-        let write = async { inner.snapshot().await?.write_to(&mut bytes).await };
-        let write = write.map(|result| result.map_err(|error| Chain(&*error).to_string()));
-        all.watch(|| "encoding the state".to_owned(), write).await?;
+    async fn snapshot(&mut self, inner: &mut dyn StateMachine) -> BoxResult<Box<dyn Snapshot>> {
+        let mut bytes = Vec::new();
+        let write = async {
+            let snapshot = inner.snapshot().await.map_err(error_text)?;
+            snapshot.write_to(&mut bytes).await.map_err(error_text)
+        };
+        self.replicas.watch(|| "encoding the state".to_owned(), write).await?;
         Ok(Box::new(Encoded(bytes)))
     }
 
-    async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
-        let Self { inner, state, all, offset } = self;
-        *offset = all.lock().jumps.offset_at(meta.log_id.index);
+    async fn restore(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        call: Restore<'_>,
+    ) -> BoxResult<bool> {
+        let Self { state, replicas, offset } = self;
+        let at = call.meta.log_id;
+        *offset = replicas.lock().jumps.offset_at(at.index);
+
         let restore = async {
-            inner.restore(meta, from).await.map_err(|error| Chain(&*error).to_string())?;
-            state.read(|state| all.check_restored(meta.log_id, state))
+            let is_restored = call.forward(inner).await.map_err(error_text)?;
+            if is_restored {
+                state.read(|state| replicas.check_restored(at, state))?;
+            }
+            Ok(is_restored)
         };
-        all.watch(|| "decoding the state".to_owned(), restore).await
+        replicas.watch(|| "decoding the state".to_owned(), restore).await
     }
 }
 
@@ -354,6 +441,10 @@ impl Snapshot for Encoded {
 /// Names the field in which two different values differ.
 fn difference<T: Debug + DeserializeOwned + PartialEq + Serialize>(own: &T, first: &T) -> String {
     of_values(own, first).unwrap_or_else(|| "a NaN is not equal to itself".to_owned())
+}
+
+fn error_text(error: BoxError) -> String {
+    Chain(&*error).to_string()
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
