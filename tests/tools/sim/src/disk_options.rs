@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::options::{DiskKind, Kind, Options};
-use crate::random::{Stream, stream};
+use crate::random::{Stream, one_in, stream};
 
-/// Only scrubbing also applies to stores of objects.
+/// The options of simulated files. Only scrubbing also applies to stores of objects.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[non_exhaustive]
 #[serde(default)]
@@ -23,15 +23,18 @@ pub struct DiskOptions {
 }
 
 impl Options {
+    /// Draws the options of the disks, and adapts the sizes of commands and segments to them.
     pub(crate) fn draw_disks(&mut self) {
         let mut rng = stream(self.seed, Stream::Disks);
         self.disks = DiskOptions {
-            is_small: rng.u8(..4) == 0,
-            fsync_watermark: rng.u8(..4) == 0,
-            scrub_timeouts: if rng.u8(..4) == 0 || self.has(Kind::BitFlip) { 10 } else { 0 },
-            has_lookalikes: rng.u8(..3) == 0,
-            has_old_logs: rng.u8(..3) == 0,
+            is_small: one_in(&mut rng, 4),
+            fsync_watermark: one_in(&mut rng, 4),
+            scrub_timeouts: if one_in(&mut rng, 4) || self.has(Kind::BitFlip) { 10 } else { 0 },
+            has_lookalikes: one_in(&mut rng, 3),
+            has_old_logs: one_in(&mut rng, 3),
         };
+
+        // Larger commands need simulated files, and links without a bandwidth limit.
         if self.disk != DiskKind::Bytes || self.bytes_per_second > 0 {
             return;
         }
@@ -40,16 +43,18 @@ impl Options {
         }
         if self.disks.is_small {
             self.command_bytes = 2_000;
-            if self.snapshot_after == 0 || !self.database && rng.bool() {
+            if self.snapshot_after == 0 || (!self.database && rng.bool()) {
                 self.snapshot_after = 1_000;
             }
-        } else if self.is_fast()
-            && self.queue_bytes > 1 << 20
-            && self.groups == 0
-            && rng.u8(..4) == 0
-        {
+            return;
+        }
+
+        let permits_large_commands =
+            self.is_fast() && self.queue_bytes > 1 << 20 && self.groups == 0;
+        if permits_large_commands && one_in(&mut rng, 4) {
             // From this length on, segments are fsynced in steps, and kept for reuse.
-            (self.segment_bytes, self.command_bytes) = (1 << 20, 20_000 / self.burst);
+            self.segment_bytes = 1 << 20;
+            self.command_bytes = 20_000 / self.burst;
         }
     }
 
@@ -65,6 +70,7 @@ impl Options {
 
     /// Returns whether a server may lack space for its log.
     pub(crate) fn has_full_disks(&self) -> bool {
-        self.volume_bytes().is_some() || self.disk == DiskKind::Bytes && self.has(Kind::DiskFailure)
+        self.volume_bytes().is_some()
+            || (self.disk == DiskKind::Bytes && self.has(Kind::DiskFailure))
     }
 }

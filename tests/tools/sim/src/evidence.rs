@@ -40,14 +40,17 @@ impl Cluster {
 
     /// Tells servers three times that `n` is gone, whether it is or not.
     pub(crate) fn report_gone(&self, n: u64, receivers: impl Iterator<Item = u64>) {
-        let (id, max_delay) = (self.id(n), self.options.delay_us.max(1));
+        let id = self.id(n);
+        let max_delay = self.options.delay_us.max(1);
         for inbox in receivers.filter_map(|server| self.links.inboxes.get(server)) {
             let clock = self.sim.process(0);
             spawn(&self.sim.process(0), async move {
                 for _ in 0..3 {
                     let delay = Duration::from_micros(clock.random() % max_delay);
                     clock.timer(clock.now() + delay).await;
-                    inbox.upgrade().into_iter().for_each(|inbox| inbox.gone(id));
+                    if let Some(inbox) = inbox.upgrade() {
+                        inbox.gone(id);
+                    }
                 }
             });
         }
@@ -58,9 +61,11 @@ impl Cluster {
 pub(crate) fn draw(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Evidence);
     let is_possible = options.has(Kind::Message) || options.has(Kind::Partition);
-    let most = 1 + options.faults_ms / options.fault_every_ms.max(1);
-    let count = if is_possible && rng.bool() { rng.u64(1..=most) } else { 0 };
-    let draw_one = |_| {
+    let max_count = 1 + options.faults_ms / options.fault_every_ms.max(1);
+    let count = if is_possible && rng.bool() { rng.u64(1..=max_count) } else { 0 };
+
+    let mut faults = Vec::new();
+    for _ in 0..count {
         let about = match rng.u8(..4) {
             0 => Target::Server(rng.u64(options.servers())),
             _ => Target::Leader,
@@ -69,7 +74,7 @@ pub(crate) fn draw(options: &Options) -> Vec<Timed> {
         let cuts = options.has(Kind::Partition) && rng.bool();
         let cut_ms = if cuts { rng.u64(..3 * options.election_ms()) } else { 0 };
         let fault = Fault::FalseEvidence { about, servers, cut_ms };
-        Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault }
-    };
-    (0..count).map(draw_one).collect()
+        faults.push(Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault });
+    }
+    faults
 }

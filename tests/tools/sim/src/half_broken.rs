@@ -1,10 +1,11 @@
 //! Faults with which a server is half alive, and which last while an operator acts.
 
+use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use crate::options::{DiskKind, Kind, Options};
 use crate::plan::{Fault, Target, Timed};
-use crate::random::{Stream, stream};
+use crate::random::{Stream, one_in, stream};
 
 /// What is broken.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -45,22 +46,32 @@ pub struct HalfBroken {
 /// Draws such a fault for a quarter of the runs that have a fitting kind of faults.
 pub(crate) fn draw(options: &Options) -> Option<Timed> {
     let mut rng = stream(options.seed, Stream::HalfBroken);
-    let has_kind = |(_, kind): &(Defect, Kind)| {
-        options.has(*kind) && (*kind != Kind::DiskFailure || options.disk == DiskKind::Bytes)
-    };
-    let (defect, kind) = rng.choice(DEFECTS.into_iter().filter(has_kind).collect::<Vec<_>>())?;
-    let [victim, stops] = [(); 2].map(|()| match rng.u8(..3) {
-        0 => Target::Leader,
-        _ => Target::Server(rng.u64(1..=options.voters)),
+    let mut possible = DEFECTS.to_vec();
+    possible.retain(|&(_, kind)| {
+        let needs_files = kind == Kind::DiskFailure;
+        options.has(kind) && (!needs_files || options.disk == DiskKind::Bytes)
     });
+    let (defect, kind) = rng.choice(possible)?;
+
+    let victim = draw_target(options, &mut rng);
+    let stops = draw_target(options, &mut rng);
+    let affects_all = kind != Kind::Partition && one_in(&mut rng, 3);
     let fault = Fault::HalfBroken(HalfBroken {
         defect,
-        victim: (kind == Kind::Partition || rng.u8(..3) > 0).then_some(victim),
+        victim: if affects_all { None } else { Some(victim) },
         is_idle: rng.bool(),
         stops,
         removes: options.has(Kind::Membership) && options.groups == 0 && rng.bool(),
     });
-    (rng.u8(..4) == 0).then(|| Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault })
+
+    if !one_in(&mut rng, 4) {
+        return None;
+    }
+    Some(Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault })
+}
+
+fn draw_target(options: &Options, rng: &mut Rng) -> Target {
+    if one_in(rng, 3) { Target::Leader } else { Target::Server(rng.u64(1..=options.voters)) }
 }
 
 const DEFECTS: [(Defect, Kind); 7] = [

@@ -195,11 +195,13 @@ pub struct Options {
 }
 
 impl Default for Options {
-    #[rustfmt::skip]
     fn default() -> Self {
         Self {
-            seed: 0, voters: 3, spares: 0,
-            groups: 0, has_small_groups: false,
+            seed: 0,
+            voters: 3,
+            spares: 0,
+            groups: 0,
+            has_small_groups: false,
             has_list: false,
             clients: 4,
             keys: 4,
@@ -208,7 +210,8 @@ impl Default for Options {
             unit_commands: 0,
             drops_calls: false,
             faults_ms: 60_000,
-            disk: DiskKind::Objects, disks: DiskOptions::default(),
+            disk: DiskKind::Objects,
+            disks: DiskOptions::default(),
             network: NetworkKind::Messages,
             http: false,
             tick_ms: 50,
@@ -219,7 +222,8 @@ impl Default for Options {
             trailing: 10,
             snapshot_ms: 0,
             durable_state: false,
-            database: false, companions: false,
+            database: false,
+            companions: false,
             read_us: 0,
             segment_bytes: 64 << 10,
             appends_in_flight: 256,
@@ -235,7 +239,9 @@ impl Default for Options {
             lease_every: 0,
             max_lease_ms: 25_000,
             compare_states: false,
-            lease_reads: false, fast_elections: false, drains: false,
+            lease_reads: false,
+            fast_elections: false,
+            drains: false,
             priorities: false,
             min_quorum: None,
             sessions: None,
@@ -262,8 +268,12 @@ impl Default for Options {
             kinds: BTreeSet::new(),
             trials: BTreeSet::new(),
             is_overloaded: false,
-            is_short: false, lost_disks: None, witness: false, canary: false,
-            store_fault_percent: 0, store_ignores_conditions: false,
+            is_short: false,
+            lost_disks: None,
+            witness: false,
+            canary: false,
+            store_fault_percent: 0,
+            store_ignores_conditions: false,
         }
     }
 }
@@ -317,8 +327,11 @@ impl Options {
             self.lost_disks = None;
         }
         if kinds.contains(&Kind::Message) {
-            (self.loss_ppm, self.duplication_ppm) = (0, 0);
-            (self.misdelivery_ppm, self.echo_ppm, self.flips_ppm) = (0, 0, 0);
+            self.loss_ppm = 0;
+            self.duplication_ppm = 0;
+            self.misdelivery_ppm = 0;
+            self.echo_ppm = 0;
+            self.flips_ppm = 0;
         }
     }
 
@@ -393,12 +406,19 @@ impl Options {
 
     /// Returns the version of kontiki's data that a release supports.
     pub(crate) fn kontiki_version(&self, release: u32) -> u32 {
+        if !self.batches {
+            return 1;
+        }
+        if !self.has(Kind::Upgrade) {
+            return witness::VERSION;
+        }
+
+        // Release 2 is one version short of a feature of the run, so that an upgrade activates it.
         match release {
-            _ if !self.batches => 1,
-            1 if self.has(Kind::Upgrade) => 1,
-            2 if self.has(Kind::Upgrade) && self.lease_every > 0 => 2,
-            2 if self.has(Kind::Upgrade) && self.database => 3,
-            2 if self.has(Kind::Upgrade) && self.witness => 5,
+            1 => 1,
+            2 if self.lease_every > 0 => 2,
+            2 if self.database => 3,
+            2 if self.witness => 5,
             _ => witness::VERSION,
         }
     }
@@ -414,60 +434,83 @@ impl Options {
         self.companions && self.batches && (release == NEWEST_RELEASE || !self.has(Kind::Upgrade))
     }
 
+    /// Returns the configuration that all servers of the run share.
     pub(crate) fn config(&self) -> Config {
         let mut config = Config::default();
+        self.configure_timing(&mut config);
+        self.configure_storage(&mut config);
+        self.configure_queues(&mut config);
+        self.configure_features(&mut config);
+        config
+    }
+
+    fn configure_timing(&self, config: &mut Config) {
+        let heartbeat_ticks = u32::try_from(self.election_ticks / 10).unwrap_or(1).max(1);
         config.tick = Duration::from_millis(self.tick_ms);
-        config.heartbeat_interval =
-            config.tick * u32::try_from(self.election_ticks / 10).unwrap_or(1).max(1);
+        config.heartbeat_interval = config.tick * heartbeat_ticks;
         config.election_timeout = self.election_timeout();
         config.request_timeout = 5 * self.election_timeout();
+        config.check_witness_every = witness::CHECK * self.election_timeout();
+
+        if self.compare_states {
+            config.compare_states_every = 20 * self.election_timeout();
+        }
+        if self.has(Kind::Application) {
+            config.apply_stall_timeout = 2 * self.election_timeout();
+        }
+    }
+
+    fn configure_storage(&self, config: &mut Config) {
         if !self.snapshot_by_cost || self.snapshot_after == 0 {
             config.snapshot_after_entries = self.snapshot_after;
         }
         config.snapshot_after_time = Duration::from_millis(self.snapshot_after_ms);
-        config.trailing_entries = self.trailing;
         config.min_snapshot_interval = Duration::ZERO;
+        config.snapshots_to_keep = self.snapshots_to_keep;
+
+        config.trailing_entries = self.trailing;
+        if self.database && !self.has(Kind::Upgrade) {
+            // Only checkpoints let a transfer exceed this limit.
+            config.max_trailing_bytes = 200 * self.trailing;
+        } else {
+            config.max_log_bytes = self.max_log_bytes;
+        }
+
         config.fsync_watermark = self.disks.fsync_watermark && self.disk == DiskKind::Bytes;
         if self.disks.scrub_timeouts > 0 {
             config.scrub_every = self.disks.scrub_timeouts * self.election_timeout();
         }
+    }
+
+    fn configure_queues(&self, config: &mut Config) {
         config.max_inflight_appends = self.appends_in_flight;
         config.max_append_bytes = self.append_bytes;
         config.max_log_cache_bytes = self.cache_bytes;
         config.max_pending_requests = self.waiting_requests;
         config.max_inbound_messages = self.inbound_messages;
         config.max_pending_bytes = self.waiting_bytes;
+
         if self.waiting_bytes < config.max_command_bytes || self.bytes_per_second > 0 {
-            // The amount of data that is sent at once depends on the longest command.
+            // The amount of data that is sent at once depends on the largest command.
             config.max_command_bytes = self.command_bytes + MAX_COMMAND_BYTES;
         }
-        if self.compare_states {
-            config.compare_states_every = 20 * self.election_timeout();
-        }
-        config.snapshots_to_keep = self.snapshots_to_keep;
-        config.max_log_bytes = self.max_log_bytes;
-        if self.has(Kind::Application) {
-            config.apply_stall_timeout = 2 * self.election_timeout();
-        }
+    }
+
+    fn configure_features(&self, config: &mut Config) {
         config.kontiki_version = self.kontiki_version(NEWEST_RELEASE);
-        if self.database && !self.has(Kind::Upgrade) {
-            // Only marks let a transfer exceed this limit.
-            config.max_trailing_bytes = 200 * self.trailing;
-            config.max_log_bytes = Config::default().max_log_bytes;
-        }
-        // Otherwise, an operator replaces the servers that have lost their data.
-        config.replace_lost_after =
-            self.lost_disks.map_or(Duration::ZERO, |_| self.replace_lost_after());
-        config.check_witness_every = witness::CHECK * self.election_timeout();
         config.lease_reads = self.lease_reads;
         config.fast_elections = self.fast_elections;
         config.exactly_once = self.sessions.is_some();
         config.sessions = self.sessions.map(SessionLimits::from).unwrap_or_default();
-        config.join_policy = JoinPolicy::new().with_approval(|member| member.name != UNKNOWN_NAME);
-        if self.has_join_secret {
-            config.join_policy = config.join_policy.with_secret(JOIN_SECRET);
-        }
-        config
+        config.replace_lost_after = match self.lost_disks {
+            Some(_) => self.replace_lost_after(),
+            // An operator replaces the servers that have lost their data.
+            None => Duration::ZERO,
+        };
+
+        let policy = JoinPolicy::new().with_approval(|member| member.name != UNKNOWN_NAME);
+        config.join_policy =
+            if self.has_join_secret { policy.with_secret(JOIN_SECRET) } else { policy };
     }
 }
 

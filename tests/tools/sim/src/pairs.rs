@@ -28,16 +28,17 @@ enum Feature {
 impl Pair {
     /// Returns all pairs.
     pub fn all() -> impl Iterator<Item = Self> {
-        let of = |(feature, kinds): (Feature, &'static [Kind])| {
+        let pairs_of = |(feature, kinds): (Feature, &'static [Kind])| {
             kinds.iter().map(move |&kind| Self(feature, kind))
         };
-        PAIRS.into_iter().flat_map(of)
+        PAIRS.into_iter().flat_map(pairs_of)
     }
 
     /// Returns whether a run has this feature and this kind of fault.
     #[must_use]
     pub fn is_in(self, options: &Options) -> bool {
-        self.0.is_on(options) && options.has(self.1)
+        let Self(feature, kind) = self;
+        feature.is_on(options) && options.has(kind)
     }
 
     pub(crate) fn draw(rng: &mut Rng) -> Self {
@@ -47,12 +48,13 @@ impl Pair {
 
     /// Switches off all other faults, and makes this one frequent.
     pub(crate) fn select(self, options: &mut Options, rng: &mut Rng) {
+        let Self(feature, kind) = self;
         options.switch_off(&Kind::ALL);
-        options.kinds.insert(self.1);
+        options.kinds.insert(kind);
         options.voters = options.voters.max(3);
         options.fault_every_ms = 1_500;
         options.faults_ms = options.faults_ms.min(60_000);
-        self.0.switch_on(options, rng);
+        feature.switch_on(options, rng);
     }
 }
 
@@ -87,14 +89,22 @@ impl Feature {
             Self::ExactlyOnce => options.sessions = Some(SessionOptions::draw_limits(rng)),
             Self::LargeSnapshots => {
                 options.state_bytes = LARGE;
-                (options.bytes_per_second, options.queue_bytes) = (1_000_000, 1_000_000);
+                options.bytes_per_second = 1_000_000;
+                options.queue_bytes = 1_000_000;
                 options.append_bytes = options.append_bytes.clamp(1_000, 250_000);
-                (options.snapshot_after, options.trailing) = (rng.u64(5..50), rng.u64(0..10));
+                options.snapshot_after = rng.u64(5..50);
+                options.trailing = rng.u64(0..10);
             }
             Self::Leases => options.lease_reads = true,
-            Self::Restarts => _ = options.kinds.insert(Kind::Restart),
-            Self::Restorations => _ = options.kinds.insert(Kind::Restore),
-            Self::Upgrades => _ = options.kinds.insert(Kind::Upgrade),
+            Self::Restarts => {
+                options.kinds.insert(Kind::Restart);
+            }
+            Self::Restorations => {
+                options.kinds.insert(Kind::Restore);
+            }
+            Self::Upgrades => {
+                options.kinds.insert(Kind::Upgrade);
+            }
         }
     }
 }

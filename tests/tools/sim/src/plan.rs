@@ -12,7 +12,7 @@ use crate::features::plugins;
 use crate::features::witness::WitnessFault;
 use crate::half_broken::{self, HalfBroken};
 use crate::options::{DiskKind, Kind, NetworkKind, Options};
-use crate::random::{Stream, stream};
+use crate::random::{Stream, one_in, pick, stream};
 use crate::releases::NEWEST_RELEASE;
 
 /// The faults of a run, in order of time.
@@ -290,12 +290,16 @@ impl Plan {
         faults.extend(half_broken::draw(options));
         faults.extend(evidence::draw(options));
         faults.extend(draw_image(options));
-        faults.extend(plugins(options).into_iter().flat_map(|one| (one.draw_faults)(options)));
+        for plugin in plugins(options) {
+            faults.extend((plugin.draw_faults)(options));
+        }
+
         faults.sort_by_key(|timed| timed.at_ms);
         Self { faults }
     }
 }
 
+/// Draws one or two faults for each interval of `fault_every_ms`, at random times.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Plan);
     let kinds: Vec<Kind> =
@@ -303,60 +307,71 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     if kinds.is_empty() {
         return Vec::new();
     }
-    let least = options.faults_ms / options.fault_every_ms.max(1);
-    let count = least + rng.u64(..=least);
-    let draw_one = |_| {
-        let kind = kinds[rng.usize(..kinds.len())];
+
+    let min_count = options.faults_ms / options.fault_every_ms.max(1);
+    let count = min_count + rng.u64(..=min_count);
+
+    let mut faults = Vec::new();
+    for _ in 0..count {
+        let kind = pick(&mut rng, &kinds);
         let at_ms = rng.u64(..options.faults_ms);
         let mut fault = draw(kind, options, &mut rng);
         if let Fault::Restore { after_ms, .. } = &mut fault {
             // The healed cluster does not wait long for operators.
             *after_ms = (*after_ms).min(options.faults_ms - at_ms + 5_000);
         }
-        Timed { at_ms, fault }
-    };
-    (0..count).map(draw_one).collect()
+        faults.push(Timed { at_ms, fault });
+    }
+    faults
 }
 
 /// Draws an image for half of the runs in which servers lose data. A third of the images are those
 /// of the first server in a new cluster.
 fn draw_image(options: &Options) -> Option<Timed> {
-    let (mut rng, end_ms) = (stream(options.seed, Stream::DiskImages), options.faults_ms.max(1));
+    let mut rng = stream(options.seed, Stream::DiskImages);
+    let end_ms = options.faults_ms.max(1);
     let (server, at_ms) = match rng.u8(..3) {
         0 => (1, 0),
         _ => (any_server(options, &mut rng), rng.u64(..end_ms)),
     };
     let fault = Fault::Image { server, after_ms: rng.u64(..end_ms - at_ms) };
-    (options.has(Kind::Wipe) && rng.bool()).then_some(Timed { at_ms, fault })
+
+    let has_image = options.has(Kind::Wipe) && rng.bool();
+    has_image.then_some(Timed { at_ms, fault })
 }
 
 /// Draws the moments from which one server stays off.
 fn draw_lasting_outages(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::LastingOutages);
     let count = if options.has(Kind::Crash) { rng.u8(..3) } else { 0 };
-    let draw_one = |_| {
-        let [target, old] = [(); 2].map(|()| match rng.bool() {
-            true => Target::Leader,
-            false => Target::Server(any_server(options, &mut rng)),
-        });
-        // A change takes a few round trips and writes.
-        let replaces = (old, rng.u64(..8 * options.delay_us + 5_000));
-        let replaces = Some(replaces).filter(|_| options.has(Kind::Membership) && rng.u8(..4) > 0);
+
+    let mut faults = Vec::new();
+    for _ in 0..count {
+        let target = any_target(options, &mut rng);
+        let replaced = any_target(options, &mut rng);
+        // A membership change takes a few round trips and writes.
+        let earlier_us = rng.u64(..8 * options.delay_us + 5_000);
+        let is_replacing = options.has(Kind::Membership) && !one_in(&mut rng, 4);
+        let replaces = is_replacing.then_some((replaced, earlier_us));
+
         let fault = match rng.u8(..3) {
             0 if !options.witness => Fault::FailForGood { server: any_server(options, &mut rng) },
             _ => Fault::StayOff { target, replaces },
         };
-        Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault }
-    };
-    (0..count).map(draw_one).collect()
+        faults.push(Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault });
+    }
+    faults
 }
 
 /// Draws faults that concern only one use of a disk.
 fn draw_rare_disk_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::RareDiskFaults);
     let count = if options.has(Kind::DiskFailure) { rng.u8(..6) } else { 0 };
-    let draw_one = |_| {
-        let (at_ms, server) = (rng.u64(..options.faults_ms), any_server(options, &mut rng));
+
+    let mut faults = Vec::new();
+    for _ in 0..count {
+        let at_ms = rng.u64(..options.faults_ms);
+        let server = any_server(options, &mut rng);
         let fault = match rng.u8(..4) {
             0 => Fault::SnapshotDamaged,
             1..=2 => {
@@ -365,51 +380,28 @@ fn draw_rare_disk_faults(options: &Options) -> Vec<Timed> {
             }
             _ => Fault::StateDiskFull { server, down_ms: draw_outage(&mut rng) },
         };
-        Timed { at_ms, fault }
-    };
-    (0..count).map(draw_one).collect()
+        faults.push(Timed { at_ms, fault });
+    }
+    faults
 }
 
+/// Draws one fault of this kind, with its server and its duration.
 fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
     let server = any_server(options, rng);
+
     // If faults are frequent, they are short, so that the cluster works in between.
     let is_frequent = options.fault_every_ms < 5_000;
-    let down_ms = draw_outage(rng) / if is_frequent { 10 } else { 1 };
-    let ms = 200 + rng.u64(..if is_frequent { 1_000 } else { 10_000 });
+    let divisor = if is_frequent { 10 } else { 1 };
+    let down_ms = draw_outage(rng) / divisor;
+    let ms = 200 + rng.u64(..10_000 / divisor);
+
     match kind {
         Kind::AimedCrash => aimed_crash(options, rng, server, down_ms),
         Kind::Application => application(rng, server, ms),
-        Kind::BitFlip => match rng.u8(..4) {
-            0 => Fault::Misdirected { server },
-            1 => Fault::FileVanishes { server },
-            2 => Fault::BitRot { server, must_heal: ms.is_multiple_of(2) },
-            _ => Fault::BitFlip { server },
-        },
-        Kind::Clock if rng.bool() => {
-            Fault::WallClock { server, ahead_ms: 10 * rng.i64(-3_600_000..3_600_000) }
-        }
-        Kind::Clock => {
-            let most = if rng.u8(..4) == 0 { 100_000 } else { 500 };
-            Fault::Drift { server, ppm: rng.i32(-most..=most) }
-        }
-        Kind::Crash => match rng.u8(..8) {
-            0 => Fault::CrashAll { down_ms },
-            1 => Fault::RollingRestart { pause_ms: rng.u64(10..3_000) },
-            2 => Fault::CrashLoop { server, times: rng.u64(2..6), period_ms: rng.u64(5..800) },
-            3..=4 => Fault::Crash { target: Target::Leader, down_ms },
-            _ => Fault::Crash { target: Target::Server(server), down_ms },
-        },
-        Kind::DiskFailure => match rng.u8(..3) {
-            0 if ms.is_multiple_of(2) => {
-                Fault::DiskNearlyFull { server, free_bytes: 50 * ms % 100_000, ms }
-            }
-            0 => Fault::DiskFull { server, ms },
-            1 => Fault::ReadFails { server, down_ms },
-            _ if ms.is_multiple_of(3) && options.disk == DiskKind::Bytes => {
-                Fault::DirectorySyncFails { server, down_ms }
-            }
-            _ => Fault::SyncFails { server, down_ms },
-        },
+        Kind::BitFlip => corruption(rng, server, ms),
+        Kind::Clock => clock(rng, server),
+        Kind::Crash => crash(rng, server, down_ms),
+        Kind::DiskFailure => disk_failure(options, rng, server, ms, down_ms),
         Kind::Membership => membership(options, rng, server),
         Kind::Message | Kind::Partition => partition(options, rng, server, ms),
         Kind::Pause => {
@@ -424,17 +416,11 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
             from: any_server(options, rng),
             to: server,
             // Some backups are old.
-            after_ms: if rng.u8(..4) == 0 { rng.u64(..60_000) } else { rng.u64(..5_000) },
+            after_ms: if one_in(rng, 4) { rng.u64(..60_000) } else { rng.u64(..5_000) },
         },
-        Kind::SlowDisk if rng.u8(..4) == 0 => Fault::DiskStuck { server, ms },
-        Kind::SlowDisk => Fault::SlowDisk { server, times: 1 << rng.u32(2..10), ms },
+        Kind::SlowDisk => slow_disk(rng, server, ms),
         Kind::Transfer => Fault::Transfer { via: any_server(options, rng), to: server },
-        Kind::Upgrade if rng.u8(..5) == 0 => Fault::HoldVersion { held: rng.bool() },
-        Kind::Upgrade => {
-            // Servers return to an old release less often than they are upgraded.
-            let release = rng.u32(1..=NEWEST_RELEASE).max(rng.u32(1..=NEWEST_RELEASE));
-            Fault::Upgrade { server, release }
-        }
+        Kind::Upgrade => upgrade(rng, server),
         Kind::Wipe => Fault::Wipe { server },
     }
 }
@@ -454,6 +440,47 @@ fn application(rng: &mut Rng, server: u64, ms: u64) -> Fault {
         0 => Fault::FailingCommand { panics: rng.bool(), ms },
         1 => Fault::HangingCommand { server, ms },
         _ => Fault::UnreadableState { ms: 2 * ms },
+    }
+}
+
+fn clock(rng: &mut Rng, server: u64) -> Fault {
+    if rng.bool() {
+        return Fault::WallClock { server, ahead_ms: 10 * rng.i64(-3_600_000..3_600_000) };
+    }
+    let max_ppm = if one_in(rng, 4) { 100_000 } else { 500 };
+    Fault::Drift { server, ppm: rng.i32(-max_ppm..=max_ppm) }
+}
+
+fn corruption(rng: &mut Rng, server: u64, ms: u64) -> Fault {
+    match rng.u8(..4) {
+        0 => Fault::Misdirected { server },
+        1 => Fault::FileVanishes { server },
+        2 => Fault::BitRot { server, must_heal: ms.is_multiple_of(2) },
+        _ => Fault::BitFlip { server },
+    }
+}
+
+fn crash(rng: &mut Rng, server: u64, down_ms: u64) -> Fault {
+    match rng.u8(..8) {
+        0 => Fault::CrashAll { down_ms },
+        1 => Fault::RollingRestart { pause_ms: rng.u64(10..3_000) },
+        2 => Fault::CrashLoop { server, times: rng.u64(2..6), period_ms: rng.u64(5..800) },
+        3..=4 => Fault::Crash { target: Target::Leader, down_ms },
+        _ => Fault::Crash { target: Target::Server(server), down_ms },
+    }
+}
+
+fn disk_failure(options: &Options, rng: &mut Rng, server: u64, ms: u64, down_ms: u64) -> Fault {
+    match rng.u8(..3) {
+        0 if ms.is_multiple_of(2) => {
+            Fault::DiskNearlyFull { server, free_bytes: 50 * ms % 100_000, ms }
+        }
+        0 => Fault::DiskFull { server, ms },
+        1 => Fault::ReadFails { server, down_ms },
+        _ if ms.is_multiple_of(3) && options.disk == DiskKind::Bytes => {
+            Fault::DirectorySyncFails { server, down_ms }
+        }
+        _ => Fault::SyncFails { server, down_ms },
     }
 }
 
@@ -480,9 +507,10 @@ fn partition(options: &Options, rng: &mut Rng, server: u64, ms: u64) -> Fault {
     // If there is only one server, isolate it from itself, which has no effect.
     let others: Vec<u64> = options.servers().filter(|&other| other != server).collect();
     let other = others.get(rng.usize(..others.len().max(1))).copied().unwrap_or(server);
+
     match rng.u8(..13) {
         11..=12 => {
-            let effect = Effect::ALL[rng.usize(..Effect::ALL.len())];
+            let effect = pick(rng, &Effect::ALL);
             Fault::AtMessage { count: rng.u64(1..100), effect, ms }
         }
         9..=10 => Fault::IsolateAfter { server, moment: any_moment(options, rng), ms },
@@ -493,9 +521,29 @@ fn partition(options: &Options, rng: &mut Rng, server: u64, ms: u64) -> Fault {
         4 => Fault::Flap { a: server, b: other, period_ms: 1 + rng.u64(..200), ms },
         5 => Fault::Ring { ms },
         6 => Fault::Clog { from: server, to: other, ms },
-        7 => Fault::Mute { server, speech: MessageKind::ALL[rng.usize(..6)], ms },
+        7 => Fault::Mute { server, speech: pick(rng, &MessageKind::ALL), ms },
         _ => Fault::Split { side: options.servers().filter(|_| rng.bool()).collect(), ms },
     }
+}
+
+fn slow_disk(rng: &mut Rng, server: u64, ms: u64) -> Fault {
+    if one_in(rng, 4) {
+        return Fault::DiskStuck { server, ms };
+    }
+    Fault::SlowDisk { server, times: 1 << rng.u32(2..10), ms }
+}
+
+fn upgrade(rng: &mut Rng, server: u64) -> Fault {
+    if one_in(rng, 5) {
+        return Fault::HoldVersion { held: rng.bool() };
+    }
+    // The higher of two draws makes rollbacks rarer than upgrades.
+    let release = rng.u32(1..=NEWEST_RELEASE).max(rng.u32(1..=NEWEST_RELEASE));
+    Fault::Upgrade { server, release }
+}
+
+fn any_target(options: &Options, rng: &mut Rng) -> Target {
+    if rng.bool() { Target::Leader } else { Target::Server(any_server(options, rng)) }
 }
 
 fn any_server(options: &Options, rng: &mut Rng) -> u64 {
@@ -537,6 +585,7 @@ impl NetworkKind {
 
 /// Returns a moment that occurs in a run.
 fn any_moment(options: &Options, rng: &mut Rng) -> Moment {
+    // The last moment occurs only with batches.
     let count = if options.batches { MOMENTS.len() } else { MOMENTS.len() - 1 };
     MOMENTS[rng.usize(..count)]
 }

@@ -66,3 +66,13 @@ pub(crate) fn log_uniform(rng: &mut Rng, max: u32) -> u32 {
     let top = 1_u32 << rng.u32(1..=bits).min(31);
     if rng.u8(..3) == 0 { 0 } else { rng.u32(..top).min(max) }
 }
+
+/// Returns one of the values. A value that is listed several times is more likely.
+pub(crate) fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
+    values[rng.usize(..values.len())]
+}
+
+/// Returns `true` with a probability of one in `count`.
+pub(crate) fn one_in(rng: &mut Rng, count: u8) -> bool {
+    rng.u8(..count) == 0
+}

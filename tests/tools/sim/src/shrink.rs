@@ -39,7 +39,7 @@ impl Case {
 /// Most changes lead to a different history, so manual changes may lead to a smaller case.
 #[must_use]
 pub fn shrink(case: &Case, invariant: Invariant, max_runs: usize) -> Case {
-    let mut search = Search { best: case.clone(), invariant, left: max_runs };
+    let mut search = Search { best: case.clone(), invariant, remaining_runs: max_runs };
     loop {
         let before = search.best.clone();
         search.end_at_violation();
@@ -47,7 +47,7 @@ pub fn shrink(case: &Case, invariant: Invariant, max_runs: usize) -> Case {
         search.drop_servers();
         search.shorten();
         search.simplify_options();
-        if search.best == before || search.left == 0 {
+        if search.best == before || search.remaining_runs == 0 {
             return search.best;
         }
     }
@@ -56,8 +56,7 @@ pub fn shrink(case: &Case, invariant: Invariant, max_runs: usize) -> Case {
 struct Search {
     best: Case,
     invariant: Invariant,
-    /// The number of remaining runs.
-    left: usize,
+    remaining_runs: usize,
 }
 
 #[cfg(test)]
@@ -76,10 +75,10 @@ impl Case {
 impl Search {
     /// Accepts the candidate if it violates the same invariant.
     fn attempt(&mut self, candidate: Case) -> bool {
-        if self.left == 0 || candidate == self.best {
+        if self.remaining_runs == 0 || candidate == self.best {
             return false;
         }
-        self.left -= 1;
+        self.remaining_runs -= 1;
         let fails = candidate.find_violation(self.invariant).is_some();
         if fails {
             self.best = candidate;
@@ -89,11 +88,12 @@ impl Search {
 
     /// Ends the run at the violation. Its history stays the same up to there.
     fn end_at_violation(&mut self) {
-        if self.left == 0 {
+        if self.remaining_runs == 0 {
             return;
         }
-        self.left -= 1;
+        self.remaining_runs -= 1;
         let Some(violation) = self.best.find_violation(self.invariant) else { return };
+
         let end_ms = u64::try_from(violation.at.as_millis()).unwrap_or(u64::MAX) + 1;
         let mut candidate = self.best.clone();
         candidate.end_after(end_ms);
@@ -117,15 +117,16 @@ impl Search {
         }
     }
 
+    /// Removes spare servers and then voters, together with the faults that name them.
     fn drop_servers(&mut self) {
-        let fewer: [fn(&mut Options); 2] = [
+        let reductions: [fn(&mut Options); 2] = [
             |options| options.spares = options.spares.saturating_sub(1),
             |options| options.voters = options.voters.saturating_sub(1).max(1),
         ];
-        for fewer in fewer {
+        for reduce in reductions {
             loop {
                 let mut candidate = self.best.clone();
-                fewer(&mut candidate.options);
+                reduce(&mut candidate.options);
                 let last = *candidate.options.servers().end();
                 candidate.plan.faults.retain(|timed| timed.fault.servers_exist(last));
                 if !self.attempt(candidate) {
@@ -144,10 +145,11 @@ impl Search {
                 break;
             }
         }
-        for at in 0..self.best.plan.faults.len() {
+
+        for index in 0..self.best.plan.faults.len() {
             loop {
                 let mut candidate = self.best.clone();
-                let fault = &mut candidate.plan.faults[at].fault;
+                let fault = &mut candidate.plan.faults[index].fault;
                 *fault = fault.halved();
                 if !self.attempt(candidate) {
                     break;
@@ -156,29 +158,39 @@ impl Search {
         }
     }
 
+    /// Tries to switch off or simplify each option, one at a time.
     fn simplify_options(&mut self) {
         let simpler: [fn(&mut Options); 20] = [
-            |o| o.companions = false,
-            |o| o.database = false,
-            |o| o.lease_every = 0,
-            |o| o.lease_reads = false,
-            |o| o.fast_elections = false,
-            |o| o.drains = false,
-            |o| o.sessions = None,
-            |o| o.store_fault_percent = 0,
-            |o| o.groups = o.groups.min(2),
-            |o| (o.duplication_ppm, o.echo_ppm, o.misdelivery_ppm, o.flips_ppm) = (0, 0, 0, 0),
-            |o| o.loss_ppm = 0,
-            |o| o.http = false,
-            |o| o.clients = 1,
-            |o| o.keys = 1,
-            |o| o.snapshot_by_cost = false,
-            |o| (o.snapshot_after, o.snapshot_after_ms) = (0, 0),
-            |o| o.appends_in_flight = 256,
-            |o| o.append_bytes = 1 << 20,
-            |o| o.batches = false,
-            |o| o.unit_commands = 0,
+            |options| options.companions = false,
+            |options| options.database = false,
+            |options| options.lease_every = 0,
+            |options| options.lease_reads = false,
+            |options| options.fast_elections = false,
+            |options| options.drains = false,
+            |options| options.sessions = None,
+            |options| options.store_fault_percent = 0,
+            |options| options.groups = options.groups.min(2),
+            |options| {
+                options.duplication_ppm = 0;
+                options.echo_ppm = 0;
+                options.misdelivery_ppm = 0;
+                options.flips_ppm = 0;
+            },
+            |options| options.loss_ppm = 0,
+            |options| options.http = false,
+            |options| options.clients = 1,
+            |options| options.keys = 1,
+            |options| options.snapshot_by_cost = false,
+            |options| {
+                options.snapshot_after = 0;
+                options.snapshot_after_ms = 0;
+            },
+            |options| options.appends_in_flight = 256,
+            |options| options.append_bytes = 1 << 20,
+            |options| options.batches = false,
+            |options| options.unit_commands = 0,
         ];
+
         for simplify in simpler {
             let mut candidate = self.best.clone();
             simplify(&mut candidate.options);

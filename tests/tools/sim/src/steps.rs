@@ -51,22 +51,16 @@ struct Scenario {
 }
 
 impl Scenario {
+    /// Returns the run in which the `count`th message or file operation is disturbed.
     fn step(self, seed: u64, count: u64, disk: DiskKind, disturbance: Fault) -> Step {
         let name = format!("{}, {disturbance:?}", self.name);
-        let lead = || Fault::Transfer { via: 1, to: 1 };
-        let mut faults = vec![(0, lead()), (300, crash(3, 190)), (500, disturbance)];
-        faults.extend((self.operation)().into_iter().map(|fault| (500, fault)));
-        faults.extend([(2_000, lead()), (2_500, lead())]);
-        // A later operation could hide that an earlier one has left something behind.
-        faults.extend(match count % 3 {
-            0 => None,
-            1 => Some((3_000, Fault::Restore { from: 2, to: 1, after_ms: 0 })),
-            _ => Some((3_000, Fault::SetTarget { voters: vec![1, 2, 3] })),
-        });
+        let plan = self.plan(count, disturbance);
+
         let mut kinds = vec![Kind::Membership, Kind::Restore, Kind::Transfer];
         if self.name == "upgrade" {
             kinds.push(Kind::Upgrade);
         }
+
         let options = Options {
             seed,
             spares: 1,
@@ -87,8 +81,35 @@ impl Scenario {
             kinds: kinds.into_iter().collect(),
             ..Options::default()
         };
-        let faults = faults.into_iter().map(|(at_ms, fault)| Timed { at_ms, fault }).collect();
-        Step { name, case: Case { options, plan: Plan { faults } } }
+        Step { name, case: Case { options, plan } }
+    }
+
+    fn plan(self, count: u64, disturbance: Fault) -> Plan {
+        const FIRST_SERVER_LEADS: Fault = Fault::Transfer { via: 1, to: 1 };
+
+        // Server 3 returns just before the operation begins.
+        let mut faults = vec![
+            Timed { at_ms: 0, fault: FIRST_SERVER_LEADS },
+            Timed { at_ms: 300, fault: crash(3, 190) },
+            Timed { at_ms: 500, fault: disturbance },
+        ];
+        for fault in (self.operation)() {
+            faults.push(Timed { at_ms: 500, fault });
+        }
+        for at_ms in [2_000, 2_500] {
+            faults.push(Timed { at_ms, fault: FIRST_SERVER_LEADS });
+        }
+
+        // Not every run has a later operation, which could hide what the first one has left behind.
+        let later_operation = match count % 3 {
+            0 => None,
+            1 => Some(Fault::Restore { from: 2, to: 1, after_ms: 0 }),
+            _ => Some(Fault::SetTarget { voters: vec![1, 2, 3] }),
+        };
+        if let Some(fault) = later_operation {
+            faults.push(Timed { at_ms: 3_000, fault });
+        }
+        Plan { faults }
     }
 }
 

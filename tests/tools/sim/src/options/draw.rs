@@ -10,14 +10,14 @@ use kontiki::Limits;
 use super::{DiskKind, IDLE_TIMEOUT, Kind, NetworkKind, Options};
 use crate::features::Feature;
 use crate::pairs::Pair;
-use crate::random::{Stream, log_uniform, stream};
+use crate::random::{Stream, log_uniform, one_in, pick, stream};
 
 impl Options {
     /// Draws the options of a run. Half of the kinds of faults are off in each run, because some
     /// bugs would otherwise be hidden by the effects of other faults.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        if stream(seed, Stream::Overload).u8(..32) == 0 {
+        if one_in(&mut stream(seed, Stream::Overload), 32) {
             return Self::overloaded(seed);
         }
         Self::with_features(seed, &Feature::ALL)
@@ -44,43 +44,37 @@ impl Options {
             // A server that reads slowly and applies one entry at a time would never catch up.
             options.limits.retain(|name, _| !name.starts_with("max_apply_"));
         }
-        let mut rng = stream(seed, Stream::UnknownPeers);
-        options.stranger_ppm = *rng.choice([0, 0, 1_000, 50_000].iter()).unwrap_or(&0);
-        options.unknown_host_ms = *rng.choice([0, 500, 5_000].iter()).unwrap_or(&0);
-        options.compare_states = stream(seed, Stream::Comparisons).u8(..8) == 0;
-        options.priorities = stream(seed, Stream::Priorities).u8(..6) == 0;
-        let mut rng = stream(seed, Stream::Snapshots);
-        options.snapshots_to_keep = rng.usize(1..=3);
-        options.snapshot_after_ms = *rng.choice([0, 0, 0, 1_000, 10_000].iter()).unwrap_or(&0);
-        options.snapshot_by_cost = rng.u8(..3) == 0;
-        let mut rng = stream(seed, Stream::Resources);
-        options.draw_resources(&mut rng);
-        if rng.u8(..6) == 0 {
-            options.make_faults_frequent(&mut rng);
+
+        options.draw_unknown_peers(&mut stream(seed, Stream::UnknownPeers));
+        options.compare_states = one_in(&mut stream(seed, Stream::Comparisons), 8);
+        options.priorities = one_in(&mut stream(seed, Stream::Priorities), 6);
+        options.draw_snapshots(&mut stream(seed, Stream::Snapshots));
+
+        let mut resources_rng = stream(seed, Stream::Resources);
+        options.draw_resources(&mut resources_rng);
+        if one_in(&mut resources_rng, 6) {
+            options.make_faults_frequent(&mut resources_rng);
         }
         options.draw_autopilot(&mut stream(seed, Stream::Autopilot));
-        let mut rng = stream(seed, Stream::Pairs);
-        if rng.u8(..4) == 0 {
-            Pair::draw(&mut rng).select(&mut options, &mut rng);
+
+        // Some runs concentrate on one feature, and a fault that is dangerous for it.
+        let mut pairs_rng = stream(seed, Stream::Pairs);
+        if one_in(&mut pairs_rng, 4) {
+            let pair = Pair::draw(&mut pairs_rng);
+            pair.select(&mut options, &mut pairs_rng);
         }
-        let mut rng = stream(seed, Stream::Names);
-        options.has_lost_addresses = rng.u8(..8) == 0;
-        options.lookup_ms = *rng.choice([0, 0, 0, 0, 0, 0, 50, 3_500].iter()).unwrap_or(&0);
-        if 6 * options.election_timeout() > IDLE_TIMEOUT {
-            // A joining server repeats its requests after this time. The connection for each of
-            // them would always be too late.
-            options.lookup_ms = options.lookup_ms.min(50);
-        }
-        options.has_list = stream(seed, Stream::List).u8(..4) != 0;
-        options.has_join_secret = stream(seed, Stream::Secrets).u8(..3) == 0;
-        let mut rng = stream(seed, Stream::Application);
-        if rng.u8(..6) == 0 {
-            options.kinds.insert(Kind::Application);
-            options.max_log_bytes = *rng.choice([10_000, 100_000].iter()).unwrap_or(&10_000);
-        }
-        options.drops_calls = stream(seed, Stream::DroppedCalls).u8(..8) == 0;
-        options.batches = stream(seed, Stream::Batches).u8(..4) != 0;
-        options.unit_commands = stream(seed, Stream::Units).choice([0, 3, 20]).unwrap_or(0);
+
+        // Decide how the servers find and admit each other.
+        options.draw_name_lookups(&mut stream(seed, Stream::Names));
+        options.has_list = !one_in(&mut stream(seed, Stream::List), 4);
+        options.has_join_secret = one_in(&mut stream(seed, Stream::Secrets), 3);
+
+        // Decide how the application and its clients behave.
+        options.draw_application_errors(&mut stream(seed, Stream::Application));
+        options.drops_calls = one_in(&mut stream(seed, Stream::DroppedCalls), 8);
+        options.batches = !one_in(&mut stream(seed, Stream::Batches), 4);
+        options.unit_commands = pick(&mut stream(seed, Stream::Units), &[0, 3, 20]);
+
         options.draw_features(features);
         options
     }
@@ -94,14 +88,17 @@ impl Options {
         options.switch_off(&others.collect::<Vec<_>>());
         options.kinds.insert(kind);
         options.draw_autopilot(&mut stream(seed, Stream::Autopilot));
+
         if kind == Kind::Message {
             let mut rng = stream(seed, Stream::Messages);
-            (options.loss_ppm, options.duplication_ppm) = (rng.u32(..100_000), rng.u32(..100_000));
+            options.loss_ppm = rng.u32(..100_000);
+            options.duplication_ppm = rng.u32(..100_000);
         }
         if matches!(kind, Kind::BitFlip | Kind::DiskFailure) {
             options.disk = DiskKind::Bytes;
         }
-        // Otherwise, few runs would reach their first snapshot.
+
+        // With a higher threshold, few short runs would reach their first snapshot.
         options.snapshot_after = options.snapshot_after.min(20);
         options.faults_ms = 12 * options.tick_ms * options.election_ticks;
         options.fault_every_ms = (options.faults_ms / 3).min(4_000);
@@ -123,57 +120,98 @@ impl Options {
             limits: limits.into(),
             faults_ms: 3_000,
             is_overloaded: true,
-            batches: rng.u8(..8) != 0,
-            unit_commands: rng.choice([0, 3, 20]).unwrap_or(0),
+            batches: !one_in(&mut rng, 8),
+            unit_commands: pick(&mut rng, &[0, 3, 20]),
             ..Self::default()
         }
     }
 
+    /// Draws the basic options: the servers, their settings, their load and the kinds of faults.
     fn draw(seed: u64) -> Self {
-        let mut rng = stream(seed, Stream::Options);
-        // The last three belong to features.
-        let later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
-        let kinds: BTreeSet<Kind> =
-            Kind::ALL.into_iter().filter(|kind| !later.contains(kind) && rng.bool()).collect();
-        let messages = kinds.contains(&Kind::Message);
-        let mut ppm = |max: u32| if messages { log_uniform(&mut rng, max) } else { 0 };
-        let (loss_ppm, duplication_ppm) = (ppm(100_000), ppm(100_000));
-        let (misdelivery_ppm, echo_ppm, flips_ppm) = (ppm(2_000), ppm(5_000), ppm(500));
-        let pick = |rng: &mut Rng, from: &[u64]| from[rng.usize(..from.len())];
+        let rng = &mut stream(seed, Stream::Options);
+
+        // Errors of the application are drawn later, and the other three belong to features.
+        let drawn_later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
+        let mut kinds = BTreeSet::new();
+        for kind in Kind::ALL {
+            if !drawn_later.contains(&kind) && rng.bool() {
+                kinds.insert(kind);
+            }
+        }
+
+        let has_message_faults = kinds.contains(&Kind::Message);
+        let mut draw_rate =
+            |max_ppm| if has_message_faults { log_uniform(rng, max_ppm) } else { 0 };
+        let loss_ppm = draw_rate(100_000);
+        let duplication_ppm = draw_rate(100_000);
+        let misdelivery_ppm = draw_rate(2_000);
+        let echo_ppm = draw_rate(5_000);
+        let flips_ppm = draw_rate(500);
+
+        // The fields are drawn in this order. Another order would change the run of every seed.
         Self {
             seed,
-            voters: *rng.choice([1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 7].iter()).unwrap_or(&3),
+            voters: pick(rng, &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 7]),
             spares: rng.u64(0..=2),
             clients: rng.u64(2..=6),
             keys: rng.u64(1..=6),
-            think_ms: pick(&mut rng, &[50, 100, 200]),
+            think_ms: pick(rng, &[50, 100, 200]),
             faults_ms: rng.u64(40_000..120_000),
-            disk: if rng.u8(..4) == 0 { DiskKind::Bytes } else { DiskKind::Objects },
-            network: if rng.u8(..4) == 0 { NetworkKind::Streams } else { NetworkKind::Messages },
-            http: rng.u8(..8) == 0,
-            tick_ms: pick(&mut rng, &[20, 50, 50, 100]),
-            election_ticks: pick(&mut rng, &[5, 10, 20]),
+            disk: if one_in(rng, 4) { DiskKind::Bytes } else { DiskKind::Objects },
+            network: if one_in(rng, 4) { NetworkKind::Streams } else { NetworkKind::Messages },
+            http: one_in(rng, 8),
+            tick_ms: pick(rng, &[20, 50, 50, 100]),
+            election_ticks: pick(rng, &[5, 10, 20]),
             snapshot_after: 0,
-            trailing: pick(&mut rng, &[0, 1, 10, 100]),
-            segment_bytes: pick(&mut rng, &[4 << 10, 16 << 10, 64 << 10]),
-            appends_in_flight: *rng.choice([1, 2, 8, 256].iter()).unwrap_or(&256),
-            append_bytes: pick(&mut rng, &[1, 200, 1 << 20]),
-            cache_bytes: pick(&mut rng, &[500, 5_000, 1 << 20]),
+            trailing: pick(rng, &[0, 1, 10, 100]),
+            segment_bytes: pick(rng, &[4 << 10, 16 << 10, 64 << 10]),
+            appends_in_flight: pick(rng, &[1, 2, 8, 256]),
+            append_bytes: pick(rng, &[1, 200, 1 << 20]),
+            cache_bytes: pick(rng, &[500, 5_000, 1 << 20]),
             loss_ppm,
             duplication_ppm,
             misdelivery_ppm,
             echo_ppm,
             flips_ppm,
-            delay_us: pick(&mut rng, &[1_000, 5_000, 20_000]),
-            burst: *rng.choice([1, 1, 4, 20].iter()).unwrap_or(&1),
-            waiting_requests: *rng.choice([2, 10, 512, 512].iter()).unwrap_or(&512),
-            snapshot_ms: pick(&mut rng, &[0, 0, 5, 100, 2_000]),
-            inbound_messages: *rng.choice([10, 20, 4_096, 4_096].iter()).unwrap_or(&4_096),
+            delay_us: pick(rng, &[1_000, 5_000, 20_000]),
+            burst: pick(rng, &[1, 1, 4, 20]),
+            waiting_requests: pick(rng, &[2, 10, 512, 512]),
+            snapshot_ms: pick(rng, &[0, 0, 5, 100, 2_000]),
+            inbound_messages: pick(rng, &[10, 20, 4_096, 4_096]),
             limits: draw_limits(&mut stream(seed, Stream::Limits)),
-            durable_state: rng.u8(..4) == 0,
-            read_us: pick(&mut rng, &[0, 0, 2_000, 50_000]),
+            durable_state: one_in(rng, 4),
+            read_us: pick(rng, &[0, 0, 2_000, 50_000]),
             kinds,
             ..Self::default()
+        }
+    }
+
+    fn draw_unknown_peers(&mut self, rng: &mut Rng) {
+        self.stranger_ppm = pick(rng, &[0, 0, 1_000, 50_000]);
+        self.unknown_host_ms = pick(rng, &[0, 500, 5_000]);
+    }
+
+    fn draw_snapshots(&mut self, rng: &mut Rng) {
+        self.snapshots_to_keep = rng.usize(1..=3);
+        self.snapshot_after_ms = pick(rng, &[0, 0, 0, 1_000, 10_000]);
+        self.snapshot_by_cost = one_in(rng, 3);
+    }
+
+    fn draw_name_lookups(&mut self, rng: &mut Rng) {
+        self.has_lost_addresses = one_in(rng, 8);
+        self.lookup_ms = pick(rng, &[0, 0, 0, 0, 0, 0, 50, 3_500]);
+
+        // A joining server repeats its request after six election timeouts. If its connection is
+        // closed by then, a slow lookup would make each new connection too late.
+        if 6 * self.election_timeout() > IDLE_TIMEOUT {
+            self.lookup_ms = self.lookup_ms.min(50);
+        }
+    }
+
+    fn draw_application_errors(&mut self, rng: &mut Rng) {
+        if one_in(rng, 6) {
+            self.kinds.insert(Kind::Application);
+            self.max_log_bytes = pick(rng, &[10_000, 100_000]);
         }
     }
 
@@ -182,7 +220,7 @@ impl Options {
         // Slow links may not carry the whole state, which removed servers need again. A failed host
         // may have the only data of a group that has lost another replica.
         let is_safe = self.bytes_per_second == 0 && self.groups == 0;
-        let is_on = self.has(Kind::Membership) && is_safe && rng.u8(..3) == 0;
+        let is_on = self.has(Kind::Membership) && is_safe && one_in(rng, 3);
         self.min_quorum = is_on.then(|| rng.u64(0..=self.voters));
     }
 
@@ -192,16 +230,18 @@ impl Options {
         if rng.bool() {
             return;
         }
-        self.bytes_per_second = *rng.choice([0, 100_000, 300_000, 1_000_000].iter()).unwrap_or(&0);
-        self.queue_bytes = *rng.choice([50_000, 200_000, 1_000_000].iter()).unwrap_or(&1_000_000);
-        self.command_bytes = *rng.choice([0, 100, 2_000].iter()).unwrap_or(&0);
-        self.state_bytes = *rng.choice([0, 10_000, 100_000].iter()).unwrap_or(&0);
+
+        self.bytes_per_second = pick(rng, &[0, 100_000, 300_000, 1_000_000]);
+        self.queue_bytes = pick(rng, &[50_000, 200_000, 1_000_000]);
+        self.command_bytes = pick(rng, &[0, 100, 2_000]);
+        self.state_bytes = pick(rng, &[0, 10_000, 100_000]);
         if rng.bool() {
             self.spare_descriptors = rng.usize(2..=8);
         }
-        self.response_bytes = *rng.choice([0, 100, 2_000].iter()).unwrap_or(&0);
-        self.waiting_bytes = *rng.choice([20_000, 200_000, 64 << 20].iter()).unwrap_or(&20_000);
-        self.threads = *rng.choice([0, 1, 4].iter()).unwrap_or(&0);
+        self.response_bytes = pick(rng, &[0, 100, 2_000]);
+        self.waiting_bytes = pick(rng, &[20_000, 200_000, 64 << 20]);
+        self.threads = pick(rng, &[0, 1, 4]);
+
         if self.threads == 1 {
             // With longer snapshots, a server with one thread would do nothing else.
             self.snapshot_ms = self.snapshot_ms.min(self.tick_ms * self.election_ticks / 4);
@@ -222,14 +262,14 @@ impl Options {
         let not_alone = [Kind::Application, Kind::Message];
         let kinds: Vec<Kind> =
             Kind::ALL.into_iter().filter(|kind| !not_alone.contains(kind)).collect();
-        let mut pick = || kinds[rng.usize(..kinds.len())];
-        let one = pick();
-        let two = pick();
+        let selected = [pick(rng, &kinds), pick(rng, &kinds)];
         self.switch_off(&Kind::ALL);
-        self.kinds.extend([one, two]);
+        self.kinds.extend(selected);
+
         self.fault_every_ms = 500;
         self.faults_ms = self.faults_ms.min(60_000);
-        (self.snapshot_after, self.trailing) = (5, rng.u64(..2));
+        self.snapshot_after = 5;
+        self.trailing = rng.u64(..2);
         self.snapshot_ms = self.snapshot_ms.min(100);
     }
 }
@@ -241,6 +281,7 @@ pub(crate) fn draw_limits(rng: &mut Rng) -> BTreeMap<String, usize> {
     if rng.bool() {
         return drawn;
     }
+
     for (name, limit) in Limits::default().all() {
         let max = match rng.u8(..4) {
             0 => limit.min(),
