@@ -11,10 +11,13 @@ use crate::seeds::Overrides;
 /// Runs `count` seeds without each cause. Prints each failure at once, and continues.
 pub(crate) fn check(count: u64) -> Result<(), Failed> {
     let mut by_cause: BTreeMap<Cause, Vec<&'static str>> = BTreeMap::new();
-    for one in Sometimes::all().into_iter().filter(|one| one.cause != Cause::Load) {
-        by_cause.entry(one.cause).or_default().push(one.name);
+    for situation in Sometimes::all().into_iter().filter(|situation| situation.cause != Cause::Load)
+    {
+        by_cause.entry(situation.cause).or_default().push(situation.name);
     }
-    let (mut violations, mut unexpected) = (0, 0);
+
+    let mut violations = 0;
+    let mut unexpected = 0;
     for seed in 1..=count {
         let overrides =
             if seed.is_multiple_of(4) { Overrides::BYTES } else { Overrides::default() };
@@ -23,6 +26,7 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
             let mut options = overrides.case(seed).options;
             cause.switch_off(&mut options);
             let report = runs.report(options);
+
             if let Some(violation) = &report.violation {
                 println!("seed {seed}, without {cause:?}: {violation}");
                 violations += 1;
@@ -33,6 +37,7 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
             }
         }
     }
+
     let situations: usize = by_cause.values().map(Vec::len).sum();
     println!("{count} seeds, {} causes, {situations} situations checked", by_cause.len());
     match (violations, unexpected) {
@@ -49,11 +54,12 @@ struct Runs(Vec<(Options, Report)>);
 impl Runs {
     fn report(&mut self, options: Options) -> &Report {
         let known = self.0.iter().position(|(known, _)| *known == options);
-        let index = known.unwrap_or_else(|| {
+        let index = known.unwrap_or(self.0.len());
+        if known.is_none() {
             let report = run(&options, &Plan::from_options(&options));
             self.0.push((options, report));
-            self.0.len() - 1
-        });
-        &self.0[index].1
+        }
+        let (_, report) = &self.0[index];
+        report
     }
 }

@@ -92,11 +92,13 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let done = match Arguments::parse().command {
+    let result = match Arguments::parse().command {
         Command::Cases { folder } => cases(&folder),
         Command::Dark { count } => causes::check(count),
         Command::Hashes { seeds, overrides } => {
-            seeds.iter().for_each(|&seed| println!("{seed} {:016x}", overrides.hash(seed)));
+            for seed in seeds {
+                println!("{seed} {:016x}", overrides.hash(seed));
+            }
             Ok(())
         }
         Command::Histories { runs, overrides } => {
@@ -105,16 +107,20 @@ fn main() -> ExitCode {
         Command::Seeds(seeds) => seeds.run(),
         Command::Steps(steps) => steps.run(),
         Command::Replay { what, overrides, trace, events } => {
-            let lines = trace.map(|path| (path, run_traced as Traced));
-            let events = || events.map(|path| (path, run_with_events as Traced));
-            replay(&what, &overrides, lines.or_else(events))
+            let output = match (trace, events) {
+                (Some(path), _) => Some((path, run_traced as Traced)),
+                (None, Some(path)) => Some((path, run_with_events as Traced)),
+                (None, None) => None,
+            };
+            replay(&what, &overrides, output)
         }
         Command::Show { seed, overrides } => {
             print_json(&overrides.case(seed)).map_err(Failed::from)
         }
         Command::Shrink { what, overrides, runs } => shrink_case(&what, &overrides, runs),
     };
-    match done {
+
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failed) => {
             eprintln!("kontiki-sim: {failed}");
@@ -184,6 +190,7 @@ fn cases(folder: &Path) -> Result<(), Failed> {
     if paths.is_empty() {
         return Err(format!("there is no case in {}", folder.display()).into());
     }
+
     for path in &paths {
         let name = path.display().to_string();
         let case = case(&name, &Overrides::default())?;
@@ -197,7 +204,8 @@ fn cases(folder: &Path) -> Result<(), Failed> {
 
 fn print_histories(what: &str, overrides: &Overrides) -> Result<(), Failed> {
     let case = case(what, overrides)?;
-    for (number, history) in run_with_histories(&case.options, &case.plan).1.iter().enumerate() {
+    let (_, histories) = run_with_histories(&case.options, &case.plan);
+    for (number, history) in histories.iter().enumerate() {
         let name = format!("history {number} of {what}");
         println!("{}", serde_json::json!({ "name": name, "operations": history }));
     }
@@ -210,10 +218,10 @@ type Traced = fn(&Options, &Plan) -> (Report, Vec<String>);
 fn replay(
     what: &str,
     overrides: &Overrides,
-    lines: Option<(PathBuf, Traced)>,
+    output: Option<(PathBuf, Traced)>,
 ) -> Result<(), Failed> {
     let case = case(what, overrides)?;
-    let report = match lines {
+    let report = match output {
         None => run(&case.options, &case.plan),
         Some((path, run)) => {
             let (report, lines) = run(&case.options, &case.plan);
@@ -221,10 +229,13 @@ fn replay(
             report
         }
     };
+
     println!("trace {:016x}", report.trace);
     print_json(&report)?;
-    let violation = report.violation.map(|violation| Failed::Violation(violation.to_string()));
-    violation.map_or(Ok(()), Err)
+    match report.violation {
+        Some(violation) => Err(Failed::Violation(violation.to_string())),
+        None => Ok(()),
+    }
 }
 
 fn shrink_case(what: &str, overrides: &Overrides, runs: usize) -> Result<(), Failed> {

@@ -84,24 +84,40 @@ impl Overrides {
     /// Applies the options from the command line.
     pub(crate) fn change(&self, options: &mut Options) {
         options.voters = self.voters.unwrap_or(options.voters);
-        if self.bytes || self.objects {
-            let (disk, network) = match self.bytes {
-                true => (DiskKind::Bytes, NetworkKind::Streams),
-                false => (DiskKind::Objects, NetworkKind::Messages),
-            };
-            (options.disk, options.network, options.http) = (disk, network, self.bytes);
+        if self.bytes {
+            options.disk = DiskKind::Bytes;
+            options.network = NetworkKind::Streams;
+            options.http = true;
+        } else if self.objects {
+            options.disk = DiskKind::Objects;
+            options.network = NetworkKind::Messages;
+            options.http = false;
         }
+
         for setting in &self.settings {
             *options = set(options, setting).expect("each setting was checked when it was parsed");
-            if setting.0 == "kinds" {
+            let (name, _) = setting;
+            if name == "kinds" {
                 let mut others = Kind::ALL.to_vec();
                 others.retain(|kind| !options.kinds.contains(kind));
                 options.switch_off(&others);
                 // An overloaded run has no faults. They would change the shares of the servers.
-                options.is_overloaded &= options.kinds.is_empty();
+                if !options.kinds.is_empty() {
+                    options.is_overloaded = false;
+                }
             }
         }
         options.drop_impossible_features();
+    }
+
+    /// Returns the situations that are expected in such runs.
+    fn situations(&self) -> Vec<Sometimes> {
+        match self.lost_disks {
+            Some(limit) => Sometimes::of_lost_disks(limit),
+            None if self.groups => Sometimes::of_groups(),
+            None if self.witness => Sometimes::of_witness(),
+            None => Sometimes::all(),
+        }
     }
 
     pub(crate) fn hash(&self, seed: u64) -> u64 {
@@ -124,10 +140,10 @@ fn setting(text: &str) -> Result<Setting, String> {
 }
 
 fn set(options: &Options, (name, value): &Setting) -> Result<Options, String> {
-    let mut all = serde_json::to_value(options).map_err(|error| error.to_string())?;
-    let slot = all.get_mut(name).ok_or_else(|| format!("there is no option {name}"))?;
+    let mut fields = serde_json::to_value(options).map_err(|error| error.to_string())?;
+    let slot = fields.get_mut(name).ok_or_else(|| format!("there is no option {name}"))?;
     *slot = value.clone();
-    serde_json::from_value(all).map_err(|error| format!("{name}: {error}"))
+    serde_json::from_value(fields).map_err(|error| format!("{name}: {error}"))
 }
 
 #[derive(clap::Args)]
@@ -203,11 +219,14 @@ impl Seeds {
                 scope.spawn(|| self.work(&next, began, &totals));
             }
         });
+
         let mut totals = totals.into_inner().map_err(|error| error.to_string())?;
         totals.times_real = totals.virtual_seconds / totals.processor_seconds.max(0.001);
         self.print_report(&totals)
     }
 
+    /// Runs seeds on this thread until none is left, the time is up, or a violation ends the
+    /// search.
     fn work(&self, next: &AtomicU64, began: Instant, totals: &Mutex<Totals>) {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -217,34 +236,77 @@ impl Seeds {
             if seed >= self.first.saturating_add(self.count) || timed_out || failed {
                 return;
             }
+
             let mut case = self.overrides.case(seed);
             case.options.canary = self.canary;
             let started = processor::time();
             let report = run(&case.options, &case.plan);
             let took = processor::time().saturating_sub(started);
+
             if report.violation.is_some() {
                 failures::save(&self.failures, &case.options.seed.to_string(), &case);
             }
             if let Ok(mut totals) = totals.lock() {
                 totals.add(&report, took);
-                for combination in Combination::of_run(&case.options, &report) {
-                    *totals.combinations.entry(combination.to_string()).or_default() += 1;
-                }
-                for pair in Pair::all() {
-                    let runs = totals.pairs.entry(pair.to_string()).or_default();
-                    *runs += u64::from(pair.is_in(&case.options));
-                }
+                totals.add_combinations(&case.options, &report);
             }
         }
     }
 
+    /// Prints and saves the results. Fails after a violation, or if the runs cover too little.
     fn print_report(&self, totals: &Totals) -> Result<(), Failed> {
-        let Totals { seeds, virtual_seconds, times_real, counts, .. } = totals;
+        totals.print();
+
+        let known = self.overrides.situations();
+        let mut missing = known.clone();
+        missing.retain(|situation| !totals.sometimes.contains_key(situation.name));
+        println!("{} of {} known situations occurred", known.len() - missing.len(), known.len());
+        if !missing.is_empty() {
+            let names: Vec<&str> = missing.iter().map(|situation| situation.name).collect();
+            println!("missing: {}", names.join(", "));
+        }
+
+        if let Some(path) = &self.report {
+            let text = serde_json::to_string_pretty(totals).map_err(|error| error.to_string())?;
+            std::fs::write(path, text).map_err(|error| error.to_string())?;
+        }
+
+        totals.check_violations()?;
+        if let Some(min_runs) = self.pairs {
+            totals.check_combinations(min_runs)?;
+        }
+        if self.must_see {
+            self.check_coverage(totals, &missing)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a dangerous pair has not occurred, or a situation that is not rare.
+    fn check_coverage(&self, totals: &Totals, missing: &[Sometimes]) -> Result<(), Failed> {
+        let Overrides { groups, lost_disks, witness, .. } = self.overrides;
+        let needs_all_pairs = !groups && !witness && lost_disks.is_none();
+        if needs_all_pairs
+            && let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| **runs == 0)
+        {
+            return Err(Failed::Unseen(format!("no run has {pair}")));
+        }
+
+        let required = missing.iter().filter(|situation| !situation.is_rare()).count();
+        if required > 0 {
+            return Err(Failed::Unseen(format!("{required} situations did not occur")));
+        }
+        Ok(())
+    }
+}
+
+impl Totals {
+    fn print(&self) {
+        let Self { seeds, virtual_seconds, times_real, counts, .. } = self;
         println!(
             "{seeds} seeds, {:.2} cluster-hours, {times_real:.0} times as fast as real time, \
              {:.3} s of processor time for each seed",
             virtual_seconds / 3600.0,
-            totals.processor_seconds / (*seeds).max(1) as f64,
+            self.processor_seconds / (*seeds).max(1) as f64,
         );
         println!(
             "{} checks, {} crashes, {} partitions, {} disk faults, {} elections, \
@@ -265,58 +327,49 @@ impl Seeds {
             counts.applied,
             counts.messages
         );
-        let all = match self.overrides.lost_disks {
-            Some(limit) => Sometimes::of_lost_disks(limit),
-            None if self.overrides.groups => Sometimes::of_groups(),
-            None if self.overrides.witness => Sometimes::of_witness(),
-            None => Sometimes::all(),
-        };
-        let unseen = all.iter().filter(|one| !totals.sometimes.contains_key(one.name));
-        let names: Vec<&str> = unseen.clone().map(|one| one.name).collect();
-        println!("{} of {} known situations occurred", all.len() - names.len(), all.len());
-        if !names.is_empty() {
-            println!("missing: {}", names.join(", "));
-        }
-        if let Some(path) = &self.report {
-            let text = serde_json::to_string_pretty(totals).map_err(|error| error.to_string())?;
-            std::fs::write(path, text).map_err(|error| error.to_string())?;
-        }
-        if !totals.violations.is_empty() {
-            let all = totals.violations.iter();
-            let all =
-                all.map(|FoundViolation { seed, violation }| format!("seed {seed}: {violation}"));
-            return Err(Failed::Violation(all.collect::<Vec<_>>().join("\n")));
-        }
-        self.pairs.map_or(Ok(()), |min| totals.check_combinations(min))?;
-        let Overrides { groups, lost_disks, witness, .. } = self.overrides;
-        let must_see_pairs = self.must_see && !groups && !witness && lost_disks.is_none();
-        if let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| must_see_pairs && **runs == 0)
-        {
-            return Err(Failed::Unseen(format!("no run has {pair}")));
-        }
-        let required = unseen.filter(|one| !one.is_rare()).count();
-        if self.must_see && required > 0 {
-            return Err(Failed::Unseen(format!("{required} situations did not occur")));
-        }
-        Ok(())
     }
-}
 
-impl Totals {
+    fn check_violations(&self) -> Result<(), Failed> {
+        if self.violations.is_empty() {
+            return Ok(());
+        }
+        let lines: Vec<String> = self
+            .violations
+            .iter()
+            .map(|FoundViolation { seed, violation }| format!("seed {seed}: {violation}"))
+            .collect();
+        Err(Failed::Violation(lines.join("\n")))
+    }
+
     /// Prints the number of runs with each combination, and fails if one has too few.
     fn check_combinations(&self, min_runs: u64) -> Result<(), Failed> {
-        let runs =
-            |one: &Combination| self.combinations.get(&one.to_string()).copied().unwrap_or(0);
-        let describe = |one: Combination| format!("{one}: {}", runs(&one));
+        let runs = |combination: &Combination| {
+            self.combinations.get(&combination.to_string()).copied().unwrap_or(0)
+        };
+        let describe = |combination: Combination| format!("{combination}: {}", runs(&combination));
         println!("runs with {}", Combination::all().map(describe).collect::<Vec<_>>().join(", "));
-        let is_rare = |one: &Combination| match one {
-            Combination::Features(..) => runs(one) < min_runs,
-            _ => runs(one) == 0,
+
+        let is_rare = |combination: &Combination| match combination {
+            Combination::Features(..) => runs(combination) < min_runs,
+            _ => runs(combination) == 0,
         };
         let rare: Vec<String> = Combination::all().filter(is_rare).map(describe).collect();
-        match rare.is_empty() {
-            true => Ok(()),
-            false => Err(Failed::Unseen(format!("too few runs with {}", rare.join(", ")))),
+        if rare.is_empty() {
+            Ok(())
+        } else {
+            Err(Failed::Unseen(format!("too few runs with {}", rare.join(", "))))
+        }
+    }
+
+    fn add_combinations(&mut self, options: &Options, report: &Report) {
+        for combination in Combination::of_run(options, report) {
+            *self.combinations.entry(combination.to_string()).or_default() += 1;
+        }
+        for pair in Pair::all() {
+            let runs = self.pairs.entry(pair.to_string()).or_default();
+            if pair.is_in(options) {
+                *runs += 1;
+            }
         }
     }
 
@@ -325,6 +378,7 @@ impl Totals {
         self.virtual_seconds += report.virtual_time.as_secs_f64();
         self.processor_seconds += took.as_secs_f64();
         self.counts.add(&report.counts);
+
         if report.seed.is_multiple_of(100) {
             self.hashes.insert(report.seed, format!("{:016x}", report.trace));
         }

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use kontiki_sim::{run, steps};
+use kontiki_sim::{Step, run, steps};
 
 use crate::{Failed, failures};
 
@@ -44,36 +44,49 @@ impl Steps {
         let mut steps = steps(self.seed, self.messages);
         steps.retain(|step| step.name.contains(&self.only));
         let steps: Vec<_> = steps.into_iter().step_by(self.every.max(1)).collect();
-        if let Some(first) = steps.first().filter(|_| self.show) {
+        if let Some(first) = steps.first()
+            && self.show
+        {
             return Ok(crate::print_json(&first.case)?);
         }
-        let (next, found) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+
+        let next = AtomicUsize::new(0);
+        let violations = Mutex::new(BTreeMap::new());
         let began = Instant::now();
-        let work = || {
-            while let Some((number, step)) = {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                steps.get(number).map(|step| (number, step))
-            } {
-                let Some(violation) = run(&step.case.options, &step.case.plan).violation else {
-                    continue;
-                };
-                failures::save(&self.failures, &format!("step-{number}"), &step.case);
-                if !self.all {
-                    next.store(steps.len(), Ordering::Relaxed);
-                }
-                if let Ok(mut found) = found.lock() {
-                    found.insert(number, format!("{}: {violation}", step.name));
-                }
-            }
-        };
         std::thread::scope(|scope| {
-            (0..self.jobs).for_each(|_| drop(scope.spawn(work)));
+            for _ in 0..self.jobs {
+                scope.spawn(|| self.work(&steps, &next, &violations));
+            }
         });
         println!("{} steps in {} s", steps.len(), began.elapsed().as_secs());
-        let found = found.into_inner().map_err(|error| error.to_string())?;
-        if found.is_empty() {
+
+        let violations = violations.into_inner().map_err(|error| error.to_string())?;
+        if violations.is_empty() {
             return Ok(());
         }
-        Err(Failed::Violation(found.into_values().collect::<Vec<_>>().join("\n")))
+        Err(Failed::Violation(violations.into_values().collect::<Vec<_>>().join("\n")))
+    }
+
+    /// Runs steps on this thread until none is left. `next` is shared by all threads.
+    fn work(
+        &self,
+        steps: &[Step],
+        next: &AtomicUsize,
+        violations: &Mutex<BTreeMap<usize, String>>,
+    ) {
+        loop {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            let Some(step) = steps.get(number) else { return };
+            let report = run(&step.case.options, &step.case.plan);
+            let Some(violation) = report.violation else { continue };
+
+            failures::save(&self.failures, &format!("step-{number}"), &step.case);
+            if !self.all {
+                next.store(steps.len(), Ordering::Relaxed);
+            }
+            if let Ok(mut violations) = violations.lock() {
+                violations.insert(number, format!("{}: {violation}", step.name));
+            }
+        }
     }
 }

@@ -10,12 +10,10 @@ use crate::plan::{Fault, Moment, Plan, Target, Timed};
 use crate::random::{Stream, stream};
 use crate::sessions::SessionOptions;
 
+/// Draws the options and the faults of the run with this seed.
 pub(super) fn draw(seed: u64, rounds: u8) -> (Options, Plan) {
-    let mut rng = stream(seed, Stream::Plan);
-    let all: Vec<Fault> = (0..rounds).flat_map(|_| draw_round(&mut rng)).collect();
-    let timed = |(slot, fault)| Timed { at_ms: slot * SLOT_MS + rng.u64(..SLOT_MS / 4), fault };
-    // The first commands come before the first fault.
-    let faults: Vec<Timed> = (1..).zip(all).map(timed).collect();
+    let faults = draw_faults(seed, rounds);
+
     let mut rng = stream(seed, Stream::Options);
     let options = Options {
         seed,
@@ -43,17 +41,37 @@ pub(super) fn draw(seed: u64, rounds: u8) -> (Options, Plan) {
     (options, Plan { faults })
 }
 
+/// Draws the faults of all rounds, and gives each a time slot of its own.
+fn draw_faults(seed: u64, rounds: u8) -> Vec<Timed> {
+    let mut rng = stream(seed, Stream::Plan);
+    let mut faults = Vec::new();
+    for _ in 0..rounds {
+        faults.extend(draw_round(&mut rng));
+    }
+
+    // Slot 0 stays free, so that the first commands come before the first fault.
+    let mut timed = Vec::new();
+    for (slot, fault) in (1..).zip(faults) {
+        let at_ms = slot * SLOT_MS + rng.u64(..SLOT_MS / 4);
+        timed.push(Timed { at_ms, fault });
+    }
+    timed
+}
+
 fn draw_round(rng: &mut Rng) -> [Fault; 6] {
-    let [a, b, c] = [(); 3].map(|()| rng.u64(1..=SERVERS));
+    let crashed = rng.u64(1..=SERVERS);
+    let restarted = rng.u64(1..=SERVERS);
+    let separated = rng.u64(1..=SERVERS);
+
     // Some outages end before the others notice them, and some overlap with the next fault.
     let mut outage = || rng.u64(10..SLOT_MS);
     let mut faults = [
         Fault::Crash { target: Target::Leader, down_ms: outage() },
-        Fault::CrashAfter { server: a, moment: Moment::Acknowledged, down_ms: outage() },
+        Fault::CrashAfter { server: crashed, moment: Moment::Acknowledged, down_ms: outage() },
         Fault::CrashAll { down_ms: outage() / 4 },
         Fault::Isolate { target: Target::Leader, ms: SLOT_MS / 2 + outage() / 2 },
-        Fault::Restart { target: Target::Server(b), down_ms: outage() },
-        Fault::Split { side: vec![c], ms: outage() },
+        Fault::Restart { target: Target::Server(restarted), down_ms: outage() },
+        Fault::Split { side: vec![separated], ms: outage() },
     ];
     rng.shuffle(&mut faults);
     faults

@@ -24,7 +24,10 @@ impl Jumps {
     pub(super) fn after_command(&mut self, index: u64, now: LogTime, deadline: Option<LogTime>) {
         self.commands += 1;
         let is_due = self.commands.is_multiple_of(COMMANDS_PER_JUMP);
-        if let Some(deadline) = deadline.filter(|deadline| is_due && *deadline < NEVER) {
+        if let Some(deadline) = deadline
+            && is_due
+            && deadline < NEVER
+        {
             // Several deadlines pass together if the call is late.
             let delay = Duration::from_secs(self.offsets.len() as u64 % 2);
             let offset = self.offset_at(index) + deadline.saturating_duration_since(now) + delay;

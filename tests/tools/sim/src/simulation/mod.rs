@@ -134,20 +134,27 @@ where
     ///
     /// Returns the first failure. Pass only its seed to repeat it.
     pub fn run(&self, seeds: impl IntoIterator<Item = u64>) -> Result<Summary, SimulationError> {
+        if self.rounds == 0 {
+            return Err(SimulationError::NothingToRun);
+        }
+
         let mut summary = Summary::default();
-        for seed in seeds.into_iter().take_while(|_| self.rounds > 0) {
+        for seed in seeds {
             let (options, plan) = faults::draw(seed, self.rounds);
             let replicas = Replicas::new(self.clone());
             let report = run_briefly(&options, &plan, Arc::new(replicas.clone()));
             if report.violation.is_none() {
                 replicas.expire_the_rest();
             }
+
             let record = replicas.take_record();
-            // The simulator's own checks see only the consequences of a defect of the state.
+            // Prefer a defect of the state, because the simulator's own checks see only its
+            // consequences.
             let violation = report.violation.map(|violation| violation.to_string());
             if let Some(reason) = record.problem.or(violation) {
                 return Err(SimulationError::Failed { seed, reason, commands: record.commands });
             }
+
             summary.seeds += 1;
             summary.commands += record.commands.len() as u64;
             summary.crashes += report.counts.crashes;
@@ -157,6 +164,7 @@ where
             summary.expirations += record.expirations;
             summary.virtual_time += report.virtual_time;
         }
+
         if summary.seeds == 0 { Err(SimulationError::NothingToRun) } else { Ok(summary) }
     }
 }
@@ -187,6 +195,7 @@ impl fmt::Display for SimulationError {
             return write!(f, "a simulation needs at least one seed and one round");
         };
         writeln!(f, "seed {seed} failed: {reason}")?;
+
         let shown = &commands[commands.len().saturating_sub(SHOWN_COMMANDS)..];
         if !shown.is_empty() {
             writeln!(f, "the last {} of {} commands:", shown.len(), commands.len())?;

@@ -76,6 +76,7 @@ where
             record: Record::default(),
         };
         let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
+
         let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
         replicas.lock().record.problem = initial.err();
         replicas
@@ -88,19 +89,24 @@ where
     /// Lets the deadlines expire that are left at the end of a run. During the run, short ones may
     /// have hidden them.
     pub(super) fn expire_the_rest(&self) {
-        let result = catch_unwind(AssertUnwindSafe(|| self.expire_all()));
-        let panicked = |panic: Box<_>| Err(format!("`expire` panicked: {}", panic_text(&*panic)));
-        if let Err(problem) = result.unwrap_or_else(panicked) {
-            self.lock().record.problem.get_or_insert(problem);
-        }
+        let problem = match catch_unwind(AssertUnwindSafe(|| self.expire_all())) {
+            Ok(Ok(())) => return,
+            Ok(Err(problem)) => problem,
+            Err(panic) => format!("`expire` panicked: {}", panic_text(&*panic)),
+        };
+        self.lock().record.problem.get_or_insert(problem);
     }
 
+    /// Calls `expire` on a copy of the last state until it has no deadline left. Fails if an
+    /// invariant is violated, or if a deadline never moves.
     fn expire_all(&self) -> Result<(), String> {
         let results = self.lock();
-        let (mut now, term, (last, state)) =
-            (results.now, results.term, results.state_at(u64::MAX));
+        let mut now = results.now;
+        let term = results.term;
+        let (last, state) = results.state_at(u64::MAX);
         let mut state = state.unwrap_or(&self.simulation.initial).clone();
         drop(results);
+
         let mut calls_for_deadline = 0;
         for index in (last + 1..).take(MAX_LAST_CALLS) {
             let Some(deadline) = state.next_deadline().filter(|time| *time < NEVER) else { break };
@@ -109,9 +115,11 @@ where
             now.scope(|| state.expire(LogId { term, index }, now));
             self.lock().record.expirations += 1;
             self.check_invariants(&state, "after `expire` at the end of the run")?;
+
             let has_moved = state.next_deadline() != Some(deadline);
             calls_for_deadline = if has_moved { 0 } else { calls_for_deadline + 1 };
         }
+
         if calls_for_deadline < MAX_LAST_CALLS / 2 {
             return Ok(());
         }
@@ -183,7 +191,9 @@ where
         if !results.notified.contains_key(&at.index) {
             results.record.expirations += 1;
             results.now = now;
-            let before = results.state_at(at.index).1.unwrap_or(&self.simulation.initial);
+
+            let (_, before) = results.state_at(at.index);
+            let before = before.unwrap_or(&self.simulation.initial);
             let is_overdue = state.next_deadline().is_some_and(|end| end + MAX_OVERDUE < now);
             if is_overdue && state == before && state.next_deadline() == before.next_deadline() {
                 return Err(format!("`expire` at {at} has changed nothing, and {NOT_MOVED}"));
@@ -209,9 +219,11 @@ where
         ))
     }
 
+    /// Checks that a restored state is equal to the one that was saved at this position.
     fn check_restored(&self, at: LogId, state: &S) -> Result<(), String> {
         let mut results = self.lock();
-        let saved = results.state_at(at.index).1.unwrap_or(&self.simulation.initial);
+        let (_, saved) = results.state_at(at.index);
+        let saved = saved.unwrap_or(&self.simulation.initial);
         let has_commands = results.applied.range(..=at.index).next().is_some();
         if state != saved {
             let difference = difference(state, saved);
@@ -221,7 +233,10 @@ where
                  {NOT_SAVED}"
             ));
         }
-        results.record.restored_snapshots += u64::from(has_commands);
+
+        if has_commands {
+            results.record.restored_snapshots += 1;
+        }
         Ok(())
     }
 
@@ -239,11 +254,13 @@ where
         what: impl FnOnce() -> String,
         code: impl Future<Output = Result<T, String>>,
     ) -> Result<T, BoxError> {
-        let result = AssertUnwindSafe(code)
-            .catch_unwind()
-            .await
-            .unwrap_or_else(|panic| Err(format!("{} panicked: {}", what(), panic_text(&*panic))));
-        result.map_err(|problem| self.lock().record.problem.get_or_insert(problem).clone().into())
+        let problem = match AssertUnwindSafe(code).catch_unwind().await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(problem)) => problem,
+            Err(panic) => format!("{} panicked: {}", what(), panic_text(&*panic)),
+        };
+        let first_problem = self.lock().record.problem.get_or_insert(problem).clone();
+        Err(first_problem.into())
     }
 
     fn lock(&self) -> MutexGuard<'_, Results<S>> {
@@ -255,8 +272,12 @@ impl<S> Results<S> {
     /// Returns the last state up to `index`, and its position. `None` is the initial state.
     fn state_at(&self, index: u64) -> (u64, Option<&S>) {
         let command = self.applied.range(..=index).next_back();
-        let both = command.into_iter().chain(self.notified.range(..=index).next_back());
-        both.max_by_key(|(at, _)| **at).map_or((0, None), |(at, state)| (*at, Some(state)))
+        let notification = self.notified.range(..=index).next_back();
+        let latest = [command, notification].into_iter().flatten().max_by_key(|(index, _)| **index);
+        match latest {
+            Some((&index, state)) => (index, Some(state)),
+            None => (0, None),
+        }
     }
 
     /// Drops the commands after the first defect, which other servers may have applied already.
@@ -279,7 +300,8 @@ where
 
     fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
         let mut bytes = Vec::new();
-        if let Err(error) = S::FORMAT.encode::<S>(&(self.simulation.command)(rng), &mut bytes) {
+        let command = (self.simulation.command)(rng);
+        if let Err(error) = S::FORMAT.encode::<S>(&command, &mut bytes) {
             let problem = format!("a command cannot be encoded: {}", Chain(&*error));
             self.lock().record.problem.get_or_insert(problem);
         }
