@@ -61,18 +61,21 @@ impl Bandwidth {
         is_consensus: bool,
         now: Duration,
     ) -> Option<Duration> {
-        let takes = self.transmission(bytes);
+        let duration = self.transmission(bytes);
         let max_queue = self.transmission(usize::try_from(self.max_queue_bytes).ok()?);
         let busy = self.busy.entry(link).or_default();
+
+        // Messages other than those of the consensus engine may use only half of the queue.
         let queued = busy.messages.saturating_sub(now);
         let max_queue = if is_consensus { max_queue } else { max_queue / 2 };
-        if !queued.is_zero() && queued + takes > max_queue {
+        if !queued.is_zero() && queued + duration > max_queue {
             return None;
         }
-        busy.messages = busy.messages.max(now) + takes;
-        busy.all = busy.all.max(now) + takes;
+
+        busy.messages = busy.messages.max(now) + duration;
+        busy.all = busy.all.max(now) + duration;
         if is_consensus {
-            busy.consensus = busy.consensus.max(now) + takes;
+            busy.consensus = busy.consensus.max(now) + duration;
             return Some(busy.consensus - now);
         }
         Some(busy.all - now)
@@ -81,9 +84,9 @@ impl Bandwidth {
     /// Returns the time until `bytes` of a stream are sent after all queued data. A stream waits if
     /// the queue is full, while a message would be dropped.
     pub(crate) fn stream(&mut self, link: (u64, u64), bytes: usize, now: Duration) -> Duration {
-        let takes = self.transmission(bytes);
+        let duration = self.transmission(bytes);
         let busy = &mut self.busy.entry(link).or_default().all;
-        *busy = (*busy).max(now) + takes;
+        *busy = (*busy).max(now) + duration;
         *busy - now
     }
 
@@ -112,10 +115,11 @@ impl AsyncRead for Throttled {
             std::task::ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
+
         let len = into.len().min(PIECE_BYTES);
         let read = std::task::ready!(self.inner.as_mut().poll_read(cx, &mut into[..len]))?;
-        let takes = self.links.stream(self.link, read);
-        self.pause = Some(self.clock.timer(self.clock.now() + takes));
+        let duration = self.links.stream(self.link, read);
+        self.pause = Some(self.clock.timer(self.clock.now() + duration));
         Poll::Ready(Ok(read))
     }
 }

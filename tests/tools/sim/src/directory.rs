@@ -36,8 +36,11 @@ impl Directory {
 
     /// Returns the number of the machine with this address.
     pub(crate) fn machine_at(&self, address: &str) -> Option<u64> {
-        let known = self.lock().machines.get(address).copied();
-        known.or_else(|| address.strip_prefix("server-")?.split_once(':')?.0.parse().ok())
+        if let Some(&machine) = self.lock().machines.get(address) {
+            return Some(machine);
+        }
+        let (number, _port) = address.strip_prefix("server-")?.split_once(':')?;
+        number.parse().ok()
     }
 
     /// Replaces ids with numbers: the first id of machine 3 is 3, the next one 103.

@@ -42,6 +42,7 @@ impl WatchedLog {
         while disk_speed.stalled.load(Ordering::Relaxed) {
             self.process.timer(self.process.now() + Duration::from_millis(10)).await;
         }
+
         let times = disk_speed.times.load(Ordering::Relaxed).max(1);
         let min_us = if disk_speed.is_steady.load(Ordering::Relaxed) { 400 } else { 50 };
         let pause = Duration::from_micros(self.rng.u64(min_us..1_000)) * times;
@@ -76,22 +77,30 @@ pub(crate) struct DiskSpeed {
 
 #[async_trait]
 impl LogStore for WatchedLog {
+    /// Recovers the log, and lets the checker compare it with what was written before.
     async fn recover(&mut self) -> Result<Recovered, StorageError> {
         let recovered = self.inner.recover().await?;
-        recovered.identity.iter().for_each(|identity| self.id.set(identity.node));
+        if let Some(identity) = &recovered.identity {
+            self.id.set(identity.node);
+        }
+
+        // Read all entries.
         let reader = self.inner.reader();
-        let (mut next, end) = (recovered.base.log_id.index + 1, recovered.last.index + 1);
+        let mut next = recovered.base.log_id.index + 1;
+        let end = recovered.last.index + 1;
         let mut entries = Vec::new();
         while next < end {
             let more = reader.read(next..end, 1 << 20).await?;
             next += more.len() as u64;
             entries.extend(more);
         }
+
         let window = self.files.as_ref().map(|files| files.window(self.process.id()));
-        if !self.checker.recovered(self.id.get(), &recovered, &entries, window.unwrap_or_default())
-        {
-            // Guarantees admits that no invariant holds if this server takes part. So that the run
-            // can continue, its disk now fails completely.
+        let may_take_part =
+            self.checker.recovered(self.id.get(), &recovered, &entries, window.unwrap_or_default());
+        if !may_take_part {
+            // Corruption has silently removed the last writes. The guide admits that no invariant
+            // holds if such a server takes part, so its disk now fails, and the run can continue.
             let reason = "the disk has failed".to_owned();
             return Err(StorageError::Corrupt {
                 location: "the log".to_owned(),
@@ -102,43 +111,45 @@ impl LogStore for WatchedLog {
         Ok(recovered)
     }
 
+    /// Writes a batch and reports it to the checker. Planned crashes strike before or after it.
     async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
-        let snapshot_started = batch.reset_to.is_some() && !batch.entries.is_empty();
-        let snapshot_started =
-            snapshot_started || batch.reset_to.as_ref().is_some_and(|b| b.log_id.index > 1);
-        let changes = batch.entries.iter().any(Entry::is_change);
-        let batches = batch.entries.iter().any(is_batch);
-        let internal = batch.entries.iter().any(|entry| is_internal(entry) && !is_batch(entry));
-        let synced = batch.sync || self.disk_speed.is_none();
-        if snapshot_started && self.links.kill_at_moment(self.process.id(), Moment::Installing) {
-            return Err(StorageError::Poisoned);
+        let server = self.process.id();
+        if installs_snapshot(&batch) {
+            let was_killed = self.links.kill_at_moment(server, Moment::Installing);
+            if was_killed {
+                return Err(StorageError::Poisoned);
+            }
         }
-        batch.identity.iter().for_each(|identity| self.id.set(identity.node));
+
+        if let Some(identity) = &batch.identity {
+            self.id.set(identity.node);
+        }
         self.checker.write_begun(self.id.get(), &batch);
         self.checker.time_write(self.id.get(), None);
-        let has_synced = Some(batch.sync);
-        let late = self.rng.bool();
-        if !late {
+        let moments = moments_after(&batch);
+        let requests_sync = batch.sync;
+
+        // The data reaches the store either before or after the delay of the disk.
+        let pauses_afterwards = self.rng.bool();
+        if !pauses_afterwards {
             self.pause().await;
         }
         self.inner.write(batch).await?;
-        if late {
+        if pauses_afterwards {
             self.pause().await;
         }
         if !self.process.is_running() {
             return Err(StorageError::Poisoned);
         }
-        self.checker.time_write(self.id.get(), has_synced);
-        let watermark = self.files.as_ref().map(|files| files.watermark(self.process.id()));
-        self.checker.write_done(self.id.get(), synced, watermark);
-        let moments = [
-            (snapshot_started, Moment::Installed),
-            (changes, Moment::ChangedMembership),
-            (batches, Moment::WroteBatch),
-            (internal, Moment::WroteInternalEntry),
-        ];
-        for (_, moment) in moments.into_iter().filter(|(did, _)| *did) {
-            self.links.kill_at_moment(self.process.id(), moment);
+
+        let has_files = self.disk_speed.is_none();
+        let is_durable = requests_sync || has_files;
+        self.checker.time_write(self.id.get(), Some(requests_sync));
+        let watermark = self.files.as_ref().map(|files| files.watermark(server));
+        self.checker.write_done(self.id.get(), is_durable, watermark);
+
+        for moment in moments {
+            self.links.kill_at_moment(server, moment);
         }
         Ok(())
     }
@@ -162,6 +173,24 @@ impl LogStore for WatchedLog {
     fn maintenance(&self) -> Option<Maintenance> {
         self.inner.maintenance()
     }
+}
+
+fn installs_snapshot(batch: &WriteBatch) -> bool {
+    let Some(base) = &batch.reset_to else { return false };
+    base.log_id.index > 1 || !batch.entries.is_empty()
+}
+
+/// Returns the moments for planned faults that a server reaches by writing this batch.
+fn moments_after(batch: &WriteBatch) -> impl Iterator<Item = Moment> + use<> {
+    let entries = &batch.entries;
+    let has_internal_entry = entries.iter().any(|entry| is_internal(entry) && !is_batch(entry));
+    let moments = [
+        installs_snapshot(batch).then_some(Moment::Installed),
+        entries.iter().any(Entry::is_change).then_some(Moment::ChangedMembership),
+        entries.iter().any(is_batch).then_some(Moment::WroteBatch),
+        has_internal_entry.then_some(Moment::WroteInternalEntry),
+    ];
+    moments.into_iter().flatten()
 }
 
 /// Reads a log at the speed of a slow disk.

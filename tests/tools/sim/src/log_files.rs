@@ -36,8 +36,12 @@ impl LogFiles {
     pub(crate) fn starts(&self, n: u64, files: Arc<SimFiles>, fsync_watermark: bool) {
         let mut logs = self.lock();
         let log = logs.entry(n).or_default();
-        // Without that setting, a write ends before its own watermark is in the file.
-        let min_watermark = watermark(&files).map_or(0, |mark| mark + u64::from(fsync_watermark));
+        // Without `fsync_watermark`, a write ends before its own watermark is in the file.
+        let min_watermark = match watermark(&files) {
+            Some(watermark) if fsync_watermark => watermark + 1,
+            Some(watermark) => watermark,
+            None => 0,
+        };
         log.window = Window { min_watermark, max_writes: log.corrupt_records };
         log.files = Some(files);
     }
@@ -68,6 +72,7 @@ impl LogFiles {
         let segments = listed.iter().flatten().filter_map(|(name, _)| {
             name.strip_prefix("log-")?.strip_suffix(".seg")?.parse::<u64>().ok()
         });
+
         let segment = segments.max().unwrap_or(1) + rng.u64(..5);
         let sequence = self.watermark(n) % (1 << 32) + rng.u64(2..150);
         let record = [record(segment, sequence, &[7; 8]), vec![0]].concat();
@@ -88,11 +93,14 @@ pub(crate) async fn create_old_log(files: &SimFiles, segment_bytes: u64) -> io::
     if !files.list().await?.is_empty() {
         return Ok(());
     }
+
+    // The header of the segment, with its checksum.
     let mut bytes = b"kontiki\0\x01\0\0\0".to_vec();
     bytes.extend([1_u64, 1, 0].into_iter().flat_map(u64::to_le_bytes));
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
     // The flags of a base and a hard state, both empty, and no entries.
     bytes.extend(record(1, 1, &[&[4 | 8][..], &[0; 48]].concat()));
+
     let file = files.open(&format!("log-{:020}.seg", 1), OpenMode::Create).await?;
     let write = FileOp::Write { file, at: 0, parts: vec![bytes.into()] };
     let ops = [FileOp::SetLen { file, len: segment_bytes }, write, FileOp::SyncData { file }];
@@ -102,7 +110,8 @@ pub(crate) async fn create_old_log(files: &SimFiles, segment_bytes: u64) -> io::
 }
 
 fn record(segment: u64, sequence: u64, payload: &[u8]) -> Vec<u8> {
-    let (len, sequence) = ((payload.len() as u32).to_le_bytes(), sequence.to_le_bytes());
+    let len = (payload.len() as u32).to_le_bytes();
+    let sequence = sequence.to_le_bytes();
     let sum = crc32c::crc32c(&[&len[..], &segment.to_le_bytes(), &sequence, payload].concat());
     [&len[..], &sum.to_le_bytes(), &sequence, payload].concat()
 }

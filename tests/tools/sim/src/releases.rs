@@ -1,5 +1,7 @@
 //! Releases of the application. Each one supports the commands of all earlier releases.
 
+use std::ops::RangeInclusive;
+
 use fastrand::Rng;
 use kontiki::transport::Message;
 use kontiki::{LogId, Membership, NodeId};
@@ -17,7 +19,7 @@ pub(crate) fn draw_needs(rng: &mut Rng, options: &Options) -> u32 {
 
 /// Adds the first release that supports a command to the number of the command.
 pub(crate) fn with_needs(number: u64, needs: u32) -> u64 {
-    number | u64::from(needs - 1) << NEEDS_SHIFT
+    number | (u64::from(needs - 1) << NEEDS_SHIFT)
 }
 
 /// Returns the first release that supports the command with this number.
@@ -44,22 +46,34 @@ impl Checker {
     }
 }
 
-const NEEDS_SHIFT: u32 = 56;
-
 /// Returns whether a message is a probe about health, which 0.1.3 does not know.
 pub(crate) fn is_health_probe(message: &Message) -> bool {
-    matches!(message.probe_payload().and_then(|payload| payload.first()), Some(19..=23))
+    let kind = message.probe_payload().and_then(|payload| payload.first());
+    kind.is_some_and(|kind| HEALTH_PROBES.contains(kind))
 }
 
 /// Returns what 0.1.3 sends or understands of this message; see `docs/formats.md`.
 pub(crate) fn as_old_release(message: Message) -> Option<Message> {
-    let Some([payload @ .., 1]) =
-        message.probe_payload().map(|it| &it[..]).filter(|it| it.starts_with(&[3]))
-    else {
-        return Some(message).filter(|message| !is_health_probe(message));
-    };
+    if is_health_probe(&message) {
+        return None;
+    }
+
+    // Of the other messages, only one response differs: newer releases append a byte to it.
+    let Some(payload) = message.probe_payload() else { return Some(message) };
+    let [APPLIED_RESPONSE, .., KNOWS_HEALTH_PROBES] = payload[..] else { return Some(message) };
+    let old_payload = &payload[..payload.len() - 1];
+
     // A probe ends with the length of its payload, and the payload.
     let bytes = message.encode().into_bytes();
-    let (head, len) = (&bytes[..bytes.len() - payload.len() - 5], payload.len() as u32);
-    Message::decode([head, &len.to_le_bytes(), payload].concat().into()).ok()
+    let head = &bytes[..bytes.len() - payload.len() - size_of::<u32>()];
+    let old_len = old_payload.len() as u32;
+    Message::decode([head, &old_len.to_le_bytes(), old_payload].concat().into()).ok()
 }
+
+const NEEDS_SHIFT: u32 = 56;
+/// The kinds of the probes about health.
+const HEALTH_PROBES: RangeInclusive<u8> = 19..=23;
+/// The kind of the probe that reports the last applied entry.
+const APPLIED_RESPONSE: u8 = 3;
+/// The last byte of that probe, if its sender knows the probes about health.
+const KNOWS_HEALTH_PROBES: u8 = 1;

@@ -22,16 +22,18 @@ impl Request {
         if message.summary().is_some() {
             return None;
         }
+
         // The first part contains the header and the fields after it.
         let parts = message.encode().parts;
         let bytes = parts.first()?;
         let kind = kind_at(bytes)?;
         let number = bytes.get(kind + NUMBER..kind + NUMBER + 8).and_then(|n| n.try_into().ok());
         let number = number.map_or(0, u64::from_le_bytes);
+
         Some(match (bytes.get(kind)?, bytes.get(kind + RESULT), bytes.get(kind + OPERATION)) {
-            (&REQUEST, _, Some(0)) => Self::Proposal(number),
-            (&RESPONSE, Some(0 | 7 | 128 | 130 | 136), _) => Self::NotOverloaded,
-            (&RESPONSE, Some(129), _) => Self::Overloaded(number),
+            (&REQUEST, _, Some(&PROPOSE)) => Self::Proposal(number),
+            (&RESPONSE, Some(result), _) if NOT_OVERLOADED.contains(result) => Self::NotOverloaded,
+            (&RESPONSE, Some(&OVERLOADED), _) => Self::Overloaded(number),
             _ => Self::Other,
         })
     }
@@ -48,6 +50,12 @@ const ADDRESS: usize = 57;
 /// The kind of a request.
 pub(crate) const REQUEST: u8 = 1;
 const RESPONSE: u8 = 2;
+/// The operation of a [`Request::Proposal`].
+const PROPOSE: u8 = 0;
+/// The result of a [`Request::Overloaded`].
+const OVERLOADED: u8 = 129;
+/// The results of a [`Request::NotOverloaded`].
+const NOT_OVERLOADED: [u8; 5] = [0, 7, 128, 130, 136];
 /// The offset of the request's number, after the id and the start number of its server.
 const NUMBER: usize = 1 + 24;
 /// The offset of the result, which follows the kind and the id of the request.

@@ -47,7 +47,9 @@ impl SnapshotContent {
         let sessions = usize::try_from(bytes.try_get_u64_le().ok()?).ok()?;
         let mut state = bytes.get(sessions..)?;
         check_readable(state).ok()?;
-        let (last_command, chain) = (state.try_get_u64_le().ok()?, state.try_get_u64_le().ok()?);
+        let last_command = state.try_get_u64_le().ok()?;
+        let chain = state.try_get_u64_le().ok()?;
+
         // The version of the format comes first.
         let membership = meta.system.get(1..)?.try_get_u64_le().ok()?;
         Some(Self { log_id: meta.log_id, last_command, chain, membership })
@@ -64,10 +66,14 @@ impl fmt::Debug for WatchedSnapshots {
 impl SnapshotStore for WatchedSnapshots {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
         let inner = self.inner.create(meta).await?;
-        let (id, checker, failures) =
-            (self.id.get(), self.checker.clone(), Arc::clone(&self.failures));
-        let (written, knows_marks) = (Vec::new(), self.knows_marks);
-        Ok(Box::new(WatchedSink { inner, written, id, checker, failures, knows_marks }))
+        Ok(Box::new(WatchedSink {
+            inner,
+            written: Vec::new(),
+            id: self.id.get(),
+            checker: self.checker.clone(),
+            failures: Arc::clone(&self.failures),
+            knows_marks: self.knows_marks,
+        }))
     }
 
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {

@@ -29,10 +29,12 @@ impl Cluster {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
+
             if rng.bool() {
                 self.sim.kill(number - 1);
             }
-            let (host, server) = (self.sim.process(number), rng.u64(self.options.servers()));
+            let host = self.sim.process(number);
+            let server = rng.u64(self.options.servers());
             let joining = try_to_join(Arc::clone(&host), self.address(server));
             host.spawn(Box::pin(async move {
                 // A host that cannot start does nothing.
@@ -47,8 +49,10 @@ async fn try_to_join(host: Arc<SimProcess>, server: String) -> Result<(), BoxErr
     let address = format!("host-{}:1", host.id());
     let tcp = TcpConfig::default();
     let transport = TcpTransport::bind(host.clone(), host.clone(), &address, tcp).await?;
+
     let mut config = Config::default();
-    (config.name, config.address) = (UNKNOWN_NAME.to_owned(), address);
+    config.name = UNKNOWN_NAME.to_owned();
+    config.address = address;
     let raft = Raft::start(Parts {
         config,
         group: GroupId::default(),
@@ -59,6 +63,7 @@ async fn try_to_join(host: Arc<SimProcess>, server: String) -> Result<(), BoxErr
         state_machine: Box::new(Registers::default()),
     })
     .await?;
+
     let joined = raft.join(&[server]).await;
     debug_assert!(joined.is_err(), "the join policy rejects unknown hosts");
     std::future::pending().await
@@ -76,6 +81,7 @@ pub(crate) fn as_unknown_peer(message: &Message) -> Option<Message> {
     if bytes.get(kind) != Some(&REQUEST) {
         return None;
     }
+
     bytes.get_mut(CLUSTER..CLUSTER + 16)?.fill(0);
     // A request begins with the id of the server that created it.
     for field in [SENDER, kind + 1] {

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use fastrand::Rng;
 use futures::io::AsyncReadExt as _;
 use futures::{TryStreamExt as _, stream};
-use kontiki::runtime::sim::SimProcess;
+use kontiki::runtime::sim::{Sim, SimProcess};
 use kontiki::runtime::{ByteReader, Runtime as _};
 use kontiki::transport::{
     Admission, Inbox, Local, Message, Peer, RaftKind, StreamRejected, Transport, TransportError,
@@ -28,7 +28,6 @@ use crate::random::{Stream, stream};
 use crate::releases::{as_old_release, is_health_probe};
 use crate::requests::Request;
 use crate::unknown_peers::as_unknown_peer;
-use kontiki::runtime::sim::Sim;
 
 /// The faults and the bandwidth of the links between servers.
 pub(crate) struct Links {
@@ -92,8 +91,10 @@ impl Links {
             bandwidth: Bandwidth::new(options),
             earlier: VecDeque::new(),
         };
+
         let servers = options.servers().collect();
-        let (directory, inboxes) = (Directory::default(), Inboxes::default());
+        let directory = Directory::default();
+        let inboxes = Inboxes::default();
         Self { directory, inboxes, sim, checker, servers, state: Mutex::new(state) }
     }
 
@@ -129,10 +130,10 @@ impl Links {
 
     /// Sets whether messages are misdelivered, or repeated later or by unknown peers.
     pub(crate) fn set_faulty(&self, options: &Options, faulty: bool) {
-        let rates = [options.misdelivery_ppm, options.echo_ppm, options.stranger_ppm];
-        let state = &mut *self.lock();
-        [state.misdelivery_ppm, state.echo_ppm, state.stranger_ppm] =
-            if faulty { rates } else { [0; 3] };
+        let mut state = self.lock();
+        state.misdelivery_ppm = if faulty { options.misdelivery_ppm } else { 0 };
+        state.echo_ppm = if faulty { options.echo_ppm } else { 0 };
+        state.stranger_ppm = if faulty { options.stranger_ppm } else { 0 };
     }
 
     /// Delays the messages of a link until this virtual time.
@@ -141,12 +142,12 @@ impl Links {
     }
 
     /// Drops this kind of message from a server, until `unmute` is called.
-    pub(crate) fn mute(&self, server: u64, speech: MessageKind) {
-        self.lock().mutes.insert((server, speech));
+    pub(crate) fn mute(&self, server: u64, kind: MessageKind) {
+        self.lock().mutes.insert((server, kind));
     }
 
-    pub(crate) fn unmute(&self, server: u64, speech: MessageKind) {
-        self.lock().mutes.remove(&(server, speech));
+    pub(crate) fn unmute(&self, server: u64, kind: MessageKind) {
+        self.lock().mutes.remove(&(server, kind));
     }
 
     /// Returns whether messages from one server to another are lost.
@@ -156,15 +157,19 @@ impl Links {
 
     /// Returns whether some messages of a server are lost or late, although its links work.
     pub(crate) fn is_disturbed(&self, server: u64) -> bool {
-        let (now, state) = (self.sim.elapsed(), self.lock());
-        let mut clogs = state.clogs.iter();
-        state.mutes.iter().any(|(muted, _)| *muted == server)
-            || clogs.any(|((from, to), until)| [*from, *to].contains(&server) && *until > now)
+        let now = self.sim.elapsed();
+        let state = self.lock();
+        let is_muted = state.mutes.iter().any(|(muted, _)| *muted == server);
+        let is_clogged = state
+            .clogs
+            .iter()
+            .any(|(&(from, to), &until)| (from == server || to == server) && until > now);
+        is_muted || is_clogged
     }
 
     fn is_muted(&self, server: u64, kind: RaftKind) -> bool {
-        let speech = MessageKind::of(kind);
-        speech.is_some_and(|speech| self.lock().mutes.contains(&(server, speech)))
+        let kind = MessageKind::of(kind);
+        kind.is_some_and(|kind| self.lock().mutes.contains(&(server, kind)))
     }
 
     /// Returns the delay of a message that is sent now.
@@ -201,9 +206,11 @@ impl Links {
     fn next_disturbance(&self) -> Option<Disturbance> {
         let mut state = self.lock();
         // Two may be planned for the same message. The second one then gets the next message.
-        state.disturbances.iter_mut().for_each(|one| one.count = one.count.saturating_sub(1));
-        let at = state.disturbances.iter().position(|one| one.count == 0)?;
-        Some(state.disturbances.swap_remove(at))
+        for planned in &mut state.disturbances {
+            planned.count = planned.count.saturating_sub(1);
+        }
+        let due = state.disturbances.iter().position(|planned| planned.count == 0)?;
+        Some(state.disturbances.swap_remove(due))
     }
 
     /// Isolates the server if this is planned at this moment.
@@ -223,7 +230,11 @@ impl Links {
             self.sim.cut(from, to);
             self.cut(from, to);
         }
-        let (this, clock, heals) = (Arc::clone(self), self.sim.process(0), self.lock().heals);
+
+        // Reconnect the links after the time has passed.
+        let this = Arc::clone(self);
+        let clock = self.sim.process(0);
+        let heals = self.lock().heals;
         let timer = clock.timer(clock.now() + time);
         clock.spawn(Box::pin(async move {
             timer.await;
@@ -243,14 +254,14 @@ impl Links {
     pub(crate) fn kill_at_moment(self: &Arc<Self>, server: u64, moment: Moment) -> bool {
         self.isolate_at_moment(server, moment);
         let mut state = self.lock();
-        let hit = state.planned_crashes.get(&server) == Some(&moment);
-        if hit {
+        let is_planned = state.planned_crashes.get(&server) == Some(&moment);
+        if is_planned {
             state.planned_crashes.remove(&server);
             drop(state);
             self.checker.sometimes("a server crashed at a chosen moment");
             self.sim.kill(server);
         }
-        hit
+        is_planned
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -259,6 +270,16 @@ impl Links {
 }
 
 impl State {
+    /// Keeps a message for a later repetition, and returns one of the kept messages.
+    fn exchange_for_earlier(&mut self, peer: &Peer, message: &Message) -> (Peer, Message) {
+        self.earlier.push_back((peer.clone(), message.clone()));
+        if self.earlier.len() > MAX_EARLIER {
+            self.earlier.pop_front();
+        }
+        let index = self.rng.usize(..self.earlier.len());
+        self.earlier[index].clone()
+    }
+
     fn occurs(&mut self, ppm: u32) -> bool {
         ppm > 0 && self.rng.u32(..1_000_000) < ppm
     }
@@ -281,6 +302,20 @@ pub(crate) struct WatchedTransport {
 }
 
 impl WatchedTransport {
+    /// Limits the body of a transfer to the bandwidth of the link to the machine `to`.
+    fn throttle(&self, body: ByteReader, to: u64) -> ByteReader {
+        if !self.messages || !self.links.lock().bandwidth.is_limited() {
+            return body;
+        }
+        Box::pin(Throttled {
+            inner: body,
+            links: Arc::clone(&self.links),
+            link: (self.process.id(), to),
+            clock: self.sim.process(0),
+            pause: None,
+        })
+    }
+
     /// Lets the body of a transfer fail at any byte. Further bytes are read, and lost on the way.
     fn cut_sometimes(&self, body: ByteReader) -> ByteReader {
         let mut state = self.links.lock();
@@ -288,17 +323,23 @@ impl WatchedTransport {
         if within == 0 || state.rng.bool() {
             return body;
         }
-        let (mut body, checker) = (body.take(state.rng.u64(..within)), self.checker.clone());
+
+        let mut body = body.take(state.rng.u64(..within));
+        let checker = self.checker.clone();
         let read = async move {
             let mut bytes = Vec::new();
             body.read_to_end(&mut bytes).await?;
             let lost = body.into_inner().read(&mut [0; 1_000]).await?;
-            let cut = (lost > 0).then(|| {
+
+            let mut chunks: Vec<io::Result<Vec<u8>>> = Vec::new();
+            if !bytes.is_empty() {
+                chunks.push(Ok(bytes));
+            }
+            if lost > 0 {
                 checker.sometimes("a transfer of a database was cut");
-                Err(io::ErrorKind::ConnectionReset.into())
-            });
-            let bytes = Some(bytes).filter(|bytes| !bytes.is_empty());
-            Ok::<_, io::Error>(stream::iter(bytes.map(Ok::<_, io::Error>).into_iter().chain(cut)))
+                chunks.push(Err(io::ErrorKind::ConnectionReset.into()));
+            }
+            Ok::<_, io::Error>(stream::iter(chunks))
         };
         Box::pin(Box::pin(stream::once(read).try_flatten()).into_async_read())
     }
@@ -311,6 +352,8 @@ impl WatchedTransport {
         if state.cuts.contains(&(from, to)) {
             return None;
         }
+
+        // An unknown peer may repeat a request in its own name.
         let stranger_ppm = state.stranger_ppm;
         if state.occurs(stranger_ppm)
             && let Some(copy) = as_unknown_peer(message)
@@ -320,29 +363,26 @@ impl WatchedTransport {
             self.send_later(Duration::from_millis(1), peer.clone(), copy);
             return Some(peer.clone());
         }
+
+        // An earlier message may arrive again, much later.
         let echo_ppm = state.echo_ppm;
         if state.occurs(echo_ppm) {
-            state.earlier.push_back((peer.clone(), message.clone()));
-            if state.earlier.len() > MAX_EARLIER {
-                state.earlier.pop_front();
-            }
             let delay = Duration::from_millis(state.rng.u64(10..8_000));
-            let count = state.earlier.len();
-            let pick = state.rng.usize(..count);
-            let peer_now = peer.clone();
-            let (peer, message) = state.earlier[pick].clone();
+            let (earlier_peer, earlier_message) = state.exchange_for_earlier(peer, message);
             drop(state);
-            // Deliver it to the server that has this address now.
-            self.send_later(delay, Peer { id: None, ..peer }, message);
+            // Without an id, it reaches the server that has this address by then.
+            self.send_later(delay, Peer { id: None, ..earlier_peer }, earlier_message);
             self.checker.sometimes("an old message was delivered again");
-            return Some(Peer { id: None, ..peer_now });
+            return Some(Peer { id: None, ..peer.clone() });
         }
+
+        // The message may reach the wrong server.
         let misdelivery_ppm = state.misdelivery_ppm;
         if state.occurs(misdelivery_ppm) {
-            let other = 1 + state.rng.u64(..7);
+            let wrong_server = 1 + state.rng.u64(..7);
             drop(state);
             self.checker.sometimes("a message was misdelivered");
-            return Some(peer_of(other));
+            return Some(peer_of(wrong_server));
         }
         Some(peer.clone())
     }
@@ -356,7 +396,7 @@ impl WatchedTransport {
             timer.await;
             // The sender may have stopped.
             if let Err(TransportError::Unreachable { .. }) = inner.send(&peer, message)
-                && let (Some(id), Some(inbox)) = (peer.id, inbox.and_then(|it| it.upgrade()))
+                && let (Some(id), Some(inbox)) = (peer.id, inbox.and_then(|inbox| inbox.upgrade()))
             {
                 inbox.unreachable(id);
             }
@@ -374,77 +414,105 @@ impl WatchedTransport {
         state.bandwidth.send(link, message.encode().len(), is_consensus, self.sim.elapsed())
     }
 
-    /// Sends a message of a running server.
+    /// Sends a message of a running server, and then injects a fault that waits for this message.
     fn send_running(
         &self,
         peer: &Peer,
         message: Message,
         effect: Option<Effect>,
     ) -> Result<(), TransportError> {
-        let summary = message.summary();
-        let moment =
-            summary.and_then(|summary| self.checker.sending(self.id.get(), message.to(), &summary));
+        let moment = match message.summary() {
+            Some(summary) => self.checker.sending(self.id.get(), message.to(), &summary),
+            None => None,
+        };
+        let sent = self.send_over_link(peer, message, effect);
+        if let Some(moment) = moment {
+            self.links.kill_at_moment(self.process.id(), moment);
+        }
+        sent
+    }
+
+    /// Sends a message, unless `effect` or a fault of the link drops or delays it.
+    fn send_over_link(
+        &self,
+        peer: &Peer,
+        message: Message,
+        effect: Option<Effect>,
+    ) -> Result<(), TransportError> {
+        let from = self.process.id();
         let request = Request::of(&message);
         if request.is_some() {
             self.checker.note(|| shorten(format!("{message:?}")));
         }
-        if summary.is_some_and(|summary| self.links.is_muted(self.process.id(), summary.kind)) {
+
+        // The sender does not learn that a message is lost.
+        if message.summary().is_some_and(|summary| self.links.is_muted(from, summary.kind)) {
             self.checker.sometimes("messages of one kind were lost");
-            self.kill_at_moment(moment);
             return Ok(());
         }
         let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
-        if effect == Some(Effect::Lose) || self.links.is_blocked(self.process.id(), to) {
+        if effect == Some(Effect::Lose) || self.links.is_blocked(from, to) {
             self.report_sent(request, &Ok(()));
-            self.kill_at_moment(moment);
             return Ok(());
         }
+
         let delay = match effect {
             Some(Effect::Delay) => Some(DELAY),
-            _ => self.links.delay_of(self.process.id(), to, self.sim.elapsed()),
+            _ => self.links.delay_of(from, to, self.sim.elapsed()),
         };
         if let Some(delay) = delay {
             self.checker.sometimes("delayed messages arrived at once");
             self.send_later(delay, peer.clone(), message);
-            self.kill_at_moment(moment);
             return Ok(());
         }
-        if !self.messages {
-            let sent = self.inner.send(peer, message);
-            self.report_sent(request, &sent);
-            self.kill_at_moment(moment);
-            return sent;
-        }
+
+        // Simulated connections have their own bandwidth and faults.
+        let sent = if self.messages {
+            self.send_whole_message(peer, to, message)
+        } else {
+            self.inner.send(peer, message)
+        };
+        self.report_sent(request, &sent);
+        sent
+    }
+
+    /// Sends a message to the machine `to`, with limited bandwidth and random faults.
+    fn send_whole_message(
+        &self,
+        peer: &Peer,
+        to: u64,
+        message: Message,
+    ) -> Result<(), TransportError> {
         let Some(delay) = self.transmission(to, &message) else {
             // No copy of this message may arrive, because the sender will repeat it.
             self.checker.sometimes("the queue of a slow link was full");
-            self.kill_at_moment(moment);
             return Err(TransportError::Full);
         };
-        let sent = match self.apply_faults(peer, &message) {
+
+        match self.apply_faults(peer, &message) {
             None => Ok(()),
             Some(peer) if delay.is_zero() => self.inner.send(&peer, message),
             Some(peer) => {
                 self.send_later(delay, peer, message);
                 Ok(())
             }
-        };
-        self.report_sent(request, &sent);
-        self.kill_at_moment(moment);
-        sent
+        }
     }
 
     fn report_sent(&self, request: Option<Request>, sent: &Result<(), TransportError>) {
-        if let Some(request) = request.filter(|_| sent.is_ok()) {
+        if let Some(request) = request
+            && sent.is_ok()
+        {
             self.checker.request_sent(self.id.get(), request);
         }
     }
+}
 
-    fn kill_at_moment(&self, moment: Option<Moment>) {
-        if let Some(moment) = moment {
-            self.links.kill_at_moment(self.process.id(), moment);
-        }
-    }
+/// Returns whether a message is a heartbeat, its response, or a health probe.
+fn is_heartbeat(message: &Message) -> bool {
+    let kind = message.summary().map(|summary| summary.kind);
+    matches!(kind, Some(RaftKind::Heartbeat | RaftKind::HeartbeatResponse))
+        || is_health_probe(message)
 }
 
 /// Shortens a request or response for the trace.
@@ -478,7 +546,10 @@ impl Inbox for WatchedInbox {
     fn deliver(&self, message: Message) {
         let message = if self.is_old { as_old_release(message) } else { Some(message) };
         let Some(message) = message else { return };
-        if let Some(summary) = message.summary().filter(|_| message.to() == Some(self.id)) {
+
+        if let Some(summary) = message.summary()
+            && message.to() == Some(self.id)
+        {
             self.checker.received(self.id, message.from(), &summary, self.process.now());
         }
         if let Some(response) = Request::of(&message) {
@@ -517,7 +588,8 @@ impl Transport for WatchedTransport {
     }
 
     fn attach(&self, inbox: Arc<dyn Inbox>) {
-        let (id, process) = (self.id.get(), Arc::clone(&self.process));
+        let id = self.id.get();
+        let process = Arc::clone(&self.process);
         *self.inbox.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(&inbox));
         self.inner.attach(Arc::new(WatchedInbox {
             inner: inbox,
@@ -528,25 +600,25 @@ impl Transport for WatchedTransport {
         }));
     }
 
+    /// Sends a message, and applies the disturbance that the plan has for it, if any.
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError> {
         if !self.process.is_running() {
             return Err(TransportError::Detached);
         }
         let message = if self.is_old { as_old_release(message) } else { Some(message) };
         let Some(message) = message else { return Ok(()) };
-        let is_heartbeat = is_health_probe(&message)
-            || message.summary().is_some_and(|summary| {
-                matches!(summary.kind, RaftKind::Heartbeat | RaftKind::HeartbeatResponse)
-            });
-        let disturbance = if is_heartbeat { None } else { self.links.next_disturbance() };
+
+        let disturbance = if is_heartbeat(&message) { None } else { self.links.next_disturbance() };
         let Some(Disturbance { effect, time, .. }) = disturbance else {
             return self.send_running(peer, message, None);
         };
+
         self.checker.sometimes("a single message was disturbed");
-        let (from, to) =
-            (self.process.id(), self.links.directory.machine_at(&peer.address).unwrap_or_default());
+        let from = self.process.id();
+        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         self.checker.note(|| shorten(format!("{effect:?}, {from} -> {to}: {message:?}")));
-        // An address without a machine has the number of the operators' process.
+
+        // `to` is 0 if no machine has the address. Process 0 runs the operators, and must survive.
         if effect == Effect::CrashReceiver && to != 0 {
             self.sim.kill(to);
         }
@@ -560,36 +632,33 @@ impl Transport for WatchedTransport {
         sent
     }
 
+    /// Sends a snapshot through the faults of its link, and reports the result to the checker.
     async fn send_stream(
         &self,
         peer: &Peer,
         head: Message,
         body: ByteReader,
     ) -> Result<(), TransportError> {
-        let reason = || "the link is cut".to_owned();
         let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let from = self.process.id();
-        if self.messages && self.links.is_cut(from, to) || self.links.is_blocked(from, to) {
-            return Err(TransportError::Unreachable { reason: reason() });
+        let is_cut = self.messages && self.links.is_cut(from, to);
+        if is_cut || self.links.is_blocked(from, to) {
+            return Err(TransportError::Unreachable { reason: "the link is cut".to_owned() });
         }
+
         self.checker.sometimes("a snapshot was sent");
-        self.sim.record_event("snapshot", &[11, from, to]);
+        self.sim.record_event("snapshot", &[TRANSFER_BEGUN, from, to]);
         self.checker.note(|| format!("{} -> {} snapshot", self.id, peer.address));
-        let (term, receiver) = (head.summary().map_or(0, |summary| summary.term), head.to());
-        let body = match self.messages && self.links.lock().bandwidth.is_limited() {
-            true => Box::pin(Throttled {
-                inner: body,
-                links: Arc::clone(&self.links),
-                link: (from, to),
-                clock: self.sim.process(0),
-                pause: None,
-            }),
-            false => body,
-        };
+
+        let term = head.summary().map_or(0, |summary| summary.term);
+        let receiver = head.to();
+        let body = self.throttle(body, to);
         let body = self.cut_sometimes(body);
         let sent = self.inner.send_stream(peer, head, body).await;
+
         self.checker.note(|| format!("{} -> {} snapshot ended: {sent:?}", self.id, peer.address));
-        self.sim.record_event("snapshot done", &[12, from, to, u64::from(sent.is_ok())]);
+        self.sim
+            .record_event("snapshot done", &[TRANSFER_ENDED, from, to, u64::from(sent.is_ok())]);
         match (&sent, receiver) {
             (Ok(()), Some(receiver)) => self.checker.snapshot_arrived(receiver, term),
             (Err(TransportError::Rejected(StreamRejected::Partial(_))), _) => {
@@ -615,3 +684,6 @@ const MAX_TRACED: usize = 400;
 const DELAY: Duration = Duration::from_millis(300);
 /// The maximum number of earlier messages that are kept.
 const MAX_EARLIER: usize = 64;
+/// The tags of snapshot transfers in the hash of all events.
+const TRANSFER_BEGUN: u64 = 11;
+const TRANSFER_ENDED: u64 = 12;
