@@ -44,10 +44,10 @@ impl Application {
     pub(crate) fn set_hanging(&self, id: NodeId, hangs: bool) {
         let hanging = &mut self.lock().hanging;
         if hangs {
-            hanging.insert(id)
+            hanging.insert(id);
         } else {
-            hanging.remove(&id)
-        };
+            hanging.remove(&id);
+        }
     }
 
     pub(crate) fn hangs(&self, id: NodeId) -> bool {

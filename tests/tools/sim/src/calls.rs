@@ -30,12 +30,14 @@ impl Cluster {
         what: &str,
         call: impl Future<Output = T>,
     ) -> Option<T> {
-        let (process, since) = (self.sim.process(0), self.sim.elapsed());
+        let process = self.sim.process(0);
+        let since = self.sim.elapsed();
         let timer = process.timer(process.now() + limit);
         pin_mut!(call);
         if let Either::Left((result, _)) = select(call, timer).await {
             return Some(result);
         }
+
         if !self.checker.was_paused(server, since) {
             let what = format!("{what} at server {server} did not end within {limit:?}");
             self.checker.violated(Invariant::CallsEnd, what);

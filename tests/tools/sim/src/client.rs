@@ -14,9 +14,9 @@ use crate::checker::{CommandResult, command_name};
 use crate::cluster::Cluster;
 use crate::dropped_calls::OrderedSession;
 use crate::history::{Call, Done, OperationId, Request, Response};
-use crate::machine::{Registers, Write, found, with_number};
+use crate::machine::{Registers, Write, previous_value, with_number};
 use crate::numbering::add_number;
-use crate::random::{Stream, stream};
+use crate::random::{Stream, pick, stream};
 use crate::releases::{draw_needs, needs, with_needs};
 use crate::sessions::ClientSession;
 
@@ -55,7 +55,9 @@ impl Cluster {
             // The clients use the groups.
             return;
         }
-        let (mut client, raft, registers) = (self.new_client(), raft.clone(), self.registers(n));
+        let mut client = self.new_client();
+        let raft = raft.clone();
+        let registers = self.registers(n);
         self.sim.process(0).spawn(Box::pin(async move {
             client.write(&raft).await;
             client.read(&raft, &registers).await;
@@ -84,24 +86,29 @@ impl Client {
     /// Writes and reads until `stop` is set.
     pub(crate) async fn run(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
-            let think = self.cluster.options.think_ms;
-            let pause = self.rng.u64(..=2 * think);
+            let think_ms = self.cluster.options.think_ms;
+            let pause = self.rng.u64(..=2 * think_ms);
             self.pause(pause).await;
             while self.cluster.holds_clients.load(Ordering::Relaxed) {
                 self.pause(self.cluster.options.tick_ms).await;
             }
-            let servers = self.cluster.numbers(|_| true);
-            let server = match self.cluster.options.is_overloaded {
-                // All servers have the same load.
-                true => self.number as usize % servers.len(),
-                false => self.rng.usize(..servers.len()),
-            };
-            let server = servers[server];
-            if !self.operate(server).await && think == 0 {
+
+            let server = self.choose_server();
+            let has_succeeded = self.operate(server).await;
+            if !has_succeeded && think_ms == 0 {
                 // A server that is down fails immediately. The time would never advance.
                 self.pause(1).await;
             }
         }
+    }
+
+    fn choose_server(&mut self) -> u64 {
+        let servers = self.cluster.numbers(|_| true);
+        if self.cluster.options.is_overloaded {
+            // Each client stays with one server, so that all servers have the same load.
+            return servers[self.number as usize % servers.len()];
+        }
+        pick(&mut self.rng, &servers)
     }
 
     /// Executes one operation at a server. Returns whether it succeeded.
@@ -133,8 +140,8 @@ impl Client {
         let commands: Vec<Prepared> =
             (0..self.cluster.options.burst).map(|_| self.prepare()).collect();
         let this = &*self;
-        let all = commands.into_iter().map(|command| this.propose(raft, command));
-        join_all(all).await.into_iter().any(|done| done)
+        let proposals = commands.into_iter().map(|command| this.propose(raft, command));
+        join_all(proposals).await.contains(&true)
     }
 
     pub(crate) fn prepare(&mut self) -> Prepared {
@@ -142,6 +149,7 @@ impl Client {
         let needs = draw_needs(&mut self.rng, &self.cluster.options);
         let needs = if self.has_new_commands { needs } else { 1 };
         let number = with_needs((self.number << 32) | self.commands, needs);
+
         match &self.cluster.workload {
             Some(workload) => {
                 let command = workload.command(&mut self.rng);
@@ -168,7 +176,10 @@ impl Client {
     pub(crate) fn begin(&self, raft: &Raft, command: Prepared) -> (Pending, Bytes) {
         let Prepared { number, command, call } = command;
         let operation = call.map(|(key, call)| self.invoke(key, call));
-        operation.iter().for_each(|&operation| self.cluster.checker.invoked(number, operation));
+        if let Some(operation) = operation {
+            self.cluster.checker.invoked(number, operation);
+        }
+
         let since = self.cluster.sim.elapsed();
         self.cluster.checker.may_request_lease(number);
         self.cluster.checker.note(|| {
@@ -213,53 +224,56 @@ impl Client {
                 result.as_ref().map(|result| result.as_ref().map(|applied| applied.log_id));
             format!("client receives the result of {}: {result:?}", command_name(number))
         });
-        // This needs no fault, and `check_expiry` judges it.
-        let has_expired = matches!(result, Some(Err(ProposeError::SessionExpired)));
-        // A removed server must say so. Otherwise, its client cannot know that no retry will help.
-        if matches!(result, Some(Err(ProposeError::NoLeader(_)))) && raft.status().removed.is_some()
-        {
+
+        // A removed server must report its removal. With `NoLeader`, its client would retry.
+        let has_no_leader = matches!(result, Some(Err(ProposeError::NoLeader(_))));
+        if has_no_leader && raft.status().removed.is_some() {
             checker.outcome_unknown(raft.id(), since, || "a command after the removal".to_owned());
         }
-        let (outcome, response) = match result {
-            Some(Ok(applied)) => (CommandResult::Done(applied.log_id), Some(applied.response)),
-            Some(Err(error)) if !error.is_not_applied() => (CommandResult::Unknown, None),
-            None => (CommandResult::Unknown, None),
-            Some(Err(error)) => {
-                self.cluster.checker.sometimes(match error {
-                    ProposeError::NotYet { .. } => "a command needed a newer version",
-                    ProposeError::LogFull { .. } => "a log that no snapshot could shorten was full",
-                    ProposeError::Overloaded { .. } => "a server was overloaded",
-                    _ => "a command was rejected",
+
+        let now = self.cluster.sim.elapsed();
+        match result {
+            Some(Ok(applied)) => {
+                checker.reported(number, CommandResult::Done(applied.log_id));
+                checker.applied_for(raft.id());
+                if let Some(operation) = operation {
+                    let response = Response::Found { value: previous_value(&applied.response) };
+                    let done = Done { at: now, response, index: applied.log_id.index };
+                    self.history().done(operation, done);
+                }
+                true
+            }
+            Some(Err(error)) if error.is_not_applied() => {
+                checker.sometimes(rejection_name(&error));
+                checker.reported(number, CommandResult::NotApplied);
+                if let Some(operation) = operation {
+                    self.history().not_applied(operation, now);
+                }
+                false
+            }
+            // A session may expire without any fault. `check_expiry` checks whether it was due.
+            Some(Err(ProposeError::SessionExpired)) => {
+                checker.reported(number, CommandResult::Unknown);
+                false
+            }
+            Some(Err(_)) | None => {
+                checker.reported(number, CommandResult::Unknown);
+                checker.outcome_unknown(raft.id(), since, || {
+                    format!("command {}", command_name(number))
                 });
-                (CommandResult::NotApplied, None)
+                false
             }
-        };
-        checker.reported(number, outcome);
-        if matches!(outcome, CommandResult::Done(_)) {
-            checker.applied_for(raft.id());
         }
-        if outcome == CommandResult::Unknown && !has_expired {
-            checker
-                .outcome_unknown(raft.id(), since, || format!("command {}", command_name(number)));
-        }
-        let at = self.cluster.sim.elapsed();
-        let mut history = self.history();
-        match (outcome, operation) {
-            (CommandResult::Done(log_id), Some(operation)) => {
-                let value = response.as_deref().and_then(found);
-                let response = Response::Found { value };
-                history.done(operation, Done { at, response, index: log_id.index });
-            }
-            (CommandResult::NotApplied, Some(operation)) => history.not_applied(operation, at),
-            _ => {}
-        }
-        matches!(outcome, CommandResult::Done(_))
     }
 
+    /// Executes a linearizable read of a random key, and checks it. Returns whether it succeeded.
     pub(crate) async fn read(&mut self, raft: &Raft, registers: &Registers) -> bool {
         let key = self.key();
-        let (committed, change) =
-            (self.cluster.checker.committed(), self.cluster.checker.newest_change());
+
+        // The read must reflect all that was committed before it began.
+        let committed = self.cluster.checker.committed();
+        let change = self.cluster.checker.newest_change();
+
         let operation = self.invoke(key, Call::Read);
         let client = self.number;
         let checker = &self.cluster.checker;
@@ -267,16 +281,18 @@ impl Client {
         let read = raft.ensure_linearizable();
         let result = self.cluster.call(raft.id(), "read", read).await;
         checker.note(|| format!("client {client} receives the result of its read: {result:?}"));
+
         let index = match result {
             Some(Ok(index)) => index,
             Some(Err(ReadError::Overloaded { .. })) => return false,
             _ => {
-                self.cluster.checker.sometimes("a read failed");
+                checker.sometimes("a read failed");
                 return false;
             }
         };
-        self.cluster.checker.read(raft.id(), committed, index);
-        self.cluster.checker.read_changes(raft.id(), change);
+
+        checker.read(raft.id(), committed, index);
+        checker.read_changes(raft.id(), change);
         if self.cluster.workload.is_none() {
             let (value, index) = registers.read(key);
             let at = self.cluster.sim.elapsed();
@@ -291,7 +307,7 @@ impl Client {
         match self.rng.u8(..8) {
             0 => (key, Write::Delete { key }, Call::Delete),
             1..=3 => {
-                let expected = self.cluster.registers(1).read(key).0;
+                let (expected, _) = self.cluster.registers(1).read(key);
                 let call = Call::CompareAndSet { expected, value };
                 (key, Write::CompareAndSet { key, expected, value }, call)
             }
@@ -319,6 +335,16 @@ impl Client {
 
     pub(crate) fn process(&self) -> u64 {
         CLIENTS + self.number
+    }
+}
+
+/// Returns the situation under which a rejected command is counted.
+fn rejection_name(error: &ProposeError) -> &'static str {
+    match error {
+        ProposeError::NotYet { .. } => "a command needed a newer version",
+        ProposeError::LogFull { .. } => "a log that no snapshot could shorten was full",
+        ProposeError::Overloaded { .. } => "a server was overloaded",
+        _ => "a command was rejected",
     }
 }
 

@@ -142,16 +142,26 @@ pub(crate) enum State {
 impl Cluster {
     pub(crate) fn new(mut options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
         options.drop_impossible_features();
-        options.database &= workload.as_ref().is_none_or(|it| it.database().is_some());
-        options.disks.is_small &= workload.is_none();
-        options.durable_state |= options.database;
+        if let Some(workload) = &workload {
+            options.disks.is_small = false;
+            if workload.database().is_none() {
+                options.database = false;
+            }
+        }
+        if options.database {
+            options.durable_state = true;
+        }
+
         let sim = Sim::new(options.seed);
-        let network = (!options.network.is_streams()).then(|| {
+        let network = if options.network.is_streams() {
+            None
+        } else {
             let network = Network::new(sim.process(0));
             network.set_encoded(true);
-            network
-        });
+            Some(network)
+        };
         name_hosts(&sim, &options);
+
         let cluster = Self { network, workload, ..Self::in_sim(sim, options) };
         cluster.set_faulty(true);
         Arc::new(cluster)
@@ -160,7 +170,8 @@ impl Cluster {
     /// Returns the state of another group on the same servers.
     pub(crate) fn other_group(&self) -> Self {
         let options = Options { groups: 0, ..self.options.clone() };
-        let (limits, links) = (Arc::clone(&self.limits), Arc::clone(&self.links));
+        let limits = Arc::clone(&self.limits);
+        let links = Arc::clone(&self.links);
         Self {
             limits,
             links,
@@ -201,17 +212,18 @@ impl Cluster {
         self.objects().set_faults(if faulty { self.options.store_fault_percent } else { 0 });
         self.links.set_faulty(&self.options, faulty);
         for n in self.options.servers() {
-            let others = self.options.servers();
-            others.for_each(|other| self.sim.set_link(n, other, self.options.link(faulty)));
+            for peer in self.options.servers() {
+                self.sim.set_link(n, peer, self.options.link(faulty));
+            }
         }
-        let has_outages =
-            [Kind::Crash, Kind::Partition, Kind::Wipe].map(|kind| self.options.has(kind));
-        let cuts = faulty && self.options.database && has_outages.contains(&true);
-        self.links.cut_transfers_within(if cuts {
-            self.options.state_bytes as u64 + 200
-        } else {
-            0
-        });
+
+        // Runs with outages also interrupt the transfers of databases.
+        let outages = [Kind::Crash, Kind::Partition, Kind::Wipe];
+        let has_outages = outages.into_iter().any(|kind| self.options.has(kind));
+        let cuts_transfers = faulty && self.options.database && has_outages;
+        let cut_within = if cuts_transfers { self.options.state_bytes as u64 + 200 } else { 0 };
+        self.links.cut_transfers_within(cut_within);
+
         let Some(network) = &self.network else { return };
         let rate = |ppm: u32| if faulty { f64::from(ppm) / 1e6 } else { 0.0 };
         let micros = Duration::from_micros;
@@ -235,13 +247,19 @@ impl Cluster {
         if !is_off || !self.options.servers().contains(&n) {
             return;
         }
+
         if self.has_other_directory(n) {
             self.forget_id(n);
         }
-        self.with(n, |server| (server.state, server.disk_failures) = (State::Up, Arc::default()));
+        self.with(n, |server| {
+            server.state = State::Up;
+            server.disk_failures = Arc::default();
+        });
         self.checker.started(self.id(n));
         self.limit_resources(n);
-        let (cluster, process) = (Arc::clone(self), self.sim.process(n));
+
+        let cluster = Arc::clone(self);
+        let process = self.sim.process(n);
         let running = process.clone();
         process.spawn(Box::pin(async move { cluster.serve(n, running).await }));
     }
@@ -253,6 +271,7 @@ impl Cluster {
         if let Some(max) = self.options.max_descriptors() {
             self.sim.set_max_descriptors(n, max);
         }
+
         let Options { threads, database, .. } = self.options;
         // A leader permits two transfers, and each blocks a thread. One must remain for the node.
         let min = if threads > 1 && database { 3 } else { 0 };
@@ -264,16 +283,15 @@ impl Cluster {
     /// Returns whether the node of a server was shut down and has stored everything.
     pub(crate) fn has_shut_down(&self, n: u64) -> bool {
         let Some(status) = self.raft(n).map(|raft| raft.status()) else { return false };
+        if status.stop_reason != Some(StopReason::Shutdown) {
+            return false;
+        }
+
         // A long pause uses up the time limit of a shutdown, which then skips its last write.
-        let may_lack_commit = || {
-            self.options.durable_state
-                || self.checker.was_paused(
-                    status.id,
-                    self.sim.elapsed().saturating_sub(self.max_shutdown_time()),
-                )
-        };
-        status.stop_reason == Some(StopReason::Shutdown)
-            && self.checker.exited(&status, may_lack_commit())
+        let since = self.sim.elapsed().saturating_sub(self.max_shutdown_time());
+        let may_lack_commit =
+            self.options.durable_state || self.checker.was_paused(status.id, since);
+        self.checker.exited(&status, may_lack_commit)
     }
 
     /// Kills the process of a server. Returns whether it was running.
@@ -314,6 +332,8 @@ impl Cluster {
         self.groups.process_ended(n);
         let leads = self.raft(n).is_some_and(|raft| raft.status().role == RaftRole::Leader);
         self.checker.crashed(self.id(n), leads);
+
+        // A random number of the writes without an fsync survives.
         let keep = usize::try_from(self.sim.process(n).random()).unwrap_or(0);
         self.clear(n, |unsynced| keep % (unsynced + 1));
     }
@@ -327,6 +347,7 @@ impl Cluster {
             server.raft.take()
         });
         drop(raft);
+
         if let Some(network) = &self.network {
             // The inbox of the server must not receive messages any more.
             let _ = network.endpoint(self.address(n)).detach(GroupId::default()).now_or_never();
@@ -336,17 +357,25 @@ impl Cluster {
 
     /// Removes all data of a server that is down, and gives it a new id.
     pub(crate) fn wipe(&self, n: u64) {
-        // The new server uses other directories.
         let old = self.with(n, |server| {
-            let Server { lost_ids, moves, release, .. } = *server;
-            let (wipes, address) = (server.wipes + 1, server.address.clone());
-            let new = Server { lost_ids, address, wipes, moves, release, ..Server::new(n) };
-            // The free space is that of the machine.
-            let (id, disk_is_full) = (server.id, server.disk_is_full);
-            let new = Server { id, disk_is_full, disk_failed: disk_is_full, ..new };
-            std::mem::replace(server, Server { state: State::Down, ..new })
+            let wiped = Server {
+                id: server.id,
+                lost_ids: server.lost_ids,
+                address: server.address.clone(),
+                // This number selects other directories.
+                wipes: server.wipes + 1,
+                moves: server.moves,
+                release: server.release,
+                state: State::Down,
+                // A full disk stays full, because the free space belongs to the machine.
+                disk_is_full: server.disk_is_full,
+                disk_failed: server.disk_is_full,
+                ..Server::new(n)
+            };
+            std::mem::replace(server, wiped)
         });
         drop(old);
+
         self.log_files.erased(n);
         self.forget_id(n);
     }
@@ -363,7 +392,8 @@ impl Cluster {
         self.checker.place_claimed(self.id(n));
         self.release_old_data(n);
         self.with(n, |server| {
-            (server.lost_ids, server.has_other_directory) = (server.lost_ids + 1, false);
+            server.lost_ids += 1;
+            server.has_other_directory = false;
             server.id = NodeId::from(n + EACH_ID * server.lost_ids);
         });
         self.groups.wiped(n);
@@ -390,17 +420,22 @@ impl Cluster {
 
     /// Returns whether some machine would start with this id and its data.
     pub(crate) fn has_data_of(&self, id: NodeId) -> bool {
-        let has_it = |one: &Server| {
-            !one.has_other_directory && !one.has_changed_database && !one.has_hidden_database
+        let has_data = |server: &Server| {
+            !server.has_other_directory
+                && !server.has_changed_database
+                && !server.has_hidden_database
         };
-        self.lock().values().any(|server| server.id == id && has_it(server))
+        self.lock().values().any(|server| server.id == id && has_data(server))
     }
 
     /// Exchanges the addresses of two servers that are down.
     pub(crate) fn exchange_addresses(&self, a: u64, b: u64) {
         for (n, address) in [(a, self.address(b)), (b, self.address(a))] {
             self.links.directory.set_address(n, &address);
-            self.with(n, |server| (server.address, server.moves) = (address, server.moves + 1));
+            self.with(n, |server| {
+                server.address = address;
+                server.moves += 1;
+            });
         }
     }
 
@@ -433,8 +468,8 @@ impl Cluster {
         format!("data-{}", self.wipes(n))
     }
 
-    pub(crate) fn numbers(&self, which: impl Fn(State) -> bool) -> Vec<u64> {
-        self.lock().iter().filter(|(_, one)| which(one.state)).map(|(&n, _)| n).collect()
+    pub(crate) fn numbers(&self, matches: impl Fn(State) -> bool) -> Vec<u64> {
+        self.lock().iter().filter(|(_, server)| matches(server.state)).map(|(&n, _)| n).collect()
     }
 
     pub(crate) fn raft(&self, n: u64) -> Option<Raft> {
@@ -450,10 +485,11 @@ impl Cluster {
     /// Returns the number of snapshots that a server stores.
     pub(crate) fn snapshots(&self, n: u64) -> usize {
         if self.options.disk == DiskKind::Objects {
-            let listed = self.with(n, |server| server.snapshots.clone());
-            let listed = async move { listed.list().await }.now_or_never();
-            return listed.and_then(Result::ok).map_or(0, |all| all.len());
+            let store = self.with(n, |server| server.snapshots.clone());
+            let listed = async move { store.list().await }.now_or_never();
+            return listed.and_then(Result::ok).map_or(0, |snapshots| snapshots.len());
         }
+
         let [_, files] = self.directories(n, &self.sim.process(n));
         let names = files.list().now_or_never().and_then(Result::ok).unwrap_or_default();
         names.iter().filter(|(name, _)| name != "lock").count()
@@ -504,7 +540,9 @@ impl Cluster {
     /// Records that a server opens a replica of this group.
     pub(crate) fn open_replica(&self, n: u64, id: NodeId, registers: Registers) {
         let old = self.with(n, |server| {
-            (server.id, server.registers, server.state) = (id, registers, State::Up);
+            server.id = id;
+            server.registers = registers;
+            server.state = State::Up;
             server.raft.take()
         });
         drop(old);
@@ -592,7 +630,11 @@ impl Server {
 /// Gives each server two addresses, of which the first receives no packets, and delays lookups.
 fn name_hosts(sim: &Sim, options: &Options) {
     sim.set_lookup_time(Duration::from_millis(options.lookup_ms));
-    for n in options.servers().filter(|_| options.has_lost_addresses) {
+    if !options.has_lost_addresses {
+        return;
+    }
+
+    for n in options.servers() {
         let lost = format!("[2001:db8::{n}]");
         sim.set_addresses(&format!("server-{n}"), &[&lost, &format!("10.0.0.{n}")]);
         sim.lose_packets_to(&lost, true);

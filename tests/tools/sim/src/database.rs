@@ -44,13 +44,13 @@ pub(crate) struct Database {
 impl Database {
     pub(crate) fn from_before_kontiki() -> Self {
         let mut database = Self::default();
-        database.synced.values.values.insert(u64::MAX, 1);
+        database.synced.values.values.insert(UNREPLICATED_KEY, 1);
         database
     }
 
     pub(crate) fn store(&mut self, state: Stored) {
         if self.unsynced.len() == MAX_STATES {
-            // It is one state less to which a power failure can return.
+            // A power failure then has one state fewer to return to.
             self.unsynced.remove(MAX_STATES / 2);
         }
         self.unsynced.push(state);
@@ -60,12 +60,18 @@ impl Database {
     pub(crate) fn sync(&mut self, is_late: bool) -> LogId {
         let is_late = is_late && self.synced.log_id != LogId::default();
         let count = if is_late { self.syncing } else { self.unsynced.len() };
+        self.sync_first(count)
+    }
+
+    /// Makes the first `count` unsynced states durable, and returns the durable position.
+    fn sync_first(&mut self, count: usize) -> LogId {
         self.syncing = self.unsynced.len() - count;
         if let Some(current) = self.unsynced.drain(..count).next_back() {
             if self.copies.len() == MAX_STATES {
                 self.copies.remove(1);
             }
-            self.copies.push(std::mem::replace(&mut self.synced, current));
+            let previous = std::mem::replace(&mut self.synced, current);
+            self.copies.push(previous);
         }
         self.synced.log_id
     }
@@ -80,20 +86,22 @@ impl Database {
     /// Returns to one of the states since the last sync. Returns whether commands were lost.
     pub(crate) fn lose_power(&mut self, random: u64) -> bool {
         let before = self.current().log_id;
-        self.unsynced
-            .truncate(usize::try_from(random >> 33).unwrap_or(0) % (self.unsynced.len() + 1));
-        self.sync(false) < before
+        let surviving = usize::try_from(random >> 33).unwrap_or(0) % (self.unsynced.len() + 1);
+        self.unsynced.truncate(surviving);
+        let after = self.sync_first(surviving);
+        after < before
     }
 
     /// Returns an earlier database, which is more often a recent one.
     pub(crate) fn old_copy(&self, random: u64) -> Self {
-        let back = usize::try_from(random >> 33).unwrap_or(0) >> 28 >> (random % 4);
+        // Go back by up to seven copies, and halve that distance up to three times.
+        let back = usize::try_from(random >> 61).unwrap_or(0) >> (random % 4);
         let copy = self.copies.iter().rev().nth(back).or_else(|| self.copies.first());
         Self { synced: copy.cloned().unwrap_or_default(), ..Self::default() }
     }
 
     pub(crate) fn is_from_before_kontiki(&self) -> bool {
-        self.current().values.values.contains_key(&u64::MAX)
+        self.current().values.values.contains_key(&UNREPLICATED_KEY)
     }
 
     pub(crate) fn is_used(&self) -> bool {
@@ -106,3 +114,5 @@ impl Database {
 }
 
 const MAX_STATES: usize = 32;
+/// The key that only a database from before kontiki contains.
+const UNREPLICATED_KEY: u64 = u64::MAX;

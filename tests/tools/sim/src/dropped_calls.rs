@@ -24,17 +24,22 @@ impl Client {
     pub(crate) async fn write_or_drop(&mut self, raft: &Raft) -> bool {
         let mut ordered = self.ordered_session(raft).await;
         let raft = ordered.as_ref().map_or(raft, |ordered| &ordered.raft).clone();
-        let (prepared, began) = (self.prepare(), self.cluster.sim.elapsed());
+
+        let prepared = self.prepare();
+        let began = self.cluster.sim.elapsed();
         let (pending, command) = self.begin(&raft, prepared);
         if let Err(error) = self.ensure_version(&raft, needs(pending.number)).await {
             self.sequence = ordered;
             return self.finish(&raft, &pending, Some(Err(error)));
         }
+
         let max_wait = self.draw_wait();
         let result = match &mut ordered {
             Some(ordered) => self.unless_dropped(max_wait, ordered.session.propose(command)).await,
             None => self.unless_dropped(max_wait, raft.propose(command)).await,
         };
+
+        // Keep the session for the next command, unless it has expired.
         match (&result, ordered) {
             (Some(Err(ProposeError::SessionExpired)), Some(ordered)) => {
                 self.cluster.check_expiry(ordered.used_at);
@@ -44,11 +49,13 @@ impl Client {
             }
             (_, ordered) => self.sequence = ordered,
         }
+
         if result.is_none() {
             // The history and the checker treat the outcome of such a command as unknown.
             return false;
         }
-        self.finish(&raft, &pending, self.check_result(pending.number, result))
+        let result = self.check_result(pending.number, result);
+        self.finish(&raft, &pending, result)
     }
 
     /// Returns the time for which the client waits: often that of a few messages, or none.
@@ -81,6 +88,7 @@ impl Client {
         if self.cluster.options.sessions.is_none() || !self.number.is_multiple_of(2) {
             return None;
         }
+
         let is_usable = |known: &OrderedSession| {
             let status = known.raft.status();
             status.stop_reason.is_none() && status.removed.is_none()
@@ -88,6 +96,7 @@ impl Client {
         if let Some(known) = self.sequence.take().filter(is_usable) {
             return Some(known);
         }
+
         let used_at = self.cluster.sim.elapsed();
         let session = self.cluster.call(raft.id(), "session", raft.session()).await?.ok()?;
         Some(OrderedSession { session, raft: raft.clone(), used_at })

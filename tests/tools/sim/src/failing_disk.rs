@@ -60,9 +60,10 @@ pub(crate) struct RegistersOnDisk {
 
 impl RegistersOnDisk {
     fn check_space(&self) -> io::Result<()> {
-        match self.failures.is_state_full.load(Ordering::Relaxed) {
-            true => Err(io::Error::new(io::ErrorKind::StorageFull, "injected full disk")),
-            false => Ok(()),
+        if self.failures.is_state_full.load(Ordering::Relaxed) {
+            Err(io::Error::new(io::ErrorKind::StorageFull, "injected full disk"))
+        } else {
+            Ok(())
         }
     }
 }

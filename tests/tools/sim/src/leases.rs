@@ -31,8 +31,11 @@ impl Leases {
     pub(crate) fn apply(&mut self, at: LogId, command: u64, checker: &Checker) {
         let now = LogTime::now();
         self.note(at, now.as_nanos());
+
         let free = self.slots.iter_mut().find(|slot| slot.is_none());
-        if let Some((slot, duration)) = free.zip(checker.requested_lease(command)) {
+        if let Some(slot) = free
+            && let Some(duration) = checker.requested_lease(command)
+        {
             *slot = Some(Lease { command, until: now + duration, is_restored: false });
             checker.leases_changed(at, self.open());
         }
@@ -56,7 +59,9 @@ impl Leases {
 
     /// Records that these leases come from a backup, which has replaced the state at `at`.
     pub(crate) fn restored(&mut self, at: LogId, checker: &Checker) {
-        self.slots.iter_mut().flatten().for_each(|lease| lease.is_restored = true);
+        for lease in self.slots.iter_mut().flatten() {
+            lease.is_restored = true;
+        }
         checker.leases_changed(at, self.open());
     }
 
@@ -78,7 +83,8 @@ impl Leases {
         let mut bytes = &bytes[..];
         let seen = bytes.get_u64_le();
         let slots = [(); SLOTS].map(|()| {
-            let (command, until) = (bytes.get_u64_le(), LogTime::from_nanos(bytes.get_u64_le()));
+            let command = bytes.get_u64_le();
+            let until = LogTime::from_nanos(bytes.get_u64_le());
             let is_restored = bytes.get_u8() == 1;
             (command != 0).then_some(Lease { command, until, is_restored })
         });

@@ -18,6 +18,18 @@ pub(crate) struct Change {
     pub(crate) cause: Cause,
 }
 
+impl Change {
+    /// Returns a moment before all other events with the same time.
+    fn start(&self) -> Moment {
+        Moment { at: self.at, step: 0 }
+    }
+
+    /// Returns a moment after all other events with the same time.
+    fn end(&self) -> Moment {
+        Moment { at: self.at, step: u64::MAX }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Cause {
     /// The write with this number in the history.
@@ -31,97 +43,123 @@ type Values = BTreeMap<u64, u64>;
 /// Returns a history in which each write has a known outcome, and each restore writes all `keys`.
 /// The `changes` are in the order of the log.
 pub(crate) fn complete(history: &History, changes: &[Change], keys: u64) -> History {
-    let mut operations = history.operations().to_vec();
-    let mut times = vec![0; operations.len()];
+    let recorded = history.operations();
+    let mut apply_counts = vec![0; recorded.len()];
     for change in changes {
         if let Cause::Write(number) = change.cause {
-            times[number] += 1;
+            apply_counts[number] += 1;
         }
     }
-    let mut added = Vec::new();
+
+    // After a restore, a session may apply a command again. Its client cannot tell to which of
+    // these applications the response belongs, so that outcome is uncertain too.
+    let is_uncertain =
+        |number: usize| recorded[number].outcome == Outcome::Unknown || apply_counts[number] > 1;
+    let mut operations: Vec<Operation> = (0..recorded.len())
+        .filter(|&number| !is_uncertain(number))
+        .map(|number| with_scaled_index(recorded[number], keys))
+        .collect();
+
+    // Replay the log to learn the outcomes of uncertain writes, and the contents of backups.
     let mut states = BTreeMap::from([(0, Values::new())]);
     let mut values = Values::new();
-    for &Change { position, at, cause } in changes {
-        // No other event of this time is earlier than the first moment, or later than the second.
-        let (before, after) = (Moment { at, step: 0 }, Moment { at, step: u64::MAX });
-        match cause {
+    for change in changes {
+        match change.cause {
             Cause::Write(number) => {
-                let operation = operations[number];
-                let response = Response::Found { value: apply(&mut values, operation.request) };
-                // After a restore, a session may apply a command again. Its client cannot tell to
-                // which time the response belongs.
-                if operation.outcome == Outcome::Unknown || times[number] > 1 {
-                    let outcome = Outcome::Done { at: after, response, index: position * keys };
-                    added.push(Operation { outcome, ..operation });
+                let operation = recorded[number];
+                let previous = apply(&mut values, operation.request);
+                if is_uncertain(number) {
+                    let outcome = Outcome::Done {
+                        at: change.end(),
+                        response: Response::Found { value: previous },
+                        index: change.position * keys,
+                    };
+                    operations.push(Operation { outcome, ..operation });
                 }
             }
             Cause::Backup(last) => {
-                values = states
-                    .range(..=last)
-                    .next_back()
-                    .map(|(_, one)| one.clone())
-                    .unwrap_or_default();
-                added.extend((0..keys).map(|key| {
-                    let call =
-                        values.get(&key).map_or(Call::Delete, |&value| Call::Write { value });
-                    let (response, index) = (Response::Applied, position * keys + key);
-                    let outcome = Outcome::Done { at: after, response, index };
-                    Operation {
-                        request: Request { client: 0, key, call },
-                        invoked: before,
-                        outcome,
-                    }
-                }));
+                let saved = states.range(..=last).next_back();
+                values = saved.map(|(_, state)| state.clone()).unwrap_or_default();
+                operations.extend(restore_as_writes(change, &values, keys));
             }
         }
-        states.insert(position, values.clone());
+        states.insert(change.position, values.clone());
     }
-    let mut times = times.into_iter();
-    operations.retain(|one| times.next() < Some(2) && one.outcome != Outcome::Unknown);
-    for Operation { request, outcome, .. } in &mut operations {
-        // Each position has room for the writes of a restore, which all reads of it follow.
-        if let Outcome::Done { index, .. } = outcome {
-            *index = *index * keys + if request.call == Call::Read { keys - 1 } else { 0 };
+
+    record(&operations)
+}
+
+/// Gives each log position `keys` indexes, so that it has room for the writes of a restore. A read
+/// gets the last one, because it follows all these writes.
+fn with_scaled_index(mut operation: Operation, keys: u64) -> Operation {
+    if let Outcome::Done { index, .. } = &mut operation.outcome {
+        *index *= keys;
+        if operation.request.call == Call::Read {
+            *index += keys - 1;
         }
     }
-    operations.extend(added);
-    record(&operations)
+    operation
+}
+
+/// Returns one operation for each key, which gives it the value that a backup has restored.
+fn restore_as_writes(change: &Change, values: &Values, keys: u64) -> Vec<Operation> {
+    let mut writes = Vec::new();
+    for key in 0..keys {
+        let call = match values.get(&key) {
+            Some(&value) => Call::Write { value },
+            None => Call::Delete,
+        };
+        let index = change.position * keys + key;
+        writes.push(Operation {
+            request: Request { client: 0, key, call },
+            invoked: change.start(),
+            outcome: Outcome::Done { at: change.end(), response: Response::Applied, index },
+        });
+    }
+    writes
 }
 
 /// Applies a write to the registers, and returns the previous value.
 fn apply(values: &mut Values, Request { key, call, .. }: Request) -> Option<u64> {
-    let found = values.get(&key).copied();
+    let previous = values.get(&key).copied();
     match call {
-        Call::CompareAndSet { expected, .. } if expected != found => found,
+        Call::CompareAndSet { expected, .. } if expected != previous => previous,
         Call::CompareAndSet { value, .. } | Call::Write { value } => values.insert(key, value),
         Call::Delete => values.remove(&key),
-        Call::Read => found,
+        Call::Read => previous,
     }
 }
 
 /// Records operations in the order of their events, which gives each event a number of its own.
 fn record(operations: &[Operation]) -> History {
-    let ends = |one: &Operation| match one.outcome {
-        Outcome::Done { at, .. } => Some(at),
-        Outcome::NotApplied { .. } | Outcome::Unknown => None,
-    };
     let mut events = Vec::new();
     for (number, operation) in operations.iter().enumerate() {
         // An operation without an effect constrains nothing.
-        let Some(end) = ends(operation) else { continue };
-        events.extend([(operation.invoked, false, number), (end, true, number)]);
+        let Outcome::Done { at: end, .. } = operation.outcome else { continue };
+        events.push((operation.invoked, Event::Invocation, number));
+        events.push((end, Event::Response, number));
     }
     events.sort_unstable();
-    let (mut history, mut ids) = (History::default(), BTreeMap::new());
-    for (Moment { at, .. }, is_end, number) in events {
-        match operations[number].outcome {
-            Outcome::Done { response, index, .. } if is_end => {
-                history.done(ids[&number], Done { at, response, index });
-            }
-            _ => drop(ids.insert(number, history.invoke(at, operations[number].request))),
+
+    let mut history = History::default();
+    let mut ids = BTreeMap::new();
+    for (Moment { at, .. }, event, number) in events {
+        let operation = &operations[number];
+        if event == Event::Invocation {
+            let id = history.invoke(at, operation.request);
+            ids.insert(number, id);
+        } else if let Outcome::Done { response, index, .. } = operation.outcome {
+            history.done(ids[&number], Done { at, response, index });
         }
     }
     history
+}
+
+/// The events of an operation. At the same moment, invocations sort first.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+enum Event {
+    Invocation,
+    Response,
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use kontiki::{
     StateMachine,
 };
 
-pub(crate) use self::registers::{Registers, Values, Write, found};
+pub(crate) use self::registers::{Registers, Values, Write, previous_value};
 use crate::application::{Application, StateDecoder, UNREADABLE, check_readable};
 use crate::checker::{Checker, Invariant, hash};
 use crate::database::Database;
@@ -24,7 +24,7 @@ use crate::features::companions::{WatchedCompanion, open_envelope};
 use crate::leases::Leases;
 use crate::numbering::{UserCompanion, UserDecoder, take_number};
 use crate::own_id::OwnId;
-use crate::real_database::RealDatabase;
+use crate::real_database::{Progress, RealDatabase};
 use crate::responses::Responses;
 
 /// Removes the number from each command and reports it to the checker.
@@ -55,6 +55,14 @@ pub(crate) struct SnapshotHead {
     at: u64,
     chain: u64,
     leases: Option<Leases>,
+}
+
+/// What the checker needs to know about a command.
+struct CommandHead {
+    log_id: LogId,
+    number: u64,
+    /// A hash of the number, the content, and the stamp of the envelope.
+    digest: u64,
 }
 
 /// The method with which the node has passed commands to the state machine.
@@ -112,8 +120,8 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Simulates the time that a larger state would need.
-    async fn busy(&self, with: &'static str) {
-        self.checker.busy(self.id.get(), Some(with));
+    async fn busy(&self, situation: &'static str) {
+        self.checker.busy(self.id.get(), Some(situation));
         if self.snapshot_ms > 0 {
             self.process.compute(Duration::from_millis(self.snapshot_ms)).await;
         }
@@ -139,7 +147,8 @@ pub(crate) fn with_number(number: u64, command: &[u8], padding: &[u8]) -> Bytes 
 impl WatchedMachine {
     /// Returns the size of what a snapshot contains before the inner state.
     pub(crate) fn head_bytes(&self) -> usize {
-        HEAD_BYTES + self.leases.as_ref().map_or(0, |_| Leases::BYTES) + self.watch.state_bytes
+        let lease_bytes = if self.leases.is_some() { Leases::BYTES } else { 0 };
+        HEAD_BYTES + lease_bytes + self.watch.state_bytes
     }
 
     /// Applies commands and reports them to the checker. Returns their responses, if the method has
@@ -151,50 +160,62 @@ impl WatchedMachine {
     ) -> Result<Vec<Bytes>, BoxError> {
         self.watch.wait_while_hanging().await;
         self.check_owner();
-        let application = self.watch.application.as_ref();
-        let failing = application.and_then(|application| application.take_failing(&mut commands));
+
+        // If the application is to fail at a command, only the earlier ones are applied.
+        let failing = match &self.watch.application {
+            Some(application) => application.take_failing(&mut commands),
+            None => None,
+        };
+
         let mut heads = Vec::with_capacity(commands.len());
         for command in &mut commands {
             heads.push(self.take_head(command, method)?);
         }
         self.expect_commands(&heads);
-        let later = commands.split_off(self.commands_to_store(commands.len()));
+
+        // A durable state may lag behind the applied one, so only the first commands are stored.
+        let stored_count = self.commands_to_store(commands.len());
+        let later_commands = commands.split_off(stored_count);
+        let (heads, later_heads) = heads.split_at(stored_count);
+
         let mut responses = Vec::new();
-        let mut heads = heads.into_iter();
-        for (part, is_stored) in [(commands, true), (later, false)] {
-            if part.is_empty() {
-                continue;
-            }
-            let count = part.len();
-            let new = self.apply_inner(part, method).await?;
-            let (mut last, mut known) = (LogId::default(), new.iter());
-            for (log_id, number, what) in heads.by_ref().take(count) {
-                self.chain = hash(self.chain, &what.to_le_bytes());
-                if let Some(leases) = &mut self.leases {
-                    leases.apply(log_id, number, &self.watch.checker);
-                    self.chain = hash(self.chain, &leases.seen.to_le_bytes());
-                }
-                self.at = log_id.index;
-                let response = known.next().map(|response| hash(0, response));
-                self.watch.checker.applied(
-                    self.watch.id.get(),
-                    log_id,
-                    number,
-                    self.chain,
-                    response,
-                );
-                last = log_id;
-            }
-            if is_stored || self.database().is_some() {
-                self.store(last, Some(self.watch.id.get()));
-            }
-            responses.extend(new);
+        if let Some(last) = heads.last() {
+            responses = self.apply_inner(commands, method).await?;
+            self.report_applied(heads, &responses);
+            self.store(last.log_id, Some(self.watch.id.get()));
         }
+        if let Some(last) = later_heads.last() {
+            let later_responses = self.apply_inner(later_commands, method).await?;
+            self.report_applied(later_heads, &later_responses);
+            // A database stores these commands too. It loses them only in a power failure.
+            if self.database().is_some() {
+                self.store(last.log_id, Some(self.watch.id.get()));
+            }
+            responses.extend(later_responses);
+        }
+
         if let Some(failing) = failing {
             self.watch.checker.application_failed(self.watch.id.get(), failing.command.log_id);
             return Err(failing.apply());
         }
         Ok(responses)
+    }
+
+    /// Adds applied commands to the chain and the leases, and reports them to the checker.
+    /// `responses` is empty if the commands were applied without responses.
+    fn report_applied(&mut self, heads: &[CommandHead], responses: &[Bytes]) {
+        let Watch { checker, id, .. } = &self.watch;
+        for (index, head) in heads.iter().enumerate() {
+            self.at = head.log_id.index;
+            self.chain = hash(self.chain, &head.digest.to_le_bytes());
+            if let Some(leases) = &mut self.leases {
+                leases.apply(head.log_id, head.number, checker);
+                self.chain = hash(self.chain, &leases.seen.to_le_bytes());
+            }
+
+            let response_hash = responses.get(index).map(|response| hash(0, response));
+            checker.applied(id.get(), head.log_id, head.number, self.chain, response_hash);
+        }
     }
 
     /// Passes commands to the matching method of the inner state machine.
@@ -213,6 +234,21 @@ impl WatchedMachine {
                 Ok(Vec::new())
             }
         }
+    }
+
+    /// Returns the position of the inner state machine. If that has just opened a real database,
+    /// the chain continues from this position.
+    async fn applied_by_inner(&mut self) -> BoxResult<LogId> {
+        let applied = self.inner.applied().await?;
+        if let Some(real) = &self.real
+            && self.at == 0
+        {
+            let progress = real.progress_at(applied);
+            self.at = progress.last_command;
+            self.chain = progress.chain;
+            self.watch.checker.state_reached(self.watch.id.get(), applied);
+        }
+        Ok(applied)
     }
 
     /// Reads all that a snapshot contains before the inner state.
@@ -258,50 +294,59 @@ impl WatchedMachine {
         }
 
         if let Some(real) = &self.real {
-            real.may_reach(meta.log_id, (self.at, self.chain));
+            real.may_reach(meta.log_id, Progress { last_command: self.at, chain: self.chain });
         }
     }
 
     /// Records the positions that a real database is about to reach.
-    fn expect_commands(&self, heads: &[(LogId, u64, u64)]) {
-        let (Some(real), mut chain) = (&self.real, self.chain) else { return };
-        for (log_id, _, what) in heads {
-            chain = hash(chain, &what.to_le_bytes());
-            real.may_reach(*log_id, (log_id.index, chain));
+    fn expect_commands(&self, heads: &[CommandHead]) {
+        let Some(real) = &self.real else { return };
+        let mut chain = self.chain;
+        for head in heads {
+            chain = hash(chain, &head.digest.to_le_bytes());
+            real.may_reach(head.log_id, Progress { last_command: head.log_id.index, chain });
         }
     }
 
-    /// Removes the envelope and the number of a command. Returns its position, its number and its
-    /// hash, which includes the stamp of the envelope.
-    fn take_head(&self, command: &mut Command, method: Method) -> BoxResult<(LogId, u64, u64)> {
-        let (Watch { checker, id, release, .. }, at) = (&self.watch, command.log_id);
+    /// Removes what the simulator has put before a command, and checks that this server may apply
+    /// the command with this method.
+    fn take_head(&self, command: &mut Command, method: Method) -> BoxResult<CommandHead> {
+        let Watch { checker, id, release, .. } = &self.watch;
+        let at = command.log_id;
         let is_envelope = method == Method::Envelopes;
         checker.check_method(id.get(), at, is_envelope);
+
         let has_stamp = is_envelope && self.user_companion.is_none();
         let stamp = if has_stamp { open_envelope(&mut command.data)? } else { 0 };
         let number =
             if self.is_from_user { take_number(command) } else { command.data.try_get_u64_le()? };
         checker.check_release(id.get(), *release, number);
-        Ok((at, number, hash(number ^ stamp, &command.data)))
+        Ok(CommandHead { log_id: at, number, digest: hash(number ^ stamp, &command.data) })
     }
 
     /// Returns how many of the next commands are stored immediately. The stored state is sometimes
     /// older than the applied one.
     fn commands_to_store(&self, count: usize) -> usize {
-        let Some(durable) = self.durable.as_ref().filter(|_| count > 0) else { return 0 };
+        let Some(durable) = &self.durable else { return 0 };
+        if count == 0 {
+            return 0;
+        }
+
         let random = self.watch.process.random();
         if random.is_multiple_of(2) {
             return count;
         }
-        let some = usize::try_from(random >> 33).unwrap_or(0) % count;
-        if durable.in_parts { some } else { 0 }
+        let part = usize::try_from(random >> 33).unwrap_or(0) % count;
+        if durable.in_parts { part } else { 0 }
     }
 
     /// Changes the leases at a position without a command, if this run has any.
     fn change_leases(&mut self, at: LogId, change: impl FnOnce(&mut Leases, &Checker)) {
         let Some(leases) = &mut self.leases else { return };
         change(leases, &self.watch.checker);
-        if self.commands_to_store(1) > 0 || self.database().is_some() {
+
+        let is_stored = self.commands_to_store(1) > 0;
+        if is_stored || self.database().is_some() {
             self.store(at, Some(self.watch.id.get()));
         }
     }
@@ -312,6 +357,7 @@ impl WatchedMachine {
         let values = registers.lock().clone();
         let leases = self.leases.clone();
         let state = Stored { log_id, owner, at: self.at, chain: self.chain, leases, values };
+
         match self.database() {
             Some(database) if database.is_from_before_kontiki() => {
                 let what = format!("server {} changes unreplicated data", self.watch.id.get());
@@ -344,24 +390,26 @@ impl StateMachine for WatchedMachine {
         self.inner.attach(runtime);
     }
 
+    /// Returns the position of the stored state. The first call also loads that state.
     async fn applied(&mut self) -> Result<LogId, BoxError> {
         let in_database = self.database().map(|database| database.current().clone());
-        let Some(Durable { registers, stored, is_open, .. }) = &mut self.durable else {
-            let applied = self.inner.applied().await?;
-            if let Some(real) = self.real.as_ref().filter(|_| self.at == 0) {
-                (self.at, self.chain) = real.head_at(applied);
-                self.watch.checker.state_reached(self.watch.id.get(), applied);
-            }
-            return Ok(applied);
+        let Some(durable) = &mut self.durable else { return self.applied_by_inner().await };
+        let stored = match in_database {
+            Some(stored) => stored,
+            None => durable.stored.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         };
-        let stored = in_database
-            .unwrap_or_else(|| stored.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        if std::mem::replace(is_open, true) {
+        if durable.is_open {
             return Ok(stored.log_id);
         }
-        (self.at, self.chain) = (stored.at, stored.chain);
-        self.leases = stored.leases.or_else(|| self.leases.take());
-        *registers.lock() = stored.values;
+
+        durable.is_open = true;
+        *durable.registers.lock() = stored.values;
+        self.at = stored.at;
+        self.chain = stored.chain;
+        if stored.leases.is_some() {
+            self.leases = stored.leases;
+        }
+
         if stored.at > 0 {
             self.watch.checker.kept_state(stored.log_id);
         }
@@ -390,7 +438,10 @@ impl StateMachine for WatchedMachine {
         if self.is_from_user {
             return self.inner.claim(owner).await;
         }
-        Ok(self.database().map_or(owner, |mut database| database.claim(owner)))
+        match self.database() {
+            Some(mut database) => Ok(database.claim(owner)),
+            None => Ok(owner),
+        }
     }
 
     async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
@@ -470,7 +521,7 @@ impl StateMachine for WatchedMachine {
         self.inner.membership_changed(at, new).await
     }
 
-    /// Servers need different times to check a backup.
+    /// Checks a backup after a random delay, because servers need different times for that.
     async fn check(&mut self, mut snapshot: ByteReader) -> Result<(), BoxError> {
         let process = &self.watch.process;
         let time = Duration::from_millis(process.random() % (self.watch.check_ms + 1));
@@ -505,28 +556,32 @@ impl StateMachine for WatchedMachine {
         if self.at > 0 {
             self.watch.checker.sometimes("a snapshot was taken");
         }
+
+        // An application that cannot save its state either fails now, or writes a snapshot that
+        // cannot be read back.
         let application = self.watch.application.as_ref();
         let is_readable = application.is_none_or(Application::can_save_state);
         if !is_readable && self.watch.process.random().is_multiple_of(2) {
             return Err("the state cannot be saved".into());
         }
+
         let inner = self.inner.snapshot().await?;
-        let (at, chain, watch) = (self.at, self.chain, self.watch.clone());
-        let leases = self.leases.as_ref().map(Leases::encode).unwrap_or_default();
-        let sized = self.durable.as_ref().filter(|durable| durable.has_size);
-        let head = self.head_bytes();
-        let size =
-            sized.map(|durable| (head + 8 + 16 * durable.registers.lock().values.len()) as u64);
-        let real_head = self.real.is_some().then_some(head as u64);
+        let head_bytes = self.head_bytes() as u64;
+        let size = match &self.durable {
+            Some(durable) if durable.has_size => {
+                Some(head_bytes + durable.registers.snapshot_bytes())
+            }
+            _ => None,
+        };
         Ok(Box::new(WatchedSnapshot {
             inner,
-            at,
-            chain,
-            leases,
+            at: self.at,
+            chain: self.chain,
+            leases: self.leases.as_ref().map(Leases::encode).unwrap_or_default(),
             is_readable,
             size,
-            real_head,
-            watch,
+            real_head: self.real.is_some().then_some(head_bytes),
+            watch: self.watch.clone(),
         }))
     }
 
@@ -595,6 +650,7 @@ impl Snapshot for WatchedSnapshot {
         sink.write_all(&self.watch.release.to_le_bytes()).await?;
         sink.write_all(&self.leases).await?;
         sink.write_all(&vec![0; self.watch.state_bytes]).await?;
+
         self.watch.busy("a server crashed while it took a snapshot").await;
         let written = self.inner.write_to(sink).await;
         self.watch.checker.busy(self.watch.id.get(), None);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use fastrand::Rng;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _, Cursor};
 use kontiki::membership::AutopilotConfig;
 use kontiki::runtime::{Net as _, Runtime as _};
@@ -39,13 +40,16 @@ impl Cluster {
         self.request_change(change).await
     }
 
-    /// Like [`change`](Self::change), also while other changes must wait.
+    /// Requests a membership change from a random server, and checks the result. Unlike
+    /// [`change`](Self::change), it does not wait while changes are on hold.
     pub(crate) async fn request_change(&self, change: Change) -> Result<(), MembershipError> {
         let Some(raft) = self.any_server() else { return Err(MembershipError::Unknown) };
         let since = self.checker.membership().index();
         self.checker.note(|| format!("operator requests {change:?} from server {}", raft.id()));
         self.checker.transfer_requested();
-        let (request, began) = (self.checker.change_requested(&change), self.sim.elapsed());
+        let request = self.checker.change_requested(&change);
+        let began = self.sim.elapsed();
+
         self.requested_changes.fetch_add(1, Ordering::Relaxed);
         let result = self.call(raft.id(), "change", raft.change_membership(change.clone())).await;
         self.requested_changes.fetch_sub(1, Ordering::Relaxed);
@@ -54,28 +58,11 @@ impl Cluster {
             let result = result.as_ref().map(Membership::index);
             format!("operator receives the result of {change:?}: {result:?}")
         });
-        let leaving = match &change {
-            Change::Remove(id) | Change::RemoveWithWitness(id) => Some(id),
-            Change::Replace { old, .. } => Some(old),
-            _ => None,
-        };
-        let error = result.as_ref().err();
-        if let Some(id) = leaving
-            && error.is_none_or(|error| *error == MembershipError::NotFound { id: *id })
-        {
-            self.checker.removal_reported(*id);
-        }
+
+        self.report_removal(&change, &result);
         self.check_decision(since, &result).await;
         match &result {
-            Ok(after) => {
-                self.checker.sometimes("a membership was changed");
-                if self.options.has(Kind::Membership) {
-                    self.checker.sometimes("an operator changed the members");
-                }
-                self.checker.change_reported(&change, after);
-                self.checker.change_confirmed(after);
-                self.request_impossible_change().await;
-            }
+            Ok(after) => self.check_change(&raft, &change, after).await,
             Err(MembershipError::Unknown) => {
                 self.checker.sometimes("the outcome of a membership change stayed unknown");
                 self.checker.outcome_unknown(raft.id(), began, || format!("{change:?}"));
@@ -91,12 +78,40 @@ impl Cluster {
                 self.checker.change_rejected(request);
             }
         }
-        if let (Ok(after), Change::Remove(removed)) = (&result, &change)
+        result.map(drop)
+    }
+
+    /// Informs the checker if a result tells the operator that a server is no longer a member.
+    fn report_removal(&self, change: &Change, result: &Result<Membership, MembershipError>) {
+        let id = match change {
+            Change::Remove(id) | Change::RemoveWithWitness(id) => *id,
+            Change::Replace { old, .. } => *old,
+            _ => return,
+        };
+        let is_gone = match result {
+            Ok(_) => true,
+            Err(error) => *error == MembershipError::NotFound { id },
+        };
+        if is_gone {
+            self.checker.removal_reported(id);
+        }
+    }
+
+    /// Reports a successful change, and tests that the servers act on the new membership.
+    async fn check_change(&self, raft: &Raft, change: &Change, after: &Membership) {
+        self.checker.sometimes("a membership was changed");
+        if self.options.has(Kind::Membership) {
+            self.checker.sometimes("an operator changed the members");
+        }
+        self.checker.change_reported(change, after);
+        self.checker.change_confirmed(after);
+
+        self.request_impossible_change().await;
+        if let Change::Remove(removed) = change
             && after.member(*removed).is_none()
         {
-            self.try_to_add_removed(&raft, *removed).await;
+            self.try_to_add_removed(raft, *removed).await;
         }
-        result.map(drop)
     }
 
     /// Checks the result of a membership change. It must be true for a membership that is not older
@@ -120,6 +135,7 @@ impl Cluster {
         if self.checker.is_true_since(since, holds) {
             return;
         }
+
         // The checker receives new memberships with a short delay.
         self.rest().await;
         if !self.checker.is_true_since(since, holds) {
@@ -153,16 +169,20 @@ impl Cluster {
         }
     }
 
+    /// Requests a leadership transfer at the server `via`, and checks the result.
     pub(crate) async fn transfer(&self, via: u64, to: NodeId) {
         let Some(raft) = self.raft(via) else { return };
         self.checker
             .note(|| format!("operator requests a transfer to {to} from server {}", raft.id()));
         self.checker.transfer_requested();
-        let (since, began) = (self.checker.newest_term(), self.sim.elapsed());
+
+        let since = self.checker.newest_term();
+        let began = self.sim.elapsed();
         let result = self.call(raft.id(), "transfer", raft.transfer_leadership(to)).await;
         let result = result.unwrap_or(Err(TransferError::Unknown));
         self.checker
             .note(|| format!("operator receives the result of the transfer to {to}: {result:?}"));
+
         // A server that was paused may report an earlier leadership of the target.
         if result.is_ok() && !self.checker.was_paused(raft.id(), began) {
             self.checker.transfer_reported(since, to);
@@ -181,16 +201,20 @@ impl Cluster {
             // Commands are rejected during a restoration, so it must end soon.
             return;
         }
-        let (Some(raft), mut backup) = (self.raft(from), Vec::new()) else { return };
+
+        let Some(source) = self.raft(from) else { return };
+        let mut backup = Vec::new();
         let committed = self.checker.committed();
-        let Ok(last) = raft.backup(&mut backup).await else { return };
+        let Ok(last) = source.backup(&mut backup).await else { return };
         // A backup contains every command that was acknowledged before.
-        self.checker.read(raft.id(), committed, last.index);
+        self.checker.read(source.id(), committed, last.index);
+
         let process = self.sim.process(0);
         process.timer(process.now() + Duration::from_millis(after_ms)).await;
-        let Some(raft) = self.raft(to) else { return };
+
+        let Some(target) = self.raft(to) else { return };
         self.checker.restoration_begun(Duration::from_millis(after_ms));
-        match raft.restore(Box::pin(Cursor::new(backup))).await {
+        match target.restore(Box::pin(Cursor::new(backup))).await {
             Ok(at) => self.checker.restore_reported(at),
             Err(_) => self.checker.sometimes("a backup could not be restored"),
         }
@@ -202,61 +226,79 @@ impl Cluster {
         let addresses: Vec<String> =
             self.options.servers().filter(|&other| other != n).map(|n| self.address(n)).collect();
         let id = self.chosen_id(n).await;
+
         while self.id(n) == id {
-            if let Some(raft) = self.raft(n) {
-                let since = self.checker.membership().index();
-                self.checker.note(|| format!("server {id} requests to join"));
-                self.checker.join_requested(id);
-                let mut joining = pin!(raft.join(&addresses));
-                let joined = loop {
-                    // The request of a paused server stays pending, so it must not be dropped.
-                    let limit = self.max_join_time();
-                    let joined = self.call_within(limit, id, "join", joining.as_mut()).await;
-                    if let Some(joined) = joined {
-                        break joined;
-                    }
-                };
-                self.checker
-                    .note(|| format!("server {id} receives the result of joining: {joined:?}"));
-                if let Err(JoinError::Rejected { source, .. }) = &joined {
-                    self.check_decision(since, &Err(source.clone())).await;
+            let Some(raft) = self.raft(n) else {
+                self.rest().await;
+                continue;
+            };
+            match self.request_join(&raft, id, &addresses).await {
+                Ok(()) => {
+                    self.checker.sometimes("a server joined");
+                    self.checker.join_reported(id);
+                    self.call_after_start(n, &raft);
+                    return true;
                 }
-                match joined {
-                    Ok(()) => {
-                        self.checker.sometimes("a server joined");
-                        self.checker.join_reported(id);
-                        self.call_after_start(n, &raft);
-                        return true;
-                    }
-                    Err(JoinError::AlreadyInitialized) => return true,
-                    Err(JoinError::Rejected {
-                        source: MembershipError::UnsupportedVersion(_),
-                        ..
-                    }) => {
-                        self.set_release(n, NEWEST_RELEASE);
-                        self.kill(n);
-                        self.start(n);
-                    }
-                    Err(JoinError::Rejected { source: MembershipError::UsedId { .. }, .. }) => {
-                        self.check_was_removed(id).await;
-                        return false;
-                    }
-                    Err(JoinError::Rejected {
-                        source:
-                            MembershipError::AddressTaken { id: earlier, .. }
-                            | MembershipError::NameTaken { id: earlier, .. },
-                        ..
-                    }) if !self.is_present(earlier) => {
-                        // The server requested to join and lost its data before it was added with
-                        // its earlier id.
-                        let _ = self.change(Change::Remove(earlier)).await;
-                    }
-                    Err(_) => {}
+                Err(JoinError::AlreadyInitialized) => return true,
+                Err(JoinError::Rejected { source: MembershipError::UsedId { .. }, .. }) => {
+                    self.check_was_removed(id).await;
+                    return false;
                 }
+                Err(JoinError::Rejected { source, .. }) => self.resolve_rejection(n, source).await,
+                Err(_) => {}
             }
+
+            drop(raft);
             self.rest().await;
         }
         false
+    }
+
+    /// Lets a server request to join once, and checks the reason of a rejection.
+    async fn request_join(
+        &self,
+        raft: &Raft,
+        id: NodeId,
+        addresses: &[String],
+    ) -> Result<(), JoinError> {
+        let since = self.checker.membership().index();
+        self.checker.note(|| format!("server {id} requests to join"));
+        self.checker.join_requested(id);
+
+        // The request of a paused server stays pending, so it must not be dropped.
+        let mut joining = pin!(raft.join(addresses));
+        let limit = self.max_join_time();
+        let joined = loop {
+            if let Some(joined) = self.call_within(limit, id, "join", joining.as_mut()).await {
+                break joined;
+            }
+        };
+
+        self.checker.note(|| format!("server {id} receives the result of joining: {joined:?}"));
+        if let Err(JoinError::Rejected { source, .. }) = &joined {
+            self.check_decision(since, &Err(source.clone())).await;
+        }
+        joined
+    }
+
+    /// Removes the reason why a server may not join, if an operator can do that.
+    async fn resolve_rejection(self: &Arc<Self>, n: u64, reason: MembershipError) {
+        match reason {
+            MembershipError::UnsupportedVersion(_) => {
+                self.set_release(n, NEWEST_RELEASE);
+                self.kill(n);
+                self.start(n);
+            }
+            MembershipError::AddressTaken { id: earlier, .. }
+            | MembershipError::NameTaken { id: earlier, .. }
+                if !self.is_present(earlier) =>
+            {
+                // The server requested to join and lost its data before it was added with its
+                // earlier id.
+                let _ = self.change(Change::Remove(earlier)).await;
+            }
+            _ => {}
+        }
     }
 
     /// Returns the id of a server, and waits for its start if the library chooses the id.
@@ -306,6 +348,7 @@ impl Cluster {
             min_quorum,
             ..AutopilotConfig::default()
         };
+
         while self.change(Change::SetAutopilot(config.clone())).await.is_err() {
             self.rest().await;
         }
@@ -341,17 +384,20 @@ impl Cluster {
     /// Returns whether the voters with complete data would still be a quorum with one voter fewer.
     pub(crate) fn can_spare_a_voter(&self) -> bool {
         let membership = self.checker.membership();
-        let lost = self.lost_members();
+        let lost_members = self.lost_members();
         let may_vote =
-            |id| membership.is_staging(id) || membership.voters().any(|one| one.id == id);
-        let lost = lost.into_iter().filter(|&id| may_vote(id)).count();
-        let rest = membership.voters().count().saturating_sub(1);
-        if self.options.bytes_per_second > 0 && rest < 2 {
+            |id| membership.is_staging(id) || membership.voters().any(|voter| voter.id == id);
+        let lost = lost_members.into_iter().filter(|&id| may_vote(id)).count();
+
+        let remaining = membership.voters().count().saturating_sub(1);
+        if self.options.bytes_per_second > 0 && remaining < 2 {
             // A single voter would accept more commands than its slow links can send to learners.
             return false;
         }
+
         let is_only_change = self.risky_changes.load(Ordering::Relaxed) == 0;
-        lost == 0 || is_only_change && rest.saturating_sub(lost) > rest / 2
+        let keeps_quorum = remaining.saturating_sub(lost) > remaining / 2;
+        lost == 0 || (is_only_change && keeps_quorum)
     }
 
     /// Updates the address of a server that has moved.
@@ -380,9 +426,10 @@ impl Cluster {
     pub(crate) async fn remove_lost_member(&self, id: NodeId) {
         loop {
             let members = self.checker.membership();
-            let change = match members.has_witness() && members.voters().any(|one| one.id == id) {
-                true => Change::RemoveWithWitness(id),
-                false => Change::Remove(id),
+            let change = if members.has_witness() && members.voters().any(|voter| voter.id == id) {
+                Change::RemoveWithWitness(id)
+            } else {
+                Change::Remove(id)
             };
             match self.change(change).await {
                 Ok(()) | Err(MembershipError::NotFound { .. }) => return,
@@ -402,34 +449,32 @@ impl Cluster {
         let process = self.sim.process(OPERATOR);
         loop {
             process.timer(process.now() + Duration::from_millis(rng.u64(500..4_000))).await;
+
             let n = rng.u64(self.options.servers());
             let id = self.id(rng.u64(self.options.servers()));
-            let line = match rng.u8(..7) {
-                0 => "GET /v1/operator/raft/configuration".to_owned(),
-                1 => "GET /v1/operator/raft/configuration?stale".to_owned(),
-                2 => "GET /v1/status/leader".to_owned(),
-                3 => "PUT /v1/operator/raft/transfer-leadership?id=nonsense".to_owned(),
-                4 => "GET /v1/nothing".to_owned(),
-                5 => "DELETE /v1/operator/raft/peer".to_owned(),
-                _ => format!("PUT /v1/operator/raft/transfer-leadership?id={id}"),
-            };
+            let line = draw_request_line(&mut rng, id);
             if line.starts_with("PUT") {
                 self.checker.transfer_requested();
             }
-            let (server, since) = (self.id(n), self.sim.elapsed());
+
+            let server = self.id(n);
+            let since = self.sim.elapsed();
             let response = request(&process, &http_address(n), &line).await;
             let took = self.sim.elapsed() - since;
+
             // A server without free descriptors accepts no connection, and a flipped bit can make
             // it wait for the rest of a request.
-            let accepts = self.options.spare_descriptors == 0 && self.options.flips_ppm == 0;
+            let server_may_stall = self.options.spare_descriptors > 0 || self.options.flips_ppm > 0;
             // If a server is off, the client waits for its other address, which never responds.
-            let accepts = accepts && (response.is_ok() || !self.options.has_lost_addresses);
+            let client_may_stall = response.is_err() && self.options.has_lost_addresses;
             // The client looks up the name of the server first.
             let limit = MAX_HTTP_TIME + 2 * Duration::from_millis(self.options.lookup_ms);
-            if accepts && took > limit && !self.checker.was_paused(server, since) {
+            let is_late = took > limit && !server_may_stall && !client_may_stall;
+            if is_late && !self.checker.was_paused(server, since) {
                 let what = format!("{line} at server {server} took {took:?}");
                 self.checker.violated(Invariant::CallsEnd, what);
             }
+
             let Ok(response) = response else { continue };
             self.checker.sometimes(match response.split(' ').nth(1) {
                 Some("200") => "the operator API returned 200",
@@ -450,16 +495,23 @@ impl Cluster {
 
     /// Lets a member lead if it votes, and sends it a write, a read and a change without effect.
     async fn can_do_everything(&self, client: &mut Client, n: u64) -> bool {
-        let (Some(raft), registers) = (self.raft(n), self.registers(n)) else { return false };
-        let (id, members) = (raft.id(), self.checker.membership());
+        let Some(raft) = self.raft(n) else { return false };
+        let registers = self.registers(n);
+        let id = raft.id();
+        let members = self.checker.membership();
+
         let votes = members.voters().any(|voter| voter.id == id);
         self.checker.transfer_requested();
-        if votes && raft.transfer_leadership(id).await.is_err()
-            || !client.write(&raft).await
-            || !client.read(&raft, &registers).await
-        {
+        if votes && raft.transfer_leadership(id).await.is_err() {
             return false;
         }
+        if !client.write(&raft).await {
+            return false;
+        }
+        if !client.read(&raft, &registers).await {
+            return false;
+        }
+
         let change = Change::SetAutopilot(members.autopilot().clone());
         raft.change_membership(change).await.is_ok()
     }
@@ -474,16 +526,32 @@ impl Cluster {
     fn any_server(&self) -> Option<Raft> {
         let up = self.numbers(|state| state == State::Up);
         let mut rafts: Vec<Raft> = up.into_iter().filter_map(|n| self.raft(n)).collect();
+
         let pick = usize::try_from(self.sim.process(0).random() >> 1).unwrap_or(0);
         if pick.is_multiple_of(2) && rafts.iter().any(claims_to_lead) {
             rafts.retain(claims_to_lead);
         }
-        rafts.get((pick / 2).checked_rem(rafts.len())?).cloned()
+        let index = (pick / 2).checked_rem(rafts.len())?;
+        rafts.get(index).cloned()
     }
 
+    /// Waits for one election timeout.
     pub(crate) async fn rest(&self) {
         let process = self.sim.process(0);
         process.timer(process.now() + self.options.election_timeout()).await;
+    }
+}
+
+/// Draws the method and path of a valid or invalid request. A valid transfer goes to `id`.
+fn draw_request_line(rng: &mut Rng, id: NodeId) -> String {
+    match rng.u8(..7) {
+        0 => "GET /v1/operator/raft/configuration".to_owned(),
+        1 => "GET /v1/operator/raft/configuration?stale".to_owned(),
+        2 => "GET /v1/status/leader".to_owned(),
+        3 => "PUT /v1/operator/raft/transfer-leadership?id=nonsense".to_owned(),
+        4 => "GET /v1/nothing".to_owned(),
+        5 => "DELETE /v1/operator/raft/peer".to_owned(),
+        _ => format!("PUT /v1/operator/raft/transfer-leadership?id={id}"),
     }
 }
 
@@ -493,10 +561,10 @@ fn claims_to_lead(raft: &Raft) -> bool {
 
 async fn request(
     process: &kontiki::runtime::sim::SimProcess,
-    at: &str,
+    address: &str,
     line: &str,
 ) -> std::io::Result<String> {
-    let mut stream = process.dial(at).await?;
+    let mut stream = process.dial(address).await?;
     let head = format!("{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).await?;
     let mut response = String::new();

@@ -10,15 +10,24 @@ use tempfile::TempDir;
 #[derive(Debug)]
 pub(crate) struct RealDatabase {
     directory: TempDir,
-    /// For each position, the index of the last command and the hash of all commands. The database
-    /// cannot store them, and decides itself at which position it opens.
-    heads: Mutex<BTreeMap<u64, (u64, u64)>>,
+    /// The progress at each log index. The database cannot store it, and decides itself at which
+    /// position it opens.
+    progress: Mutex<BTreeMap<u64, Progress>>,
+}
+
+/// The commands that a state contains.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    /// The index of the last command.
+    pub(crate) last_command: u64,
+    /// A hash of all commands.
+    pub(crate) chain: u64,
 }
 
 impl RealDatabase {
     pub(crate) fn new() -> Self {
         let directory = tempfile::tempdir().expect("the temporary directory is writable");
-        Self { directory, heads: Mutex::default() }
+        Self { directory, progress: Mutex::default() }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -26,15 +35,19 @@ impl RealDatabase {
     }
 
     /// Call this before the database can reach the position, because a crash may follow at once.
-    pub(crate) fn may_reach(&self, position: LogId, head: (u64, u64)) {
-        self.heads().insert(position.index, head);
+    pub(crate) fn may_reach(&self, position: LogId, progress: Progress) {
+        self.lock().insert(position.index, progress);
     }
 
-    pub(crate) fn head_at(&self, position: LogId) -> (u64, u64) {
-        self.heads().range(..=position.index).next_back().map_or((0, 0), |(_, head)| *head)
+    pub(crate) fn progress_at(&self, position: LogId) -> Progress {
+        self.lock()
+            .range(..=position.index)
+            .next_back()
+            .map(|(_, progress)| *progress)
+            .unwrap_or_default()
     }
 
-    fn heads(&self) -> MutexGuard<'_, BTreeMap<u64, (u64, u64)>> {
-        self.heads.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Progress>> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

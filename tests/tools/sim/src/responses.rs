@@ -39,6 +39,7 @@ impl Responses {
                 self.max_bytes
             )
         });
+
         let count = |response: Bytes| {
             let mut bytes = response.to_vec();
             bytes.resize(bytes.len() + self.zeros, 0);

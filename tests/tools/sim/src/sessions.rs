@@ -27,12 +27,11 @@ pub struct SessionOptions {
 
 impl SessionOptions {
     pub(crate) fn draw_limits(rng: &mut Rng) -> Self {
-        let mut draw = |values: [u64; 2]| values[usize::from(rng.bool())];
         Self {
-            timeout_ms: draw([5_000, 60_000]),
+            timeout_ms: if rng.bool() { 60_000 } else { 5_000 },
             // With fewer sessions than servers and clients, they would replace each other's.
-            max_sessions: if draw([0, 1]) == 0 { 20 } else { MANY_SESSIONS },
-            max_response_bytes: draw([500, 20_000]),
+            max_sessions: if rng.bool() { MANY_SESSIONS } else { 20 },
+            max_response_bytes: if rng.bool() { 20_000 } else { 500 },
         }
     }
 }
@@ -84,10 +83,11 @@ impl Cluster {
     /// Registers a session, in some runs at the same moment as another one.
     async fn register(&self, raft: &Raft) -> Option<SessionId> {
         let register = || self.call(raft.id(), "register", raft.register_session());
-        match self.options.drops_calls {
-            true => join(register(), register()).await.1?.ok(),
-            false => register().await?.ok(),
+        if self.options.drops_calls {
+            let (_, second) = join(register(), register()).await;
+            return second?.ok();
         }
+        register().await?.ok()
     }
 
     /// Checks a session that has expired, although it was used after `used_at`.
@@ -134,7 +134,8 @@ impl Client {
     ) -> Option<Result<Applied, ProposeError>> {
         let cluster = &self.cluster;
         match &mut result {
-            // This is the position of the last attempt.
+            // The result has the position of the last attempt, but an earlier one may have applied
+            // the command.
             Some(Ok(applied)) if cluster.options.sessions.is_some() => {
                 applied.log_id = cluster.checker.first_position(number, applied.log_id);
             }
@@ -150,7 +151,8 @@ impl Client {
         result
     }
 
-    /// Repeats a command at other servers until its outcome is known.
+    /// Proposes a command at `first`, and retries at other servers until its outcome is known.
+    /// `used_at` is a time before the last use of the session.
     async fn propose_until_known(
         &self,
         first: &Raft,
@@ -158,9 +160,11 @@ impl Client {
         used_at: Duration,
         command: Bytes,
     ) -> Option<Result<Applied, ProposeError>> {
-        let (cluster, began) = (&self.cluster, self.cluster.sim.elapsed());
+        let cluster = &self.cluster;
+        let began = self.cluster.sim.elapsed();
         let up = cluster.numbers(|state| state == State::Up);
         let others = up.into_iter().filter_map(|n| cluster.raft(n));
+
         let mut may_be_applied = false;
         let mut result = None;
         for raft in std::iter::once(first.clone()).chain(others).take(MAX_ATTEMPTS) {
@@ -169,6 +173,7 @@ impl Client {
             match &result {
                 Some(Ok(applied)) => {
                     self.session.used(id.session, began).await;
+                    // Every fourth command also tests the deduplication.
                     if id.number.is_multiple_of(4) {
                         self.repeat(first, id, command, &applied.response).await;
                     }
@@ -184,6 +189,8 @@ impl Client {
                 Some(Err(_)) => return result,
             }
         }
+
+        // A rejection of the last attempt says nothing about the earlier ones.
         if may_be_applied { Some(Err(ProposeError::Unknown)) } else { result }
     }
 
@@ -193,6 +200,7 @@ impl Client {
         let proposed = raft.propose_once(id, command);
         let repeated = self.cluster.call(raft.id(), "repeat", proposed).await;
         let Some(Ok(repeated)) = repeated else { return };
+
         checker.sometimes("a repeated command returned its stored response");
         let is_same = repeated.response == *response || checker.has_replaced_state();
         checker.lock().check(Invariant::AtMostOnce, is_same, || {

@@ -2,7 +2,7 @@
 
 use kontiki::Raft;
 
-use crate::client::{Client, Pending};
+use crate::client::Client;
 use crate::releases::needs;
 
 impl Client {
@@ -10,11 +10,19 @@ impl Client {
     pub(crate) async fn write_unit(&mut self, raft: &Raft) -> bool {
         let count = self.cluster.options.unit_commands;
         let prepared: Vec<_> = (0..count).map(|_| self.prepare()).collect();
-        let begun = prepared.into_iter().map(|command| self.begin(raft, command));
-        let (pending, commands): (Vec<Pending>, Vec<_>) = begun.unzip();
+        let mut pending = Vec::new();
+        let mut commands = Vec::new();
+        for command in prepared {
+            let (begun, bytes) = self.begin(raft, command);
+            pending.push(begun);
+            commands.push(bytes);
+        }
+
         let numbers: Vec<u64> = pending.iter().map(|command| command.number).collect();
         let cluster = &self.cluster;
         cluster.checker.unit_proposed(&numbers);
+
+        // Propose them once all servers support the newest of the commands.
         let release = numbers.iter().copied().map(needs).max().unwrap_or(1);
         let results = match self.ensure_version(raft, release).await {
             Ok(()) => {
@@ -25,14 +33,19 @@ impl Client {
             // The commands were not proposed.
             Err(error) => Some(vec![Err(error); pending.len()]),
         };
+
         // If the call does not end, no result is known.
         let mut results = results.into_iter().flatten();
         let mut applied = 0;
         for command in &pending {
             let result = self.check_result(command.number, results.next());
-            applied += usize::from(self.finish(raft, command, result));
+            let is_applied = self.finish(raft, command, result);
+            if is_applied {
+                applied += 1;
+            }
         }
-        if (1..pending.len()).contains(&applied) {
+
+        if applied > 0 && applied < pending.len() {
             cluster.checker.sometimes("a call was applied in part");
         }
         applied > 0

@@ -26,17 +26,26 @@ impl Cluster {
         let (stored, database) =
             self.with(n, |server| (Arc::clone(&server.stored), Arc::clone(&server.database)));
         let database = self.options.database.then_some(database);
+
+        // A database opens as after a power failure.
         if let Some(database) = &database {
             let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
-            if database.lose_power(self.sim.process(n).random()) {
+            let has_lost_commands = database.lose_power(self.sim.process(n).random());
+            if has_lost_commands {
                 self.checker.sometimes("a database lost commands that it had not synced");
             }
         }
-        if self.with(n, |server| std::mem::take(&mut server.has_damaged_mark)) {
+
+        let has_damaged_mark = self.with(n, |server| std::mem::take(&mut server.has_damaged_mark));
+        if has_damaged_mark {
             self.disk_failures(n).damages_snapshot.store(true, Ordering::Relaxed);
         }
+
+        if !self.options.durable_state {
+            return None;
+        }
         let mut rng = stream(!self.options.seed, Stream::Database);
-        self.options.durable_state.then(|| Durable {
+        Some(Durable {
             in_parts: self.options.batches,
             registers: registers.clone(),
             stored,
@@ -54,12 +63,16 @@ impl Cluster {
 
     /// Returns the real database of a server, if it has one.
     pub(crate) fn real_database(&self, n: u64) -> Option<Arc<RealDatabase>> {
-        let database = self.has_real_databases().then(|| self.with(n, |it| it.database.clone()))?;
+        if !self.has_real_databases() {
+            return None;
+        }
+
+        let database = self.with(n, |server| Arc::clone(&server.database));
         let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
         Some(Arc::clone(database.real.get_or_insert_with(|| Arc::new(RealDatabase::new()))))
     }
 
-    /// Changes the database of a server that is down. The server may not start with it.
+    /// Changes the database of a server that is down. Its next start may fail because of this.
     pub(crate) fn change_database(&self, n: u64, fault: DatabaseFault) {
         let (situation, database) = match fault {
             DatabaseFault::Deleted => ("a database was deleted", Database::default()),
@@ -81,10 +94,12 @@ impl Cluster {
             }
             DatabaseFault::LogLost | DatabaseFault::NotMounted(_) => return,
         };
+
         self.checker.sometimes(situation);
         self.set_database(n, database);
         self.with(n, |server| {
-            (server.has_changed_database, server.had_database_fault) = (true, true)
+            server.has_changed_database = true;
+            server.had_database_fault = true;
         });
     }
 
@@ -111,7 +126,8 @@ impl Cluster {
     pub(super) fn copy_volume(&self, n: u64) -> Volume {
         let stored = self.with(n, |server| Arc::clone(&server.stored));
         let stored = stored.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let (stored, database) = (Arc::new(stored.into()), Arc::new(self.database(n).into()));
+        let stored = Arc::new(stored.into());
+        let database = Arc::new(self.database(n).into());
         Volume { stored, database, is_changed: self.with(n, |server| server.has_changed_database) }
     }
 
@@ -125,9 +141,11 @@ impl Cluster {
     /// Gives a server that is down its database back. If the server has run with the empty one, its
     /// own database is an old copy now.
     pub(crate) fn mount_database(&self, n: u64, volume: Volume) {
-        let has_run = self.database(n).is_used();
-        // Another fault may have replaced the database that showed this.
-        let has_run = self.replace_volume(n, volume).is_changed || has_run;
+        let is_used = self.database(n).is_used();
+        let replaced = self.replace_volume(n, volume);
+        // Another fault may have replaced the empty database after the server had used it.
+        let has_run = is_used || replaced.is_changed;
+
         self.with(n, |server| {
             server.has_hidden_database = false;
             server.has_changed_database |= has_run;

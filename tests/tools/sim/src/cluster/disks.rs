@@ -31,18 +31,22 @@ impl Cluster {
 
     /// Returns the bytes that give a command the size of a real one.
     pub(crate) fn padding(&self, number: u64) -> Vec<u8> {
-        let (mut rng, len) = (stream(number, Stream::Disks), self.options.command_bytes);
-        match self.options.disks.has_lookalikes && len > 0 {
-            true => self.log_files.lookalike(rng.u64(self.options.servers()), len, &mut rng),
-            false => vec![0; len],
+        let len = self.options.command_bytes;
+        if !self.options.disks.has_lookalikes || len == 0 {
+            return vec![0; len];
         }
+
+        let mut rng = stream(number, Stream::Disks);
+        let server = rng.u64(self.options.servers());
+        self.log_files.lookalike(server, len, &mut rng)
     }
 
     pub(crate) fn set_slowness(&self, n: u64, times: u32) {
         self.with(n, |server| server.disk_speed.times.store(times, Ordering::Relaxed));
         self.with(n, |server| server.disk_speed.is_steady.store(false, Ordering::Relaxed));
-        let files = self.disturbed_directories(n, times > 1);
-        files.iter().for_each(|files| files.set_slowness(times));
+        for files in self.disturbed_directories(n, times > 1) {
+            files.set_slowness(times);
+        }
     }
 
     /// Lets each fsync of a server take up to `max_ms`. With objects, it takes at least 40 % of it.
@@ -55,15 +59,17 @@ impl Cluster {
     /// Stalls the disk of a server, or resumes it.
     pub(crate) fn set_disk_stalled(&self, n: u64, stalled: bool) {
         self.with(n, |server| server.disk_speed.stalled.store(stalled, Ordering::Relaxed));
-        let files = self.disturbed_directories(n, stalled);
-        files.iter().for_each(|files| files.set_stalled(stalled));
+        for files in self.disturbed_directories(n, stalled) {
+            files.set_stalled(stalled);
+        }
     }
 
     /// Prevents that the files of a server's log are removed or renamed, if their names contain
     /// `part`.
     pub(crate) fn set_files_in_use(&self, n: u64, part: Option<&str>) {
         self.with(n, |server| server.has_files_in_use = part.is_some());
-        self.directories(n, &self.sim.process(n))[0].set_files_in_use(part);
+        let [log_files, _] = self.directories(n, &self.sim.process(n));
+        log_files.set_files_in_use(part);
     }
 
     /// Makes the next write of a server's log fail.
@@ -71,7 +77,8 @@ impl Cluster {
         if self.options.disk == DiskKind::Objects {
             self.with(n, |server| server.log.fail_next_write());
         }
-        self.directories(n, &self.sim.process(n))[0].fail_next_sync();
+        let [log_files, _] = self.directories(n, &self.sim.process(n));
+        log_files.fail_next_sync();
     }
 
     pub(crate) fn disk_failures(&self, n: u64) -> Arc<DiskFailures> {
@@ -87,8 +94,9 @@ impl Cluster {
     /// Makes the disk of a server full, or frees its space.
     pub(crate) fn set_full(&self, n: u64, full: bool) {
         self.with(n, |server| server.disk_is_full = full);
-        let files = self.disturbed_directories(n, full);
-        files.iter().for_each(|files| files.set_max_bytes(full.then_some(0)));
+        for files in self.disturbed_directories(n, full) {
+            files.set_max_bytes(full.then_some(0));
+        }
     }
 
     /// Leaves this much space on the disk of a server. `None` removes the limit.
@@ -101,7 +109,7 @@ impl Cluster {
     pub(crate) fn has_slow_disk(&self, n: u64) -> bool {
         self.with(n, |server| {
             server.disk_is_full
-                || server.has_files_in_use && self.options.volume_bytes().is_some()
+                || (server.has_files_in_use && self.options.volume_bytes().is_some())
                 || server.disk_speed.times.load(Ordering::Relaxed) > 1
                 || server.disk_speed.stalled.load(Ordering::Relaxed)
         })
@@ -126,18 +134,38 @@ impl Cluster {
     pub(crate) fn repair_directory(&self, n: u64) {
         self.set_slowness(n, 1);
         self.set_disk_stalled(n, false);
-        self.disturbed_directories(n, false).iter().for_each(|files| files.set_max_bytes(None));
+        for files in self.current_and_moved_directories(n) {
+            files.set_max_bytes(None);
+        }
     }
 
     /// Returns the directories on which a fault begins, or on which it ends. The library may have
     /// moved them in the meantime.
     fn disturbed_directories(&self, n: u64, begins: bool) -> Vec<Arc<SimFiles>> {
-        let (process, data_dir) = (self.sim.process(n), self.data_dir(n));
-        let parents = ["replaced", "replaced.deleting", "replaced.moving"].into_iter();
-        let moved = parents.filter(|_| !begins && self.joins_again()).flat_map(|parent| {
-            ["log", "snapshots"].map(|name| format!("{data_dir}/{parent}/{name}"))
-        });
-        let moved = moved.filter(|path| self.sim.exists(n, path)).map(|path| process.files(&path));
-        moved.chain(self.directories(n, &process)).collect()
+        if begins {
+            self.directories(n, &self.sim.process(n)).into()
+        } else {
+            self.current_and_moved_directories(n)
+        }
+    }
+
+    /// Returns the directories of a server's stores, including those that `join_again` has moved.
+    fn current_and_moved_directories(&self, n: u64) -> Vec<Arc<SimFiles>> {
+        let process = self.sim.process(n);
+        let data_dir = self.data_dir(n);
+
+        let mut directories = Vec::new();
+        if self.joins_again() {
+            for parent in ["replaced", "replaced.deleting", "replaced.moving"] {
+                for name in ["log", "snapshots"] {
+                    let path = format!("{data_dir}/{parent}/{name}");
+                    if self.sim.exists(n, &path) {
+                        directories.push(process.files(&path));
+                    }
+                }
+            }
+        }
+        directories.extend(self.directories(n, &process));
+        directories
     }
 }

@@ -34,9 +34,16 @@ pub(crate) struct MemoryStores {
 impl Cluster {
     /// Takes an image, if the server runs and is a member.
     pub(crate) fn take_image(&self, n: u64) -> Option<Image> {
-        let status =
-            self.raft(n).filter(|_| !self.uses_path(n) && !self.has_real_databases())?.status();
-        status.member().filter(|_| status.stop_reason.is_none() && self.has_data_of(status.id))?;
+        let raft = self.raft(n)?;
+        if self.uses_path(n) || self.has_real_databases() {
+            return None;
+        }
+        let status = raft.status();
+        let is_running_member = status.member().is_some() && status.stop_reason.is_none();
+        if !is_running_member || !self.has_data_of(status.id) {
+            return None;
+        }
+
         let stores = self.with(n, |server| MemoryStores {
             log: server.log.clone(),
             snapshots: server.snapshots.clone(),
@@ -44,7 +51,10 @@ impl Cluster {
         let stores = stores.image().now_or_never()?.ok()?;
         let directory = format!("image-{}", self.sim.process(0).random());
         self.sim.copy_directory(n, &self.data_dir(n), &directory);
-        let (id, model, volume) = (status.id, self.checker.image(status.id), self.copy_volume(n));
+
+        let id = status.id;
+        let model = self.checker.image(status.id);
+        let volume = self.copy_volume(n);
         Some(Image { id, members: status.membership, model, directory, stores, volume })
     }
 
@@ -54,9 +64,13 @@ impl Cluster {
         let Image { id, model, directory, stores, volume, .. } = image;
         self.checker.note(|| format!("server {id} is set back to an image"));
         self.checker.restore_image(id, model);
+
         self.release_old_data(n);
         self.sim.move_directory(n, &directory, &self.data_dir(n));
-        self.with(n, |server| (server.log, server.snapshots) = (stores.log, stores.snapshots));
+        self.with(n, |server| {
+            server.log = stores.log;
+            server.snapshots = stores.snapshots;
+        });
         self.with(n, |server| server.marked = None);
         if with_state {
             self.replace_volume(n, volume);
@@ -67,21 +81,25 @@ impl Cluster {
 impl MemoryStores {
     /// Returns a copy that shares nothing with these stores.
     pub(crate) async fn image(&self) -> Result<Self, BoxError> {
-        let (mut image, found) = (Self::default(), self.log.clone().recover().await?);
-        let indexes = found.base.log_id.index + 1..found.last.index + 1;
-        let entries = match indexes.is_empty() {
-            true => Vec::new(),
-            false => self.log.reader().read(indexes, u64::MAX).await?,
+        let mut image = Self::default();
+        let recovered = self.log.clone().recover().await?;
+        let indexes = recovered.base.log_id.index + 1..recovered.last.index + 1;
+        let entries = if indexes.is_empty() {
+            Vec::new()
+        } else {
+            self.log.reader().read(indexes, u64::MAX).await?
         };
+
         let batch = WriteBatch {
-            identity: found.identity,
-            reset_to: Some(found.base),
-            hard_state: Some(found.hard_state),
+            identity: recovered.identity,
+            reset_to: Some(recovered.base),
+            hard_state: Some(recovered.hard_state),
             entries,
             sync: true,
             ..WriteBatch::default()
         };
         image.log.write(batch).await?;
+
         for meta in self.snapshots.list().await? {
             let mut sink = image.snapshots.create(meta.clone()).await?;
             copy(self.snapshots.open(&meta, 0).await?, &mut sink).await?;

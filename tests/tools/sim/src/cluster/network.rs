@@ -21,8 +21,11 @@ pub(super) struct MachineTransport {
 
 impl MachineTransport {
     fn is_cut(&self, peer: &Peer) -> bool {
-        let to = || self.links.directory.machine_at(&peer.address);
-        self.is_lossy && to().is_some_and(|to| self.links.is_cut(self.server, to))
+        if !self.is_lossy {
+            return false;
+        }
+        let receiver = self.links.directory.machine_at(&peer.address);
+        receiver.is_some_and(|receiver| self.links.is_cut(self.server, receiver))
     }
 }
 

@@ -38,18 +38,19 @@ impl Cluster {
         id: &OwnId,
         parts: Parts,
     ) -> Parts {
-        let objects = self.options.disk == DiskKind::Objects;
+        let is_in_memory = self.options.disk == DiskKind::Objects;
         let log = WatchedLog {
             inner: parts.log,
             process: Arc::clone(process),
             id: id.clone(),
             checker: self.checker.clone(),
             links: Arc::clone(&self.links),
-            disk_speed: objects.then(|| self.with(n, |server| Arc::clone(&server.disk_speed))),
+            disk_speed: is_in_memory.then(|| self.with(n, |server| Arc::clone(&server.disk_speed))),
             rng: stream(self.options.seed ^ (n << 32) ^ process.random(), Stream::Messages),
             read_us: self.options.read_us,
             files: self.options.has(Kind::BitFlip).then(|| Arc::clone(&self.log_files)),
         };
+
         let snapshots = WatchedSnapshots {
             inner: parts.snapshots,
             id: id.clone(),
@@ -57,6 +58,7 @@ impl Cluster {
             failures: self.disk_failures(n),
             knows_marks: parts.config.kontiki_version >= 4,
         };
+
         let transport = WatchedTransport {
             inner: parts.transport,
             sim: self.sim.clone(),
@@ -68,8 +70,13 @@ impl Cluster {
             is_old: parts.config.kontiki_version < self.options.config().kontiki_version,
             inbox: Mutex::default(),
         };
-        let (log, snapshots) = (Box::new(log), Arc::new(snapshots));
-        Parts { log, snapshots, transport: Arc::new(transport), ..parts }
+
+        Parts {
+            log: Box::new(log),
+            snapshots: Arc::new(snapshots),
+            transport: Arc::new(transport),
+            ..parts
+        }
     }
 
     /// Reports what a state machine applies to the checker.
@@ -80,7 +87,7 @@ impl Cluster {
         id: &OwnId,
         (inner, durable): (Box<dyn StateMachine>, Option<Durable>),
     ) -> WatchedMachine {
-        // The state of the catalog is not that of the application.
+        // With groups, this cluster only stores the catalog, which has no application errors.
         let has_errors = self.options.has(Kind::Application) && self.options.groups == 0;
         let watch = Watch {
             id: id.clone(),
@@ -127,6 +134,7 @@ impl Cluster {
                 (Box::new(server.log.clone()) as _, Arc::new(snapshots) as _)
             }));
         }
+
         let [log, snapshots] = self.directories(n, process);
         let log = FileLogStore::open(log, self.store_config()).await?;
         let snapshots = FileSnapshotStore::open(snapshots).await?;
@@ -142,11 +150,11 @@ impl Cluster {
         n: u64,
         process: &Arc<SimProcess>,
     ) -> Result<Arc<dyn Transport>, StorageError> {
-        let inner = self.bind(&self.address(n), process).await?;
-        let inner = match self.options.lost_disks.is_some() && self.network.is_some() {
-            true => Arc::new(Detour { inner, machine: n, cluster: Arc::downgrade(self) }),
-            false => inner,
-        };
+        let mut inner = self.bind(&self.address(n), process).await?;
+        if self.options.lost_disks.is_some() && self.network.is_some() {
+            inner = Arc::new(Detour { inner, machine: n, cluster: Arc::downgrade(self) });
+        }
+
         let is_lossy = self.options.groups > 0 && self.network.is_some();
         let links = Arc::clone(&self.links);
         Ok(Arc::new(MachineTransport { inner, links, server: n, is_lossy }))
@@ -161,7 +169,9 @@ impl Cluster {
         if let Some(network) = &self.network {
             return Ok(network.endpoint(address));
         }
-        let (runtime, net) = (process.clone(), process.clone());
+
+        let runtime = process.clone();
+        let net = process.clone();
         let mut config = TcpConfig::default();
         config.max_queue_bytes = self.options.queue_bytes;
         // Unused connections must be closed before the end of the run, which checks for leaks.
@@ -174,6 +184,7 @@ impl Cluster {
             config.max_unidentified_connections = spare;
             config.max_outgoing_connections = self.options.servers().count() + spare;
         }
+
         let bound = TcpTransport::bind(runtime, net, address, config).await;
         Ok(bound.map_err(StorageError::io("binding"))?)
     }

@@ -20,7 +20,7 @@ use super::{Cluster, State, http_address};
 use crate::checker::Invariant;
 use crate::failing_disk::{RegistersOnDisk, is_injected};
 use crate::features::witness::Connection;
-use crate::machine::Registers;
+use crate::machine::{Durable, Registers};
 use crate::options::DiskKind;
 use crate::own_id::OwnId;
 use crate::releases::NEWEST_RELEASE;
@@ -34,45 +34,72 @@ impl Cluster {
             0 => self.start_node(n, &process, id).await,
             _ => self.start_host(n, &process, id).await,
         };
-        if self.with(n, |server| std::mem::take(&mut server.has_damaged_directory)) {
+
+        // Report a corrupt directory first, because the checker then permits a failed start.
+        let is_damaged = self.with(n, |server| std::mem::take(&mut server.has_damaged_directory));
+        if is_damaged {
             self.checker.damaged(self.id(n));
         }
         let raft = match started {
             Ok(raft) => raft,
             Err(error) => return self.failed_to_start(n, &error),
         };
-        if self.with(n, |server| server.marked) == Some(raft.id()) {
-            let what = format!("server {} has reported data loss, but takes part again", raft.id());
-            self.checker.violated(Invariant::LossNoticed, what);
-        }
-        // A removed server starts with any database, because it does not use it.
-        let is_removed = raft.status().removed.is_some();
-        self.with(n, |server| {
-            server.raft = Some(raft.clone());
-            server.has_changed_database &= is_removed;
-        });
-        let _server = self.serve_http(n, &process, &raft).await;
-        let is_founder = !self.options.has_list && n <= self.options.voters && self.wipes(n) == 0;
-        if is_founder && raft.status().cluster.is_nil() {
-            let all = (1..=self.options.voters).map(|n| self.member(n)).collect();
-            // If this fails because the node has stopped, its status contains the reason.
-            let _ = raft.bootstrap(all, "sim").await;
-        }
+        self.record_start(n, &raft);
+
+        let _http_server = self.serve_http(n, &process, &raft).await;
+        self.bootstrap_if_founder(n, &raft).await;
         if self.options.lost_disks.is_some() {
             self.watch_removals(n, &raft);
         }
         self.call_after_start(n, &raft);
-        let (mut watch, mut status) = (raft.watch(), raft.status());
+
+        // Report each status to the checker, until the node stops or must join again.
+        let mut watch = raft.watch();
+        let mut status = raft.status();
         while status.stop_reason.is_none() && !self.must_join_again(&status) {
             status = watch.changed().await;
             self.checker.status(&status, process.now(), self.disk_failed(n));
         }
+
+        self.handle_end(n, &process, &raft, &status).await;
+        self.set_stopped(n);
+    }
+
+    /// Records the node that a server has started, and checks that it was allowed to start.
+    fn record_start(&self, n: u64, raft: &Raft) {
+        if self.with(n, |server| server.marked) == Some(raft.id()) {
+            let what = format!("server {} has reported data loss, but takes part again", raft.id());
+            self.checker.violated(Invariant::LossNoticed, what);
+        }
+
+        let is_removed = raft.status().removed.is_some();
+        self.with(n, |server| {
+            server.raft = Some(raft.clone());
+            // The node has accepted its database, unless it is removed and does not use it.
+            if !is_removed {
+                server.has_changed_database = false;
+            }
+        });
+    }
+
+    /// Forms the cluster if the ids are fixed, and this server is one of the first voters.
+    async fn bootstrap_if_founder(&self, n: u64, raft: &Raft) {
+        let is_founder = !self.options.has_list && n <= self.options.voters && self.wipes(n) == 0;
+        if is_founder && raft.status().cluster.is_nil() {
+            let founders = (1..=self.options.voters).map(|n| self.member(n)).collect();
+            // If this fails because the node has stopped, its status contains the reason.
+            let _ = raft.bootstrap(founders, "sim").await;
+        }
+    }
+
+    /// Prepares the next start of a node that has stopped, or that autopilot has removed.
+    async fn handle_end(&self, n: u64, process: &Arc<SimProcess>, raft: &Raft, status: &Status) {
         match status.stop_reason {
-            None => self.join_again(n, &process, &raft).await,
+            None => self.join_again(n, process, raft).await,
             Some(StopReason::UnsupportedVersion(_)) => self.set_release(n, NEWEST_RELEASE),
             // A host still releases its files.
             Some(StopReason::Shutdown) if self.options.groups > 0 => {
-                drop(self.shut_down(n, &raft).await);
+                drop(self.shut_down(n, raft).await);
             }
             // A disk that fails or hangs cannot store the reason.
             Some(StopReason::DataLoss(_)) if !self.checker.is_writing(status.id) => {
@@ -80,7 +107,6 @@ impl Cluster {
             }
             Some(_) => {}
         }
-        self.with(n, |server| server.state = State::Stopped);
     }
 
     /// Shuts down the node of a server, or all its nodes if it has many groups.
@@ -111,22 +137,26 @@ impl Cluster {
     /// Returns the configuration of the node with which a server takes part in this cluster.
     pub(crate) fn node_config(&self, n: u64) -> Config {
         let mut config = self.options.config();
-        match self.options.has_list {
-            true if self.is_single(n) => {}
-            true => config.cluster = self.list(),
-            false => config.id = Some(self.id(n)),
+        if !self.options.has_list {
+            config.id = Some(self.id(n));
+        } else if !self.is_single(n) {
+            config.cluster = self.list();
         }
+
         config.limits = Arc::clone(&self.limits);
         config.name = format!("n{n}");
         config.address = self.address(n);
         if self.options.priorities {
             config.priority = i32::from(n.is_multiple_of(3));
         }
+
         let release = self.release(n);
         config.application_version = release;
         config.kontiki_version = self.options.kontiki_version(release);
         config.drain_timeout = config.election_timeout;
-        config.fast_elections &= !self.options.is_old(release);
+        if self.options.is_old(release) {
+            config.fast_elections = false;
+        }
         config
     }
 
@@ -163,6 +193,7 @@ impl Cluster {
         OwnId::unknown(self.id(n), move |id| cluster.identified(n, id))
     }
 
+    /// Records the id that the library has read or chosen for a server.
     fn identified(&self, n: u64, id: NodeId) {
         let previous = self.with(n, |server| std::mem::replace(&mut server.id, id));
         if previous != id {
@@ -170,12 +201,15 @@ impl Cluster {
             self.checker.place_claimed(previous);
             self.checker.started(id);
         }
+
         self.note_start(n, id);
-        if self.links.directory.add_id(n, id) {
+        let is_new = self.links.directory.add_id(n, id);
+        if is_new {
             self.checker.join_requested(id);
         }
     }
 
+    /// Builds and starts the node of a server, with all its parts wrapped for the checker.
     async fn start_node(
         self: &Arc<Self>,
         n: u64,
@@ -183,21 +217,11 @@ impl Cluster {
         id: OwnId,
     ) -> Result<Raft, StartError> {
         let transport = Bound::new(self.transport(n, process).await?, self.address(n));
-        let registers = Registers::default();
-        let machine: (Box<dyn StateMachine>, _) = match &self.workload {
-            Some(workload) => match workload.database().zip(self.real_database(n)) {
-                Some((open, database)) => (open(database.path()), None),
-                None => (workload.machine(), None),
-            },
-            None => {
-                self.with(n, |server| server.registers = registers.clone());
-                let durable = self.open_durable(n, &registers);
-                let machine = RegistersOnDisk { registers, failures: self.disk_failures(n) };
-                (Box::new(machine), durable)
-            }
-        };
+        let machine = self.open_machine(n);
         let machine = self.watch_machine(n, process, &id, machine);
-        let (cluster, runtime) = (Arc::clone(self), Arc::clone(process));
+
+        let cluster = Arc::clone(self);
+        let runtime = Arc::clone(process);
         let mut builder = Raft::builder(Arc::clone(process), Box::new(machine))
             .transport(transport)
             .configure(|config| *config = self.node_config(n))
@@ -206,9 +230,11 @@ impl Cluster {
             builder = builder.single_server();
         }
         if self.options.witness {
-            // With the application's own stores, the directory has the numbers of the records.
+            // A witness needs a data directory for the numbers of its records, also if the
+            // application has its own stores.
             builder = builder.data_dir(self.data_dir(n)).witness(self.witness_of(n));
         }
+
         let builder = match self.options.disk {
             DiskKind::Bytes => builder.data_dir(self.data_dir(n)).store_config(self.store_config()),
             DiskKind::Objects => {
@@ -219,20 +245,41 @@ impl Cluster {
         builder.start().await
     }
 
+    /// Creates the state machine of a server. Also returns the stored state, if the simulator keeps
+    /// one for it.
+    fn open_machine(&self, n: u64) -> (Box<dyn StateMachine>, Option<Durable>) {
+        if let Some(workload) = &self.workload {
+            let machine = match (workload.database(), self.real_database(n)) {
+                (Some(open), Some(database)) => open(database.path()),
+                _ => workload.machine(),
+            };
+            return (machine, None);
+        }
+
+        let registers = Registers::default();
+        self.with(n, |server| server.registers = registers.clone());
+        let durable = self.open_durable(n, &registers);
+        let machine = RegistersOnDisk { registers, failures: self.disk_failures(n) };
+        (Box::new(machine), durable)
+    }
+
     fn must_join_again(&self, status: &Status) -> bool {
         // A server that an operator has removed stays out.
         self.joins_again() && status.removed.is_some_and(|removed| removed.by_autopilot)
     }
 
+    /// Shuts down a removed server and sets its data aside, so that it starts with a new id.
     async fn join_again(&self, n: u64, process: &Arc<SimProcess>, raft: &Raft) {
         self.shutdown_requested(n, &raft.status());
         if self.shut_down(n, raft).await.is_err() {
             return;
         }
+
         self.checker.sometimes("a server with an old disk joined again");
         self.change_directory(n);
         // The library replaces a database, but does not know other durable states.
         self.with(n, |server| server.stored = Arc::default());
+
         // A snapshot that takes longer than the shutdown still uses the stores.
         let deadline = process.now() + 4 * self.options.max_start_time() + MAX_HANGING;
         while let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await {
@@ -241,6 +288,7 @@ impl Cluster {
                 process.timer(process.now() + Duration::from_secs(1)).await;
                 continue;
             }
+
             let is_full = matches!(&error, RecoveryError::Storage(error) if is_full(error));
             if !is_full && !is_injected(&error) {
                 let what = format!("server {n} cannot join again: {}", Chain(&error));
@@ -259,58 +307,56 @@ impl Cluster {
         if !self.options.http {
             return None;
         }
-        let (allow, runtime) = (Arc::new(AllowAll::new()), process.clone());
+
+        let allow = Arc::new(AllowAll::new());
+        let runtime = process.clone();
         let api = OperatorApi::new(raft.clone(), allow, ApiConfig::default());
-        let at = http_address(n);
+        let address = http_address(n);
         let config = ServerConfig::default();
-        let server = HttpServer::bind(runtime, process.clone(), &at, Arc::new(api), config).await;
+        let server =
+            HttpServer::bind(runtime, process.clone(), &address, Arc::new(api), config).await;
         server.ok()
     }
 
+    /// Handles a failed start. If an injected fault explains the error, the server is restarted or
+    /// replaced. Any other error is a violation.
     fn failed_to_start(&self, n: u64, error: &StartError) {
         let id = self.id(n);
         if matches!(error, StartError::UnsupportedVersion(_)) {
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);
-            return self.with(n, |server| server.state = State::Stopped);
+            return self.set_stopped(n);
         }
+
+        // A node must refuse a database that does not belong to its log.
         if self.database(n).is_from_before_kontiki() {
             return self.give_up(n);
         }
         if matches!(error, StartError::Database(_)) {
-            // Another directory of this machine may have started with the changed database.
-            let is_changed = self.with(n, |server| {
-                server.has_changed_database
-                    || server.has_shared_database && server.had_database_fault
-            });
-            if is_changed {
+            if self.has_wrong_database(n) {
                 self.checker.sometimes("a server did not start with a wrong database");
                 return self.give_up(n);
             }
             if self.with(n, |server| server.has_shared_database || server.has_hidden_database) {
                 // The supervisor repeats the start until the disk is mounted, or another server
                 // reports the removal.
-                return self.with(n, |server| server.state = State::Stopped);
+                return self.set_stopped(n);
             }
             if !self.checker.is_damaged(id) {
                 let what = format!("server {id} cannot start: {error}");
                 return self.checker.violated(Invariant::NoPanic, what);
             }
         }
+
         if self.is_torn_lookalike(n, error) {
-            // The exception "A log that release 0.1.3 or earlier has begun" in Guarantees. No
-            // budget limits this fault, so the run ends.
+            // The guide admits this failure: see "A log that release 0.1.3 or earlier has begun" in
+            // Guarantees. It may hit any number of servers, so the run ends.
             return self.checker.admit_second_cluster();
         }
-        // Only a server without a log needs space to start.
-        let is_full = !self.checker.has_log(id)
-            && matches!(
-                error,
-                StartError::Storage(source) | StartError::DataDir { source, .. } if is_full(source)
-            );
-        if is_full || is_injected(error) || self.disk_failures(n).has_damaged_snapshot() {
-            return self.with(n, |server| server.state = State::Stopped);
+        if self.is_transient_failure(n, error) {
+            return self.set_stopped(n);
         }
+
         // "Fault model" in Guarantees: a server that starts with corrupt data must be replaced.
         if !self.checker.is_damaged(id) {
             let what = format!("server {id} cannot start: {}", Chain(error));
@@ -320,6 +366,34 @@ impl Cluster {
         self.give_up(n);
     }
 
+    /// Records that the node of a server does not run, so that the supervisor restarts it.
+    fn set_stopped(&self, n: u64) {
+        self.with(n, |server| server.state = State::Stopped);
+    }
+
+    /// Returns whether a fault has changed the database with which a server starts.
+    fn has_wrong_database(&self, n: u64) -> bool {
+        self.with(n, |server| {
+            // Another directory of this machine may have started with the changed database.
+            let was_changed_earlier = server.has_shared_database && server.had_database_fault;
+            server.has_changed_database || was_changed_earlier
+        })
+    }
+
+    /// Returns whether a start has failed because of a disk fault that ends by itself.
+    fn is_transient_failure(&self, n: u64, error: &StartError) -> bool {
+        let lacks_space = match error {
+            StartError::Storage(source) | StartError::DataDir { source, .. } => is_full(source),
+            _ => false,
+        };
+        // Only a server without a log needs space to start.
+        let needs_space = !self.checker.has_log(self.id(n));
+        (needs_space && lacks_space)
+            || is_injected(error)
+            || self.disk_failures(n).has_damaged_snapshot()
+    }
+
+    /// Returns whether a torn write to an old log contains a command that looks like a record.
     fn is_torn_lookalike(&self, n: u64, error: &StartError) -> bool {
         self.has_old_log(n)
             && self.options.disks.has_lookalikes
@@ -334,7 +408,7 @@ impl Cluster {
         self.with(n, |server| server.state = state);
     }
 
-    /// Returns `false` at the first call for a disk.
+    /// Records a retry of the supervisor. Returns whether there was an earlier one with this disk.
     pub(crate) fn supervisor_has_retried(&self, n: u64) -> bool {
         self.with(n, |server| std::mem::replace(&mut server.was_retried, true))
     }

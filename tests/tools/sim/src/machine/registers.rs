@@ -23,11 +23,28 @@ pub(crate) struct Values {
     at: u64,
 }
 
+impl Values {
+    /// Executes a write, and returns the previous value of its register.
+    fn apply(&mut self, write: Write) -> Option<u64> {
+        match write {
+            Write::CompareAndSet { key, expected, value } => {
+                let previous = self.values.get(&key).copied();
+                if previous == expected {
+                    self.values.insert(key, value);
+                }
+                previous
+            }
+            Write::Delete { key } => self.values.remove(&key),
+            Write::Put { key, value } => self.values.insert(key, value),
+        }
+    }
+}
+
 /// Decodes the response to a write, which contains the previous value.
-pub(crate) fn found(response: &[u8]) -> Option<u64> {
-    let mut response = response;
-    let some = response.try_get_u8().ok()? == 1;
-    response.try_get_u64_le().ok().filter(|_| some)
+pub(crate) fn previous_value(mut response: &[u8]) -> Option<u64> {
+    let has_value = response.try_get_u8().ok()? == 1;
+    let value = response.try_get_u64_le().ok()?;
+    has_value.then_some(value)
 }
 
 /// A write to a register.
@@ -39,12 +56,19 @@ pub(crate) enum Write {
 }
 
 impl Write {
+    const COMPARE_AND_SET: u8 = 0;
+    const DELETE: u8 = 1;
+    const PUT: u8 = 2;
+
     pub(crate) fn encode(self) -> Bytes {
         let (tag, key, value, expected) = match self {
-            Self::CompareAndSet { key, expected, value } => (0, key, value, expected),
-            Self::Delete { key } => (1, key, 0, None),
-            Self::Put { key, value } => (2, key, value, None),
+            Self::CompareAndSet { key, expected, value } => {
+                (Self::COMPARE_AND_SET, key, value, expected)
+            }
+            Self::Delete { key } => (Self::DELETE, key, 0, None),
+            Self::Put { key, value } => (Self::PUT, key, value, None),
         };
+
         let mut bytes = BytesMut::with_capacity(26);
         bytes.put_u8(tag);
         bytes.put_u64_le(key);
@@ -55,13 +79,16 @@ impl Write {
     }
 
     fn decode(mut bytes: Bytes) -> Result<Self, BoxError> {
-        let (tag, key, value) =
-            (bytes.try_get_u8()?, bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
-        let some = bytes.try_get_u8()? == 1;
-        let expected = Some(bytes.try_get_u64_le()?).filter(|_| some);
+        let tag = bytes.try_get_u8()?;
+        let key = bytes.try_get_u64_le()?;
+        let value = bytes.try_get_u64_le()?;
+        let has_expected = bytes.try_get_u8()? == 1;
+        let expected_value = bytes.try_get_u64_le()?;
+        let expected = has_expected.then_some(expected_value);
+
         Ok(match tag {
-            0 => Self::CompareAndSet { key, expected, value },
-            1 => Self::Delete { key },
+            Self::COMPARE_AND_SET => Self::CompareAndSet { key, expected, value },
+            Self::DELETE => Self::Delete { key },
             _ => Self::Put { key, value },
         })
     }
@@ -84,6 +111,11 @@ impl Registers {
         *self.lock() == other
     }
 
+    /// Returns the size of a snapshot: a log index, and a key and a value for each register.
+    pub(super) fn snapshot_bytes(&self) -> u64 {
+        8 + 16 * self.lock().values.len() as u64
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, Values> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -98,20 +130,8 @@ impl Registers {
         for command in commands {
             values.at = command.log_id.index;
             let write = Write::decode(command.data)?;
-            let (key, set) = match write {
-                Write::CompareAndSet { key, value, .. } | Write::Put { key, value } => {
-                    (key, Some(value))
-                }
-                Write::Delete { key } => (key, None),
-            };
-            let found = values.values.get(&key).copied();
-            let fits = !matches!(write, Write::CompareAndSet { expected, .. } if expected != found);
-            match set {
-                Some(value) if fits => drop(values.values.insert(key, value)),
-                None => drop(values.values.remove(&key)),
-                Some(_) => {}
-            }
-            respond(found);
+            let previous = values.apply(write);
+            respond(previous);
         }
         Ok(())
     }
@@ -121,10 +141,10 @@ impl Registers {
 impl StateMachine for Registers {
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        self.apply_all(commands, |found| {
+        self.apply_all(commands, |previous| {
             let mut response = BytesMut::with_capacity(9);
-            response.put_u8(u8::from(found.is_some()));
-            response.put_u64_le(found.unwrap_or_default());
+            response.put_u8(u8::from(previous.is_some()));
+            response.put_u64_le(previous.unwrap_or_default());
             responses.push(response.freeze());
         })?;
         Ok(responses)
@@ -142,10 +162,14 @@ impl StateMachine for Registers {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes).await?;
         let mut bytes = Bytes::from(bytes);
+
         let mut restored = Values { at: bytes.try_get_u64_le()?, ..Values::default() };
         while !bytes.is_empty() {
-            restored.values.insert(bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
+            let key = bytes.try_get_u64_le()?;
+            let value = bytes.try_get_u64_le()?;
+            restored.values.insert(key, value);
         }
+
         if meta.system.is_empty() {
             // A backup, which replaces a newer state at this position of the log.
             restored.at = meta.log_id.index;
