@@ -23,19 +23,18 @@ pub(crate) struct EntryLocation {
     pub(crate) segment: u64,
     pub(super) offset: u64,
     pub(crate) len: u32,
-    pub(super) change: bool,
+    pub(super) is_change: bool,
 }
 
 impl EntryLocation {
     pub(crate) fn new(entry: &Entry, segment: u64, offset: u64) -> Self {
         let len = u32::try_from(record::entry_len(entry)).expect("entries are far below 4 GiB");
-        let (term, change) = (entry.log_id.term, entry.is_change());
-        Self { term, segment, offset, len, change }
+        Self { term: entry.log_id.term, segment, offset, len, is_change: entry.is_change() }
     }
 
     /// Returns a location of which only the segment is known. Its length is zero.
     pub(crate) fn unknown(segment: u64) -> Self {
-        Self { term: 0, segment, offset: 0, len: 0, change: false }
+        Self { term: 0, segment, offset: 0, len: 0, is_change: false }
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -71,6 +70,7 @@ impl Index {
             self.locations.drain(..compacted);
             self.start = base.log_id.index + 1;
         }
+
         let Some(first) = batch.entries.first() else { return };
         self.locations.truncate(self.position(first.log_id.index));
         for (offset, entry) in record::entry_offsets(batch, batch_at) {
@@ -86,15 +86,18 @@ impl Index {
             (None, Some(base)) => self.position(base.log_id.index + 1),
             (None, None) => 0,
         };
-        let replaced = batch.entries.first().map_or(len, |first| self.position(first.log_id.index));
-        let replaced = replaced.max(first_kept);
-        self.locations.range(..first_kept).chain(self.locations.range(replaced..))
+        let first_replaced = match batch.entries.first() {
+            Some(first) => self.position(first.log_id.index).max(first_kept),
+            None => len,
+        };
+
+        self.locations.range(..first_kept).chain(self.locations.range(first_replaced..))
     }
 
     /// Returns the location of an entry.
     pub(crate) fn location_mut(&mut self, index: u64) -> Option<&mut EntryLocation> {
-        let at = usize::try_from(index.checked_sub(self.start)?).ok()?;
-        self.locations.get_mut(at)
+        let position = usize::try_from(index.checked_sub(self.start)?).ok()?;
+        self.locations.get_mut(position)
     }
 
     /// Frees the memory for entries that were removed.
@@ -124,6 +127,12 @@ impl Index {
         self.base() + self.locations.len() as u64
     }
 
+    /// Returns the location of an entry.
+    pub(super) fn location(&self, index: u64) -> Option<&EntryLocation> {
+        let position = usize::try_from(index.checked_sub(self.start)?).ok()?;
+        self.locations.get(position)
+    }
+
     /// Returns the locations of all entries with their indexes.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &EntryLocation)> {
         (self.start..).zip(&self.locations)
@@ -131,10 +140,12 @@ impl Index {
 
     /// Returns the position in `locations` of an entry after the base, or the end if there is none.
     fn position(&self, index: u64) -> usize {
-        let at = usize::try_from(index.saturating_sub(self.start)).unwrap_or(usize::MAX);
-        at.min(self.locations.len())
+        let position = usize::try_from(index.saturating_sub(self.start)).unwrap_or(usize::MAX);
+        position.min(self.locations.len())
     }
 
+    /// Returns the first entries of `indexes` that fit in `max_bytes`, but at least one, each as
+    /// its index and location.
     pub(super) fn locations(
         &self,
         indexes: Range<u64>,
@@ -149,17 +160,22 @@ impl Index {
         Ok(take_bytes(locations, max_bytes, |(_, location)| location.entry_bytes()).collect())
     }
 
-    /// Returns the state of the log without its membership changes, and the indexes of these.
+    /// Returns the state of the log without its membership changes, and the indexes of these
+    /// changes.
     pub(crate) fn recovered(&self, metadata: &Metadata) -> (Recovered, Vec<u64>) {
+        // Find the first entry of each term.
         let mut terms: Vec<LogId> = Vec::new();
         for (index, location) in self.iter() {
             if terms.last().is_none_or(|run| run.term != location.term) {
                 terms.push(LogId { term: location.term, index });
             }
         }
+
         let base = metadata.base.clone();
-        let last = self.locations.back();
-        let last = last.map_or(base.log_id, |last| LogId { term: last.term, index: self.last() });
+        let last = match self.locations.back() {
+            Some(location) => LogId { term: location.term, index: self.last() },
+            None => base.log_id,
+        };
         let recovered = Recovered {
             identity: metadata.identity,
             base,
@@ -170,7 +186,8 @@ impl Index {
             bytes: self.locations.iter().map(EntryLocation::entry_bytes).sum(),
             dropped_bytes: 0,
         };
-        let changes = self.iter().filter(|(_, location)| location.change);
+
+        let changes = self.iter().filter(|(_, location)| location.is_change);
         (recovered, changes.map(|(index, _)| index).collect())
     }
 }

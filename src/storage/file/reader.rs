@@ -40,26 +40,27 @@ struct OpenState {
 #[async_trait]
 impl LogReader for LogFileReader {
     async fn read(&self, indexes: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        // Before the index is read: no entry has a location in a segment that was released by now.
+        // Count the released segments first, so that no location below is in one of them.
         let released = self.segments.released();
         let locations = self.lock().locations(indexes, max_bytes)?;
+
+        // Entries that are close to each other need only one read of the disk.
         let mut entries = Vec::with_capacity(locations.len());
-        for run in locations.chunk_by(|(_, a), (_, b)| {
-            let gap = b.offset.checked_sub(a.end());
-            a.segment == b.segment && gap.is_some_and(|gap| gap <= READ_GAP_BYTES)
-        }) {
-            let (Some((index, first)), Some((_, last))) = (run.first(), run.last()) else {
-                continue;
-            };
-            let len = usize::try_from(last.end() - first.offset);
-            let len = len.expect("a run of entries fits memory");
+        for run in locations.chunk_by(|(_, previous), (_, next)| can_read_together(previous, next))
+        {
+            let (first_index, first) = &run[0];
+            let (_, last) = &run[run.len() - 1];
+            let len =
+                usize::try_from(last.end() - first.offset).expect("a run of entries fits memory");
             let read = self.segments.read(first, len, released).await;
-            let bytes = read.map_err(|error| self.read_error(*index, first, error))?;
+            let bytes = read.map_err(|error| self.read_error(*first_index, first, error))?;
+
             for (index, location) in run {
                 let from = usize::try_from(location.offset - first.offset).unwrap_or(usize::MAX);
                 entries.push(self.decode(*index, location, &bytes, from)?);
             }
         }
+
         Ok(entries)
     }
 }
@@ -84,13 +85,17 @@ impl LogFileReader {
         }
     }
 
+    /// Converts the error of a failed read, and remembers the segment if the entry is still in it.
     fn read_error(&self, index: u64, location: &EntryLocation, error: io::Error) -> StorageError {
-        self.compacted_error(index, location).unwrap_or_else(|| {
-            *lock(&self.unreadable) = Some(location.segment);
-            StorageError::io("reading the log")(error)
-        })
+        if let Some(compacted) = self.compacted_error(index, location) {
+            return compacted;
+        }
+
+        *lock(&self.unreadable) = Some(location.segment);
+        StorageError::io("reading the log")(error)
     }
 
+    /// Decodes and verifies the entry `index`, which begins at the offset `from` in `bytes`.
     fn decode(
         &self,
         index: u64,
@@ -98,26 +103,34 @@ impl LogFileReader {
         bytes: &Bytes,
         from: usize,
     ) -> Result<Entry, StorageError> {
-        let end = from.saturating_add(location.len as usize);
-        let entry = (end <= bytes.len()).then(|| bytes.slice(from..end)).and_then(record::entry);
         let expected = LogId { term: location.term, index };
-        let damaged = || StorageError::Corrupt {
+        let end = from.saturating_add(location.len as usize);
+        if end <= bytes.len()
+            && let Some(entry) = record::entry(bytes.slice(from..end))
+            && entry.log_id == expected
+        {
+            return Ok(entry);
+        }
+
+        // Unexpected bytes are corruption only if the entry should still be at this location.
+        if let Some(compacted) = self.compacted_error(index, location) {
+            return Err(compacted);
+        }
+        Err(StorageError::Corrupt {
             location: segment::name(location.segment),
             offset: location.offset,
             reason: format!("entry {expected} fails its checksum"),
-        };
-        entry
-            .filter(|entry| entry.log_id == expected)
-            .ok_or_else(|| self.compacted_error(index, location).unwrap_or_else(damaged))
+        })
     }
 
     /// Returns [`StorageError::Compacted`] if the entry was compacted or replaced during the read.
     /// Its segment may then be removed, or contain other data.
     fn compacted_error(&self, index: u64, location: &EntryLocation) -> Option<StorageError> {
-        let now = self.lock();
-        let at = index.checked_sub(now.start).and_then(|at| usize::try_from(at).ok());
-        let same = at.and_then(|at| now.locations.get(at)) == Some(location);
-        (!same).then_some(StorageError::Compacted { first: now.start })
+        let current = self.lock();
+        if current.location(index) == Some(location) {
+            return None;
+        }
+        Some(StorageError::Compacted { first: current.start })
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Index> {
@@ -147,8 +160,8 @@ impl OpenSegments {
 
     fn take(&self, number: u64) -> Option<Arc<OpenFile>> {
         let mut state = lock(&self.state);
-        let at = state.open.iter().position(|(found, _)| *found == number)?;
-        state.open.remove(at).map(|(_, file)| file)
+        let position = state.open.iter().position(|(segment, _)| *segment == number)?;
+        state.open.remove(position).map(|(_, file)| file)
     }
 
     /// Keeps a segment open, and closes the least recently read one if too many are open. Does
@@ -158,7 +171,7 @@ impl OpenSegments {
         if state.released != released {
             return;
         }
-        state.open.retain(|(found, _)| *found != number);
+        state.open.retain(|(segment, _)| *segment != number);
         if state.open.len() >= MAX_OPEN_SEGMENTS {
             state.open.pop_front();
         }
@@ -170,7 +183,7 @@ impl OpenSegments {
     pub(crate) fn release(&self, number: u64) {
         let mut state = lock(&self.state);
         state.released += 1;
-        state.open.retain(|(found, _)| *found != number);
+        state.open.retain(|(segment, _)| *segment != number);
     }
 
     /// Returns the number of segments that were released.
@@ -189,6 +202,12 @@ pub(crate) async fn read_each(
         entries.extend(reader.read(index..index + 1, 0).await?);
     }
     Ok(entries)
+}
+
+/// Returns whether `next` closely follows `previous` in the same segment.
+fn can_read_together(previous: &EntryLocation, next: &EntryLocation) -> bool {
+    let gap = next.offset.checked_sub(previous.end());
+    previous.segment == next.segment && gap.is_some_and(|gap| gap <= READ_GAP_BYTES)
 }
 
 /// The maximum number of bytes between entries that are read at once.

@@ -24,6 +24,35 @@ impl Payload {
     }
 }
 
+/// The offset of a record in its segment, and its sequence number.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct RecordPosition {
+    pub(super) offset: usize,
+    pub(super) sequence: u64,
+}
+
+/// The header of a record.
+pub(super) struct RecordHead {
+    payload_len: u32,
+    checksum: u32,
+    sequence: u64,
+}
+
+impl RecordHead {
+    /// Parses the first [`RECORD_HEAD`] bytes, without verifying them.
+    fn parse(mut bytes: &[u8]) -> Self {
+        let payload_len = bytes.get_u32_le();
+        let checksum = bytes.get_u32_le();
+        let sequence = bytes.get_u64_le();
+        Self { payload_len, checksum, sequence }
+    }
+
+    /// Returns the length of the record with its header and padding.
+    pub(super) fn record_len(&self) -> u64 {
+        framed_len(self.payload_len as usize)
+    }
+}
+
 /// Returns whether the length of a batch can be represented in a record.
 pub(super) fn fits(batch: &WriteBatch) -> bool {
     max_len(batch) <= u64::from(u32::MAX)
@@ -55,26 +84,39 @@ pub(crate) fn encode(batch: &WriteBatch) -> Payload {
 
 /// Adds a batch that [`fits`] to a payload.
 pub(crate) fn put_batch(out: &mut Encoder, batch: &WriteBatch) {
-    let flags = [
-        (batch.identity.is_some(), HAS_IDENTITY),
-        (batch.reset_to.is_some(), HAS_RESET),
-        (batch.compact_to.is_some(), HAS_COMPACT),
-        (batch.hard_state.is_some(), HAS_HARD_STATE),
-    ];
-    let flags = flags.iter().filter(|(has, _)| *has).fold(0, |flags, (_, flag)| flags | flag);
+    // The first byte states which of the optional parts follow.
+    let mut flags: u8 = 0;
+    if batch.identity.is_some() {
+        flags |= HAS_IDENTITY;
+    }
+    if batch.reset_to.is_some() {
+        flags |= HAS_RESET;
+    }
+    if batch.compact_to.is_some() {
+        flags |= HAS_COMPACT;
+    }
+    if batch.hard_state.is_some() {
+        flags |= HAS_HARD_STATE;
+    }
     out.put(&flags);
-    batch.identity.iter().for_each(|identity| identity.write(out));
+
+    if let Some(identity) = &batch.identity {
+        out.put(identity);
+    }
     for base in [&batch.reset_to, &batch.compact_to].into_iter().flatten() {
         out.put(&base.log_id).put(&base.system);
     }
     if let Some(hard_state) = &batch.hard_state {
         out.put(&hard_state.encode());
     }
+
+    // Each entry has its own length and checksum, so that it can be read without its record.
     out.count(batch.entries.len());
     for entry in &batch.entries {
         let head = entry.head();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), entry.payload());
-        out.count(entry.encoded_len()).put(&checksum).put(&head).share(entry.payload(), COPY_BELOW);
+        out.count(entry.encoded_len()).put(&checksum);
+        out.put(&head).share(entry.payload(), COPY_BELOW);
     }
 }
 
@@ -86,12 +128,14 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<WriteBatch> {
     bytes.is_empty().then_some(batch)
 }
 
-/// Decodes the batch at the beginning of `bytes`, and removes it.
+/// Decodes the batch at the beginning of `bytes`, and removes it. Returns `None` if it is invalid.
 pub(crate) fn take_batch(bytes: &mut Bytes) -> Option<WriteBatch> {
+    // The first byte states which of the optional parts follow.
     let flags = bytes.try_get_u8().ok()?;
     if flags & !(HAS_IDENTITY | HAS_RESET | HAS_COMPACT | HAS_HARD_STATE) != 0 {
         return None;
     }
+
     let mut batch = WriteBatch { sync: true, ..WriteBatch::default() };
     if flags & HAS_IDENTITY != 0 {
         batch.identity = Some(codec::read(bytes).ok()?);
@@ -106,11 +150,19 @@ pub(crate) fn take_batch(bytes: &mut Bytes) -> Option<WriteBatch> {
         let state: [u8; HardState::LEN] = codec::read(bytes).ok()?;
         batch.hard_state = Some(HardState::decode(&state).ok()?);
     }
-    for _ in 0..bytes.try_get_u32_le().ok()? {
-        let len = usize::try_from((&bytes[..]).try_get_u32_le().ok()?).ok()?;
-        let len = len.checked_add(ENTRY_HEAD).filter(|len| *len <= bytes.len())?;
-        batch.entries.push(entry(bytes.split_to(len))?);
+
+    // Each entry begins with its length, which excludes the length itself and the checksum.
+    let entry_count = bytes.try_get_u32_le().ok()?;
+    for _ in 0..entry_count {
+        let encoded_len = u32::from_le_bytes(*bytes.first_chunk()?);
+        let total_len = usize::try_from(encoded_len).ok()?.checked_add(ENTRY_HEAD)?;
+        if total_len > bytes.len() {
+            return None;
+        }
+        let framed = bytes.split_to(total_len);
+        batch.entries.push(entry(framed)?);
     }
+
     Some(batch)
 }
 
@@ -131,15 +183,17 @@ pub(crate) fn entry_offsets(
     batch: &WriteBatch,
     batch_at: u64,
 ) -> impl Iterator<Item = (u64, &Entry)> {
-    let identity = batch.identity.map_or(0, |_| 40);
+    // Skip the parts that `put_batch` writes before the entries.
+    let identity_len = if batch.identity.is_some() { IDENTITY_LEN } else { 0 };
     let bases = [&batch.reset_to, &batch.compact_to].into_iter().flatten();
-    let bases: usize = bases.map(|base| 20 + base.system.len()).sum();
-    let hard_state = batch.hard_state.map_or(0, |_| HardState::LEN);
-    let head = 1 + identity + bases + hard_state + 4;
-    let mut at = batch_at + head as u64;
+    let bases_len: usize = bases.map(|base| BASE_HEAD + base.system.len()).sum();
+    let hard_state_len = if batch.hard_state.is_some() { HardState::LEN } else { 0 };
+    let head_len = FLAGS_LEN + identity_len + bases_len + hard_state_len + ENTRY_COUNT_LEN;
+
+    let mut next_offset = batch_at + head_len as u64;
     batch.entries.iter().map(move |entry| {
-        let offset = at;
-        at += entry_len(entry) as u64;
+        let offset = next_offset;
+        next_offset += entry_len(entry) as u64;
         (offset, entry)
     })
 }
@@ -152,10 +206,12 @@ pub(crate) fn frame(payload: &Payload, segment: u64, sequence: u64) -> Vec<Bytes
     head.put_u32_le(len);
     head.put_u32_le(checksum);
     head.put_u64_le(sequence);
+
     let padding = framed_len(payload.len) - (RECORD_HEAD + payload.len) as u64;
+    let padding = usize::try_from(padding).expect("less than the alignment");
+
     let mut parts = vec![head.freeze()];
     parts.extend(payload.parts.iter().cloned());
-    let padding = usize::try_from(padding).expect("less than the alignment");
     parts.push(Bytes::from_static(&[0; ALIGNMENT][..padding]));
     parts
 }
@@ -165,66 +221,79 @@ pub(super) fn framed_len(payload: usize) -> u64 {
     ((RECORD_HEAD + payload) as u64).next_multiple_of(ALIGNMENT as u64)
 }
 
-/// Reads the record at offset `at` of a segment. Returns its sequence number and its payload, or
+/// Reads the record at `offset` of a segment. Returns its sequence number and its payload, or
 /// `None` if there is no valid record.
-pub(super) fn read(segment: &Bytes, number: u64, at: usize) -> Option<(u64, Bytes)> {
-    let head = segment.get(at..at + RECORD_HEAD)?;
-    let (len, found, sequence) = parse_head(head);
-    let payload = at + RECORD_HEAD;
-    let end = payload.checked_add(usize::try_from(len).ok()?)?;
-    if len == 0 || end > segment.len() {
-        return None;
-    }
-    let bytes = segment.slice(payload..end);
-    let valid = checksum(len, number, sequence, std::iter::once(&bytes[..])) == found;
-    valid.then_some((sequence, bytes))
+pub(super) fn read(segment: &Bytes, number: u64, offset: usize) -> Option<(u64, Bytes)> {
+    let head = unverified_head(segment, offset)?;
+    let payload = unverified_payload(segment, offset)?;
+
+    let actual = checksum(head.payload_len, number, head.sequence, std::iter::once(&payload[..]));
+    let valid = actual == head.checksum;
+    valid.then_some((head.sequence, payload))
 }
 
-/// Returns the sequence number and the length in the record header at `at`, without verifying them.
-pub(super) fn unverified_head(segment: &Bytes, at: usize) -> Option<(u64, u64)> {
-    let head = segment.get(at..at + RECORD_HEAD)?;
-    let (len, _, sequence) = parse_head(head);
-    (len > 0).then(|| (sequence, framed_len(len as usize)))
+/// Returns the record header at `offset` without verifying it, or `None` if it is incomplete or
+/// states an empty payload.
+pub(super) fn unverified_head(segment: &Bytes, offset: usize) -> Option<RecordHead> {
+    let head = RecordHead::parse(segment.get(offset..offset + RECORD_HEAD)?);
+    (head.payload_len > 0).then_some(head)
 }
 
-/// Finds the first valid record at or after `from`. Returns its offset and its sequence number.
+/// Finds the first valid record at or after the `expected` one in the segment `number`.
 ///
-/// The record at `from` should have the number `sequence`. Numbers are accepted up to the number of
-/// records that fit in between, plus `lost`.
+/// Its sequence number may exceed the expected one by the number of records that fit in between,
+/// plus `max_lost`.
 pub(super) fn find(
     segment: &Bytes,
     number: u64,
-    from: usize,
-    sequence: u64,
-    lost: u64,
-) -> Option<(usize, u64)> {
-    let end = segment.len().saturating_sub(RECORD_HEAD);
-    // No record begins with zeros, and most of a new segment consists of zeros.
-    let blocks = (from..=end).step_by(ZEROS.len());
-    let blocks = blocks.filter(|&block| !segment[block..].starts_with(&ZEROS));
-    let locations = blocks.flat_map(|block| (block..block + ZEROS.len()).step_by(ALIGNMENT));
-    // If a client can guess the numbers, whatever lies within another record is its content.
-    let is_guessable = is_guessable(sequence);
-    let mut content = from + 1..from;
-    if is_guessable {
-        content.end = torn_end(segment, number, from, sequence).unwrap_or(from);
+    expected: RecordPosition,
+    max_lost: u64,
+) -> Option<RecordPosition> {
+    // If a client can guess sequence numbers, it can write a command that looks like a valid
+    // record. So skip whatever lies within another record, beginning with an incomplete one.
+    let is_guessable = is_guessable(expected.sequence);
+    let mut skipped = 0..0;
+    if is_guessable && let Some(end) = torn_end(segment, number, expected) {
+        skipped = expected.offset + 1..end;
     }
-    for at in locations.take_while(|at| *at <= end) {
-        let head = unverified_head(segment, at).filter(|_| !content.contains(&at));
-        let Some((found, len)) = head else { continue };
-        // The number excludes most data that only looks like a record, because only a limited
-        // number of records fits in between.
-        let between = lost + ((at - from) / LEN_MIN) as u64;
-        if found >= sequence && found - sequence <= between && read(segment, number, at).is_some() {
-            return Some((at, found));
+
+    for offset in possible_offsets(segment, expected.offset) {
+        if skipped.contains(&offset) {
+            continue;
         }
-        // A record from an earlier use of the file. Its own checksum needs the former number of
-        // the segment, but those of its entries do not.
-        if is_guessable && found < sequence && payload(segment, at).and_then(decode).is_some() {
-            content = at..at + len as usize;
+        let Some(head) = unverified_head(segment, offset) else { continue };
+
+        if head.sequence >= expected.sequence {
+            // The number excludes most data that only looks like a record, because only a limited
+            // number of records fits in between.
+            let max_between = max_lost + ((offset - expected.offset) / LEN_MIN) as u64;
+            let is_plausible = head.sequence - expected.sequence <= max_between;
+            if is_plausible && read(segment, number, offset).is_some() {
+                return Some(RecordPosition { offset, sequence: head.sequence });
+            }
+        } else if is_guessable {
+            // This may be a record from an earlier use of the file. Its own checksum needs the
+            // former number of the segment, but the checksums of its entries do not.
+            let is_old_record = unverified_payload(segment, offset).and_then(decode).is_some();
+            if is_old_record {
+                skipped = offset..offset + head.record_len() as usize;
+            }
         }
     }
+
     None
+}
+
+/// Returns the offsets from `from` on at which a record may begin.
+fn possible_offsets(segment: &[u8], from: usize) -> impl Iterator<Item = usize> {
+    let last = segment.len().saturating_sub(RECORD_HEAD);
+
+    // No record begins with zeros, and most of a new segment consists of zeros.
+    (from..=last)
+        .step_by(ZEROS.len())
+        .filter(move |&block| !segment[block..].starts_with(&ZEROS))
+        .flat_map(|block| (block..block + ZEROS.len()).step_by(ALIGNMENT))
+        .take_while(move |&offset| offset <= last)
 }
 
 /// Returns whether a client can guess the numbers of later records, because the log has begun at 1.
@@ -234,50 +303,65 @@ pub(super) fn is_guessable(sequence: u64) -> bool {
 
 /// Returns the number of the first record of a new log.
 pub(super) fn first_sequence(random: Option<u64>) -> u64 {
-    // Far below the highest possible number.
-    random.map_or(1, |random| (random >> 2).max(MIN_RANDOM_SEQUENCE))
+    match random {
+        // The shift keeps the number far below the highest possible one.
+        Some(random) => (random >> 2).max(MIN_RANDOM_SEQUENCE),
+        None => 1,
+    }
 }
 
-/// Returns the length of the invalid record `sequence` at `at`, if a part of it was written.
+/// Returns the length of the `expected` record, if at least a part of it was written.
 pub(super) fn incomplete_len(
     segment: &Bytes,
     number: u64,
-    at: usize,
-    sequence: u64,
+    expected: RecordPosition,
 ) -> Option<u64> {
-    let (found, len) = unverified_head(segment, at)?;
-    // The number itself may be the part that is missing.
-    let is_record =
-        found == sequence || has_checksum(segment, number, at, sequence, &payload(segment, at)?);
-    is_record.then_some(len.min((segment.len() - at) as u64))
+    let head = unverified_head(segment, expected.offset)?;
+    if head.sequence != expected.sequence {
+        // The sequence number itself may be the part that is missing.
+        let payload = unverified_payload(segment, expected.offset)?;
+        if !has_checksum(segment, number, expected, &payload) {
+            return None;
+        }
+    }
+
+    let available = (segment.len() - expected.offset) as u64;
+    Some(head.record_len().min(available))
 }
 
-/// Returns the end of the incomplete record `sequence` at `at`, if its header can be trusted.
-fn torn_end(segment: &Bytes, number: u64, at: usize, sequence: u64) -> Option<usize> {
-    let (_, len) = unverified_head(segment, at).filter(|(found, _)| *found == sequence)?;
-    // If only the length is corrupt, it could hide later records. The batch is complete then.
-    let all = segment.slice(at + RECORD_HEAD..);
-    let mut rest = all.clone();
-    let is_complete = take_batch(&mut rest).is_some()
-        && has_checksum(segment, number, at, sequence, &all[..all.len() - rest.len()]);
-    let end = at.checked_add(usize::try_from(len).ok()?)?;
-    (!is_complete && end <= segment.len()).then_some(end)
+/// Returns the end of the `expected` record, if it is incomplete and its header can be trusted.
+fn torn_end(segment: &Bytes, number: u64, expected: RecordPosition) -> Option<usize> {
+    let head = unverified_head(segment, expected.offset)?;
+    if head.sequence != expected.sequence {
+        return None;
+    }
+
+    // If the batch is complete, only the length can be corrupt, and it could hide later records.
+    let after_head = segment.slice(expected.offset + RECORD_HEAD..);
+    let mut after_batch = after_head.clone();
+    let batch = take_batch(&mut after_batch);
+    let payload = &after_head[..after_head.len() - after_batch.len()];
+    if batch.is_some() && has_checksum(segment, number, expected, payload) {
+        return None;
+    }
+
+    let len = usize::try_from(head.record_len()).ok()?;
+    let end = expected.offset.checked_add(len)?;
+    (end <= segment.len()).then_some(end)
 }
 
-/// Returns the payload of the record at `at`, without verifying it.
-fn payload(segment: &Bytes, at: usize) -> Option<Bytes> {
-    let (head, rest) = segment.get(at..)?.split_at_checked(RECORD_HEAD)?;
-    Some(segment.slice_ref(rest.get(..usize::try_from(parse_head(head).0).ok()?)?))
+/// Returns the payload of the record at `offset`, without verifying it.
+fn unverified_payload(segment: &Bytes, offset: usize) -> Option<Bytes> {
+    let (head, rest) = segment.get(offset..)?.split_at_checked(RECORD_HEAD)?;
+    let len = usize::try_from(RecordHead::parse(head).payload_len).ok()?;
+    Some(segment.slice_ref(rest.get(..len)?))
 }
 
-/// Returns whether the header at `at` has the checksum of a record with this content.
-fn has_checksum(segment: &Bytes, number: u64, at: usize, sequence: u64, payload: &[u8]) -> bool {
-    let expected = |len| checksum(len, number, sequence, std::iter::once(payload));
-    u32::try_from(payload.len()).map(expected) == Ok(parse_head(&segment[at..]).1)
-}
-
-fn parse_head(mut head: &[u8]) -> (u32, u32, u64) {
-    (head.get_u32_le(), head.get_u32_le(), head.get_u64_le())
+/// Returns whether the header at `position` has the checksum of a record with this payload.
+fn has_checksum(segment: &Bytes, number: u64, position: RecordPosition, payload: &[u8]) -> bool {
+    let head = RecordHead::parse(&segment[position.offset..]);
+    let Ok(len) = u32::try_from(payload.len()) else { return false };
+    head.checksum == checksum(len, number, position.sequence, std::iter::once(payload))
 }
 
 /// Encodes the watermark, the number of the last record that is known to be synced.
@@ -324,6 +408,12 @@ const MIN_RANDOM_SEQUENCE: u64 = 1 << 48;
 static ZEROS: [u8; 4096] = [0; 4096];
 /// More than the parts of a batch without its entries and bases.
 const MAX_HEAD_BYTES: u64 = 1 << 10;
+const FLAGS_LEN: usize = 1;
+const IDENTITY_LEN: usize = 40;
+/// The bytes of a base before its system state: term, index, and the length of this state.
+const BASE_HEAD: usize = 20;
+const ENTRY_COUNT_LEN: usize = 4;
+/// Payloads of entries from this length on are shared with the record instead of copied.
 const COPY_BELOW: usize = 4096;
 const HAS_IDENTITY: u8 = 1;
 const HAS_RESET: u8 = 2;
@@ -341,8 +431,9 @@ mod tests {
         for at in (0..=segment.len() - framed.len()).step_by(ALIGNMENT) {
             segment[at..at + framed.len()].copy_from_slice(&framed);
             let bytes = Bytes::from(segment);
-            assert_eq!(find(&bytes, 1, 0, 7, 0), Some((at, 7)));
-            assert_eq!(find(&bytes, 1, at + ALIGNMENT, 7, 0), None);
+            let position = |offset| RecordPosition { offset, sequence: 7 };
+            assert_eq!(find(&bytes, 1, position(0), 0), Some(position(at)));
+            assert_eq!(find(&bytes, 1, position(at + ALIGNMENT), 0), None);
             segment = bytes.into();
             segment[at..at + framed.len()].fill(0);
         }

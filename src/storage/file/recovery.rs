@@ -1,5 +1,5 @@
 //! Recovers a log. Keeps all valid records, drops an incomplete last one, and reports any other
-//! damage as an error.
+//! corruption as an error.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use super::config::FileStoreConfig;
 use super::index::{EntryLocation, Index};
 use super::metadata::Metadata;
 use super::reader::{LogFileReader, OpenSegments, read_each};
-use super::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
-use super::segment::{CurrentSegment, Format};
+use super::scan::{self, LastSegment, NextRecord, Record, Repaired, SegmentScan, corrupt};
+use super::segment::{CurrentSegment, Format, SegmentStart};
 use super::usage::SegmentUse;
 use super::writer::SegmentWriter;
 use super::{record, renaming, segment};
 use crate::runtime::Files;
-use crate::storage::{Recovered, StorageError, WriteBatch, log_dropped_write};
+use crate::storage::{Recovered, StorageError};
 
 /// The parts of a log that was recovered and is ready for writes.
 pub(super) struct OpenedLog {
@@ -31,124 +31,177 @@ struct LogScan {
     metadata: Metadata,
     index: Index,
     segments: SegmentUse,
+    /// The segments before `last`.
     closed: Vec<CurrentSegment>,
     /// The last segment that was read, and the end of its records.
-    last: Option<(CurrentSegment, SegmentEnd)>,
+    last: Option<LastSegment>,
     /// A segment whose creation was interrupted by a crash. It has no acknowledged records.
     unfinished: Option<u64>,
 }
 
+/// Recovers the log in a locked directory, or creates a new log if there is none.
 pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
 ) -> Result<OpenedLog, StorageError> {
-    let mut listed = files.list().await.map_err(StorageError::io("listing the log"))?;
-    if renaming::complete(&*files, &listed).await? {
-        listed = files.list().await.map_err(StorageError::io("listing the log"))?;
-    }
-    let mut numbers: Vec<u64> =
-        listed.iter().filter_map(|(name, _)| segment::parse_name(name)).collect();
-    numbers.sort_unstable();
-    let mut log = LogScan::default();
-    for (at, &number) in numbers.iter().enumerate() {
-        let last = at + 1 == numbers.len();
-        log.read(&*files, number, last).await?;
-    }
-    log.check_end()?;
-    scan::check_watermark(&*files, log.sequence().unwrap_or(1), log.end()).await?;
-    let sequence = log.sequence().unwrap_or_else(|| record::first_sequence(files.random()));
+    // Check the whole log before the repair, so that corrupt segments stay as they are.
+    let listed = list_files(&*files).await?;
+    let log = LogScan::read(&*files, &listed).await?;
+    scan::check_watermark(&*files, log.next_record()).await?;
+    let next_sequence = match &log.last {
+        Some(last) => last.end.sequence,
+        None => record::first_sequence(files.random()),
+    };
     log.check_entries()?;
+
+    // Remove what a crash has left unfinished, and make the rest durable.
     let LogScan { metadata, index, segments, closed, last, unfinished } = log;
-    let (mut current, end) = last.unzip();
-    let dropped_bytes = end.as_ref().map_or(0, |end| end.dropped_bytes);
-    log_dropped_write(dropped_bytes);
-    let leftovers = scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
+    let Repaired { current, dropped_bytes, leftovers } =
+        scan::repair(&*files, &listed, last, unfinished).await?;
+
+    // Continue in the last segment, or create the first segment of a new log.
     let reader = LogFileReader::new(OpenSegments::new(Arc::clone(&files)), index);
-    let (format, len) = (Format::Single, config.segment_bytes);
-    let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    let mut writer =
+        SegmentWriter::open(files, Format::Single, config.segment_bytes, current, next_sequence)
+            .await?;
     writer.leftovers = leftovers;
-    closed.into_iter().for_each(|old| writer.add_closed(old.number, old.len, Some(old.offset)));
+    for segment in closed {
+        writer.add_closed(segment.number, segment.len, Some(segment.offset));
+    }
     if current.is_none() {
         writer.create(&record::encode(&metadata.batch())).await?;
     }
-    let (mut recovered, changes) = reader.lock().recovered(&metadata);
-    recovered.changes = read_each(&reader, changes).await?;
+
+    // The node also needs the membership changes, of which the index has only the locations.
+    let (mut recovered, change_indexes) = reader.lock().recovered(&metadata);
+    recovered.changes = read_each(&reader, change_indexes).await?;
     recovered.dropped_bytes = dropped_bytes;
+
     Ok(OpenedLog { reader, metadata, recovered, writer, segments })
 }
 
+/// Completes an interrupted renaming of segments, and returns the names and lengths of all files.
+async fn list_files(files: &dyn Files) -> Result<Vec<(String, u64)>, StorageError> {
+    let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
+    let has_renamed = renaming::complete(files, &listed).await?;
+    if has_renamed {
+        return files.list().await.map_err(StorageError::io("listing the log"));
+    }
+    Ok(listed)
+}
+
 impl LogScan {
-    async fn read(
+    /// Reads and checks all segments among the `listed` files, oldest first.
+    async fn read(files: &dyn Files, listed: &[(String, u64)]) -> Result<Self, StorageError> {
+        let mut numbers: Vec<u64> =
+            listed.iter().filter_map(|(name, _)| segment::parse_name(name)).collect();
+        numbers.sort_unstable();
+
+        let mut log = Self::default();
+        for (position, &number) in numbers.iter().enumerate() {
+            let is_newest = position + 1 == numbers.len();
+            let segment = SegmentScan::read(files, number, Format::Single).await?;
+            match segment.start {
+                Some(start) => log.add_segment(files, segment, start).await?,
+                None => log.add_unfinished(files, segment, is_newest)?,
+            }
+        }
+
+        log.check_end()?;
+        Ok(log)
+    }
+
+    /// Applies the records of the next segment, which becomes the last segment of the log.
+    async fn add_segment(
         &mut self,
         files: &dyn Files,
-        number: u64,
-        last: bool,
+        segment: SegmentScan,
+        start: SegmentStart,
     ) -> Result<(), StorageError> {
-        let segment = SegmentScan::read(files, number, Format::Single).await?;
-        let Some(start) = segment.start else {
+        // Records are numbered across segments, so a gap means that records were lost.
+        let expected = self.next_record();
+        if self.last.is_some() && start.sequence != expected.sequence {
+            // If a corrupt record is the cause, report that record instead.
             self.check_end()?;
-            let follows = last && (number == 1 || self.last.is_some());
-            segment.check_unfinished(self.sequence().unwrap_or(1), follows)?;
-            segment.close(files);
-            self.unfinished = Some(number);
-            return Ok(());
-        };
-        if self.sequence().is_some_and(|expected| expected != start.sequence) {
-            self.check_end()?;
-            let (before, offset) = self.end();
-            return Err(corrupt(before, offset, "records before the next segment are missing"));
+            let reason = "records before the next segment are missing";
+            return Err(corrupt(expected.segment, expected.offset, reason));
         }
-        if let Some((before, _)) = self.last.take() {
-            files.close(before.file);
-            self.segments.close_current(before);
-            self.closed.push(before);
+
+        // Only the last segment stays open.
+        if let Some(previous) = self.last.take() {
+            files.close(previous.segment.file);
+            self.segments.close_current(previous.segment);
+            self.closed.push(previous.segment);
         }
+
+        let is_oldest = self.segments.older.is_empty();
         let mut end = segment.replay(start, |record| {
-            self.apply(&record, number)?;
-            if record.is_first && self.segments.older.is_empty() {
+            self.apply(&record, segment.number)?;
+            // The entries before the oldest segment are gone. A later record must remove them from
+            // the log, which `check_entries` verifies.
+            if is_oldest && record.is_first {
                 self.index.mark_missing_until(start.last_index);
             }
             Ok(())
         })?;
+
+        // Old commands in a recycled file may look like records after the end.
         end.ignore_content(files).await?;
-        self.last = Some((segment.into_current(&end), end));
+        self.last = Some(segment.into_last(end));
         Ok(())
     }
 
-    fn apply(&mut self, record: &Record, number: u64) -> Result<(), StorageError> {
-        let decoded = record::decode(record.payload.clone());
-        let batch: WriteBatch = decoded.ok_or_else(|| record.undecodable(number))?;
-        let fits = batch.check(self.index.base(), self.index.last());
-        fits.map_err(|_| record.out_of_place(number))?;
+    /// Notes a segment without a valid start for removal, if a crash has interrupted its creation.
+    /// Returns an error if the segment is corrupt instead.
+    fn add_unfinished(
+        &mut self,
+        files: &dyn Files,
+        segment: SegmentScan,
+        is_newest: bool,
+    ) -> Result<(), StorageError> {
+        self.check_end()?;
+        let continues_log = is_newest && (segment.number == 1 || self.last.is_some());
+        segment.check_unfinished(self.next_record().sequence, continues_log)?;
+
+        self.unfinished = Some(segment.number);
+        segment.close(files);
+        Ok(())
+    }
+
+    /// Decodes the batch in a record of `segment`, and applies it to the state of the log.
+    fn apply(&mut self, record: &Record, segment: u64) -> Result<(), StorageError> {
+        let Some(batch) = record::decode(record.payload.clone()) else {
+            return Err(record.undecodable(segment));
+        };
+        if batch.check(self.index.base(), self.index.last()).is_err() {
+            return Err(record.out_of_place(segment));
+        }
+
         self.metadata.apply(&batch);
-        self.index.apply(&batch, record.payload_at(), number);
+        self.index.apply(&batch, record.payload_at(), segment);
         self.segments.apply(&batch);
         Ok(())
     }
 
-    /// Returns the number of the next record, or `None` before the first segment was read.
-    fn sequence(&self) -> Option<u64> {
-        self.last.as_ref().map(|(_, end)| end.sequence)
+    fn next_record(&self) -> NextRecord {
+        NextRecord::after(self.last.as_ref())
     }
 
-    /// Returns the segment and the offset at which the log ends.
-    fn end(&self) -> (u64, u64) {
-        self.last.as_ref().map_or((1, 0), |(current, _)| (current.number, current.offset))
-    }
-
+    /// Returns an error if the last segment has a valid record after an invalid one.
     fn check_end(&self) -> Result<(), StorageError> {
-        self.last.as_ref().map_or(Ok(()), |(current, end)| end.check(current.number))
+        let Some(last) = &self.last else { return Ok(()) };
+        last.end.check(last.segment.number)
     }
 
     /// Checks that no entry is missing.
     fn check_entries(&self) -> Result<(), StorageError> {
-        match self.index.iter().find(|(_, location)| location.segment == MISSING_SEGMENT) {
-            None => Ok(()),
-            Some((index, _)) => {
+        for (index, location) in self.index.iter() {
+            if location.segment == MISSING_SEGMENT {
                 let reason = format!("entry {index} was in a segment that is missing");
-                Err(corrupt(self.end().0, 0, &reason))
+                return Err(corrupt(self.next_record().segment, 0, &reason));
             }
         }
+        Ok(())
     }
 }
 

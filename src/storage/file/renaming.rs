@@ -12,21 +12,25 @@ pub(super) async fn complete(
     files: &dyn Files,
     listed: &[(String, u64)],
 ) -> Result<bool, StorageError> {
-    let names = || listed.iter().map(|(name, _)| name.as_str());
-    let mut segments: Vec<u64> = names().filter_map(segment::parse_name).collect();
+    let names = listed.iter().map(|(name, _)| name.as_str());
+    let mut segments: Vec<u64> = names.clone().filter_map(segment::parse_name).collect();
     segments.sort_unstable();
     let (Some(&first), Some(&last)) = (segments.first(), segments.last()) else {
         return Ok(false);
     };
-    let is_missing =
-        |number: &u64| (first..last).contains(number) && segments.binary_search(number).is_err();
-    let mut missing: Vec<u64> =
-        names().filter_map(segment::parse_spare_name).filter(is_missing).collect();
-    if missing.is_empty() || last - first != (segments.len() + missing.len() - 1) as u64 {
+
+    // Find the spare segments whose numbers are missing in the log.
+    let mut spares: Vec<u64> = names
+        .filter_map(segment::parse_spare_name)
+        .filter(|number| (first..last).contains(number) && segments.binary_search(number).is_err())
+        .collect();
+    let fills_all_gaps = (segments.len() + spares.len()) as u64 == last - first + 1;
+    if spares.is_empty() || !fills_all_gaps {
         return Ok(false);
     }
-    missing.sort_unstable();
-    rename(files, missing.into_iter().rev()).await?;
+
+    spares.sort_unstable();
+    rename(files, spares.into_iter().rev()).await?;
     Ok(true)
 }
 
@@ -35,11 +39,12 @@ pub(super) async fn rename(
     files: &dyn Files,
     numbers: impl Iterator<Item = u64>,
 ) -> Result<(), StorageError> {
-    let rename = |number| {
-        let (from, to) = (segment::spare_name(number), segment::name(number));
-        // Synced after each one, so that a crash cannot change the order.
-        [FileOp::Rename { from, to }, FileOp::SyncDir]
-    };
-    let ops = numbers.flat_map(rename).collect();
+    let mut ops = Vec::new();
+    for number in numbers {
+        ops.push(FileOp::Rename { from: segment::spare_name(number), to: segment::name(number) });
+        // Fsync after each rename, so that a crash cannot change their order.
+        ops.push(FileOp::SyncDir);
+    }
+
     files.run(ops).await.map_err(StorageError::io("replacing the end of the log"))
 }

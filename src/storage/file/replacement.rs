@@ -41,7 +41,8 @@ struct NewSegment {
 impl FileLogStore {
     pub(crate) fn replace_end(self) -> EndWriter {
         let first = self.writer.current.number + 1;
-        let (sequence, last) = (self.writer.sequence, self.reader.lock().last());
+        let sequence = self.writer.sequence;
+        let last = self.reader.lock().last();
         EndWriter { store: self, numbers: first..first, current: None, sequence, last }
     }
 }
@@ -52,18 +53,22 @@ impl EndWriter {
         batch.check(self.store.metadata.base.log_id.index, self.last)?;
         let payload = record::encode(batch);
         let len = record::framed_len(payload.len());
-        let max = self.store.writer.segment_bytes;
-        let segment = match self.current.filter(|segment| segment.offset + len <= max) {
-            Some(segment) => segment,
-            None => self.start_segment().await?,
+
+        let max_len = self.store.writer.segment_bytes;
+        let segment = match self.current {
+            Some(segment) if segment.offset + len <= max_len => segment,
+            _ => self.start_segment().await?,
         };
         let parts = record::frame(&payload, segment.number, self.sequence);
         let write = FileOp::Write { file: segment.file, at: segment.offset, parts };
         self.run(vec![write]).await?;
+
         self.current = Some(NewSegment { offset: segment.offset + len, ..segment });
         self.sequence += 1;
         self.store.metadata.apply(batch);
-        self.last = batch.entries.last().map_or(self.last, |entry| entry.log_id.index);
+        if let Some(entry) = batch.entries.last() {
+            self.last = entry.log_id.index;
+        }
         Ok(())
     }
 
@@ -72,9 +77,11 @@ impl EndWriter {
     /// After an error, the next start of the store either removes or completes the new end.
     pub(crate) async fn commit(mut self) -> Result<(), StorageError> {
         self.finish_segment().await?;
+
         // The start may have left an unfinished segment, which would hide the gap.
         let removed = remove_file(&*self.store.writer.files, segment::name(self.numbers.start));
         removed.await.map_err(StorageError::io("replacing the end of the log"))?;
+
         // Without this, a crash could lose a segment whose successor has its final name already.
         self.run(vec![FileOp::SyncDir]).await?;
         rename(&*self.store.writer.files, self.numbers.rev()).await
@@ -92,16 +99,19 @@ impl EndWriter {
         }
     }
 
+    /// Finishes the current new segment, and begins the next one under the name of a spare segment.
     async fn start_segment(&mut self) -> Result<NewSegment, StorageError> {
         self.finish_segment().await?;
+
         let number = self.numbers.end;
         // Counted first, so that `discard` also removes a file that cannot be written.
         self.numbers.end += 1;
         let name = segment::spare_name(number);
         let opened = self.store.writer.files.open(&name, OpenMode::Create).await;
         let file = opened.map_err(StorageError::io("creating a segment"))?;
-        let (format, sequence) = (Format::Single, self.sequence);
-        let start = SegmentStart { format, sequence, last_index: self.last };
+
+        let start =
+            SegmentStart { format: Format::Single, sequence: self.sequence, last_index: self.last };
         let first = record::encode(&self.store.metadata.batch());
         let (parts, offset) = segment::first_parts(number, start, &first);
         let segment = NewSegment { number, file, offset };

@@ -5,11 +5,11 @@ use std::io;
 use bytes::Bytes;
 
 use super::directory::remove_file;
-use super::record;
+use super::record::{self, RecordPosition};
 use super::segment::{self, CurrentSegment, Format, Header, SegmentStart};
 use super::watermark::WATERMARK_NAME;
 use crate::runtime::{FileId, FileOp, Files, OpenMode, is_disk_full};
-use crate::storage::StorageError;
+use crate::storage::{StorageError, log_dropped_write};
 
 /// The content of a segment.
 pub(crate) struct SegmentScan {
@@ -34,16 +34,54 @@ pub(crate) struct SegmentEnd {
     pub(crate) offset: u64,
     /// The number of the next record.
     pub(crate) sequence: u64,
-    /// The offset and the bytes of the last record.
-    last_record: (u64, Bytes),
+    /// The last record. If it is also the first one, this includes the header of the segment.
+    last_write: Bytes,
+    /// The offset of `last_write`.
+    last_write_offset: u64,
     /// The length of an incomplete record at the end.
-    pub(crate) dropped_bytes: u64,
+    dropped_bytes: u64,
     /// The number of a valid record after the end.
     later: Option<u64>,
-    /// Whether that record may be a part of a command whose own record has lost its header.
+    /// Whether the `later` record may be a part of a command whose own record has lost its header.
     may_be_content: bool,
     /// Whether bytes follow the end that a client may have chosen to look like later records.
     has_unsafe_rest: bool,
+}
+
+/// The newest segment with a valid start that was read. Its file is still open.
+pub(crate) struct LastSegment {
+    pub(crate) segment: CurrentSegment,
+    pub(crate) end: SegmentEnd,
+}
+
+/// The location and the number of the record that would continue a log.
+#[derive(Clone, Copy)]
+pub(crate) struct NextRecord {
+    pub(crate) segment: u64,
+    pub(crate) offset: u64,
+    pub(crate) sequence: u64,
+}
+
+/// The result of [`repair`].
+pub(crate) struct Repaired {
+    /// The segment in which the log continues, or `None` for a new log.
+    pub(crate) current: Option<CurrentSegment>,
+    /// The length of an incomplete record at the end.
+    pub(crate) dropped_bytes: u64,
+    /// The spare segments that cannot be removed now.
+    pub(crate) leftovers: Vec<String>,
+}
+
+impl NextRecord {
+    /// Returns the end of the `last` segment, or the beginning of the log if there is none.
+    pub(crate) fn after(last: Option<&LastSegment>) -> Self {
+        match last {
+            Some(LastSegment { segment, end }) => {
+                Self { segment: segment.number, offset: end.offset, sequence: end.sequence }
+            }
+            None => Self { segment: 1, offset: 0, sequence: 1 },
+        }
+    }
 }
 
 impl SegmentEnd {
@@ -53,13 +91,19 @@ impl SegmentEnd {
     /// within an old record. A real later record would have moved the watermark, unless the power
     /// has failed since.
     pub(crate) async fn ignore_content(&mut self, files: &dyn Files) -> Result<(), StorageError> {
-        if self.may_be_content && read_watermark(files).await? == Some(self.sequence - 1) {
+        if !self.may_be_content {
+            return Ok(());
+        }
+
+        let last_synced = read_watermark(files).await?;
+        if last_synced == Some(self.sequence - 1) {
             self.later = None;
         }
         Ok(())
     }
 
-    /// Returns an error if a record is corrupt instead of incomplete, because a later one exists.
+    /// Returns an error if a valid record follows the end. A crash can leave only the last record
+    /// incomplete, so the record at the end must then be corrupt.
     pub(crate) fn check(&self, segment: u64) -> Result<(), StorageError> {
         let Some(later) = self.later else { return Ok(()) };
         let reason =
@@ -69,6 +113,7 @@ impl SegmentEnd {
 }
 
 impl SegmentScan {
+    /// Opens the segment `number`, reads the whole file, and checks its header and first record.
     pub(crate) async fn read(
         files: &dyn Files,
         number: u64,
@@ -77,6 +122,7 @@ impl SegmentScan {
         let file = files.open(&segment::name(number), OpenMode::Write).await;
         let file = file.map_err(StorageError::io("opening a segment"))?;
         let bytes = read_all(files, file).await.map_err(StorageError::io("reading a segment"))?;
+
         let start = match segment::read_header(&bytes, number, format) {
             Header::Valid(start) => Some(start),
             Header::Torn => None,
@@ -87,28 +133,33 @@ impl SegmentScan {
             first.is_some_and(|(sequence, _)| sequence == start.sequence)
         };
         let start = start.filter(has_first_record);
+
         Ok(Self { number, file, bytes, start })
     }
 
     /// Accepts a segment without a valid start if its creation was interrupted. `expected` is the
-    /// number of the next record after the previous segment.
+    /// number of the next record after the previous segment. `continues_log` states whether this is
+    /// the newest file, and is either segment 1 or follows a segment that was read.
     ///
     /// The start is synced before any other record is written and before older segments are
     /// removed. Such a segment is therefore either the last one and has no acknowledged records,
-    /// or it is damaged. The first segment is new and not recycled, so it then contains only zeros
+    /// or it is corrupt. The first segment is new and not recycled, so it then contains only zeros
     /// after its start.
     pub(crate) fn check_unfinished(
         &self,
         expected: u64,
-        follows: bool,
+        continues_log: bool,
     ) -> Result<(), StorageError> {
-        let (from, lost) = (segment::HEADER_LEN, MAX_RECORDS_LOST);
-        let written = match self.number {
-            1 => self.bytes.iter().skip(from + record::LEN_MIN).any(|byte| *byte != 0),
-            // The previous segment may be damaged too, so any number of its records may be missing.
-            _ => record::find(&self.bytes, self.number, from, expected, lost).is_some(),
+        let has_records = if self.number == 1 {
+            let start_len = segment::HEADER_LEN + record::LEN_MIN;
+            self.bytes.iter().skip(start_len).any(|byte| *byte != 0)
+        } else {
+            // The previous segment may be corrupt too, so any number of its records may be missing.
+            let first = RecordPosition { offset: segment::HEADER_LEN, sequence: expected };
+            record::find(&self.bytes, self.number, first, MAX_RECORDS_LOST).is_some()
         };
-        if written || !follows {
+
+        if has_records || !continues_log {
             return Err(corrupt(self.number, 0, "the start of the segment is corrupt"));
         }
         Ok(())
@@ -121,58 +172,76 @@ impl SegmentScan {
         start: SegmentStart,
         mut apply: impl FnMut(Record) -> Result<(), StorageError>,
     ) -> Result<SegmentEnd, StorageError> {
-        let (bytes, number) = (&self.bytes, self.number);
-        let mut expected = start.sequence;
-        let mut at = segment::HEADER_LEN;
-        let mut from = 0;
-        // A record with another number cannot be here. It is a part of older content.
-        while let Some((sequence, payload)) = record::read(bytes, number, at)
-            && sequence == expected
-        {
-            let len = usize::try_from(record::framed_len(payload.len()));
-            let len = len.expect("a segment fits memory");
-            let is_first = expected == start.sequence;
-            apply(Record { at: at as u64, is_first, payload })?;
-            if !is_first {
-                from = at;
+        let mut next = RecordPosition { offset: segment::HEADER_LEN, sequence: start.sequence };
+        let mut last_write_offset = 0;
+
+        while let Some((sequence, payload)) = record::read(&self.bytes, self.number, next.offset) {
+            // Records are numbered consecutively. Anything else is older content of the file.
+            if sequence != next.sequence {
+                break;
             }
-            expected += 1;
-            at += len;
+
+            let len =
+                usize::try_from(record::framed_len(payload.len())).expect("a segment fits memory");
+            let is_first = sequence == start.sequence;
+            apply(Record { at: next.offset as u64, is_first, payload })?;
+
+            // The first record was written together with the header, so its write begins at 0.
+            if !is_first {
+                last_write_offset = next.offset;
+            }
+            next.sequence += 1;
+            next.offset += len;
         }
-        let found = record::find(bytes, number, at, expected, 0);
-        let later = found.map(|(_, sequence)| sequence);
-        let dropped_bytes = record::incomplete_len(bytes, number, at, expected).unwrap_or(0);
-        let rest = bytes.get(at..).unwrap_or_default();
-        let has_unsafe_rest = record::is_guessable(expected) && !segment::is_zeros(rest);
+
+        Ok(self.examine_end(next, last_write_offset))
+    }
+
+    /// Examines the bytes after the last valid record, to tell an incomplete write from corruption.
+    /// `end` is the position at which the next record was expected.
+    fn examine_end(&self, end: RecordPosition, last_write_offset: usize) -> SegmentEnd {
+        // A crash can leave an incomplete record at the end, but no valid record after that.
+        let later = record::find(&self.bytes, self.number, end, 0);
+        let dropped_bytes = record::incomplete_len(&self.bytes, self.number, end).unwrap_or(0);
+
+        // A recycled file may still contain old commands. If a client can guess the numbers of
+        // records, the later record may be only a part of such a command.
+        let rest = self.bytes.get(end.offset..).unwrap_or_default();
+        let has_unsafe_rest = record::is_guessable(end.sequence) && !segment::is_zeros(rest);
         let may_be_content = has_unsafe_rest
             && dropped_bytes == 0
-            && found.is_some_and(|(at, sequence)| !self.ends_with_records(at, sequence));
-        // The file may end within the padding.
-        let last_record = (from as u64, bytes.slice(from..at.min(bytes.len())));
-        Ok(SegmentEnd {
-            offset: at as u64,
-            sequence: expected,
-            last_record,
+            && later.is_some_and(|record| !self.ends_with_records(record));
+
+        // The file may end within the padding of the last record.
+        let last_write_end = end.offset.min(self.bytes.len());
+        SegmentEnd {
+            offset: end.offset as u64,
+            sequence: end.sequence,
+            last_write: self.bytes.slice(last_write_offset..last_write_end),
+            last_write_offset: last_write_offset as u64,
             dropped_bytes,
-            later,
+            later: later.map(|record| record.sequence),
             may_be_content,
             has_unsafe_rest,
-        })
+        }
     }
 
     /// Returns whether only consecutive records, perhaps an incomplete one, and zeros follow from
-    /// the record `sequence` at `at`.
-    fn ends_with_records(&self, mut at: usize, mut sequence: u64) -> bool {
-        while let Some(len) = record::incomplete_len(&self.bytes, self.number, at, sequence) {
-            (at, sequence) = (at + len as usize, sequence + 1);
+    /// `position` on.
+    fn ends_with_records(&self, mut position: RecordPosition) -> bool {
+        while let Some(len) = record::incomplete_len(&self.bytes, self.number, position) {
+            position.offset += len as usize;
+            position.sequence += 1;
         }
-        segment::is_zeros(&self.bytes[at..])
+        segment::is_zeros(&self.bytes[position.offset..])
     }
 
-    /// Continues this segment after its last record.
-    pub(crate) fn into_current(self, end: &SegmentEnd) -> CurrentSegment {
+    /// Keeps the file open, so that the log can continue at `end`.
+    pub(crate) fn into_last(self, end: SegmentEnd) -> LastSegment {
         let len = self.bytes.len() as u64;
-        CurrentSegment { number: self.number, file: self.file, offset: end.offset, len }
+        let segment =
+            CurrentSegment { number: self.number, file: self.file, offset: end.offset, len };
+        LastSegment { segment, end }
     }
 
     pub(crate) fn close(self, files: &dyn Files) {
@@ -195,99 +264,122 @@ impl Record {
     }
 }
 
-/// Returns an error if the log ends before a record that was certainly synced. `end` is the last
-/// segment, and the offset at which its records end.
+/// Returns an error if the log ends before a record that was certainly fsynced.
 pub(crate) async fn check_watermark(
     files: &dyn Files,
-    sequence: u64,
-    end: (u64, u64),
+    next: NextRecord,
 ) -> Result<(), StorageError> {
-    if read_watermark(files).await?.is_some_and(|mark| mark >= sequence) {
+    let last_synced = read_watermark(files).await?;
+    if last_synced.is_some_and(|sequence| sequence >= next.sequence) {
         let reason = "synced records are missing at the end of the log";
-        return Err(corrupt(end.0, end.1, reason));
+        return Err(corrupt(next.segment, next.offset, reason));
     }
     Ok(())
 }
 
-/// Makes the recovered log durable before it is used, and removes unfinished files. Returns the
-/// spare segments that cannot be removed now.
-///
-/// The previous process may have ended or failed between the write and the sync of the last
-/// record. This record is readable, but possibly not on the disk, and after a failed sync another
-/// sync would not write it. It is therefore written again. All earlier records were synced.
+/// Makes the recovered log durable before it is used. Removes the spare segments among the `listed`
+/// files, and the segment `unfinished`, whose creation a crash has interrupted.
 pub(crate) async fn repair(
     files: &dyn Files,
     listed: &[(String, u64)],
-    last: Option<(&mut CurrentSegment, SegmentEnd)>,
+    last: Option<LastSegment>,
     unfinished: Option<u64>,
-) -> Result<Vec<String>, StorageError> {
-    if let Some((current, end)) = last {
-        repair_end(files, current, end).await.map_err(StorageError::io("repairing the log"))?;
+) -> Result<Repaired, StorageError> {
+    let dropped_bytes = last.as_ref().map_or(0, |last| last.end.dropped_bytes);
+    log_dropped_write(dropped_bytes);
+
+    let mut current = None;
+    if let Some(LastSegment { mut segment, end }) = last {
+        repair_end(files, &mut segment, end)
+            .await
+            .map_err(StorageError::io("repairing the log"))?;
+        current = Some(segment);
     }
-    let spares = listed.iter().map(|(name, _)| name).filter(|name| name.starts_with("spare-"));
+
+    // A file that stays is replaced when the log needs its name, or removed at the next start.
+    let spares = listed.iter().map(|(name, _)| name).filter(|name| segment::is_spare_name(name));
     let mut leftovers = Vec::new();
     for file in spares.cloned().chain(unfinished.map(segment::name)) {
-        // A file that stays is replaced when the log needs its name, or removed at the next start.
         if let Err(error) = remove_file(files, file.clone()).await {
             tracing::warn!(file, %error, "an unfinished segment cannot be removed");
-            leftovers.extend(file.starts_with("spare-").then_some(file));
+            if segment::is_spare_name(&file) {
+                leftovers.push(file);
+            }
         }
     }
+
     files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))?;
-    Ok(leftovers)
+    Ok(Repaired { current, dropped_bytes, leftovers })
 }
 
+/// Writes the last record again, and erases an incomplete record after it.
+///
+/// The previous process may have ended or failed between the write and the fsync of the last
+/// record. This record is readable, but possibly not on the disk, and after a failed fsync another
+/// fsync would not write it. All earlier records were fsynced.
 async fn repair_end(
     files: &dyn Files,
     current: &mut CurrentSegment,
     end: SegmentEnd,
 ) -> io::Result<()> {
-    let (CurrentSegment { file, offset, len, .. }, (at, record)) = (*current, end.last_record);
-    let torn = if end.has_unsafe_rest { 0 } else { end.dropped_bytes };
-    let zeros = vec![0; usize::try_from(torn).expect("a segment fits memory")];
-    let write = FileOp::Write { file, at, parts: vec![record, zeros.into()] };
-    let sync = FileOp::SyncData { file };
+    let file = current.file;
+
+    // Usually, it is enough to overwrite the incomplete record with zeros.
+    let zeros_len = if end.has_unsafe_rest { 0 } else { end.dropped_bytes };
+    let zeros = vec![0; usize::try_from(zeros_len).expect("a segment fits memory")];
+    let parts = vec![end.last_write, zeros.into()];
+    let rewrite = FileOp::Write { file, at: end.last_write_offset, parts };
     if !end.has_unsafe_rest {
-        return files.run(vec![write, sync]).await;
+        return files.run(vec![rewrite, FileOp::SyncData { file }]).await;
     }
-    // A truncation is atomic. After a crash while zeros are written, the header of an old record
-    // could be gone, and the next start would examine the command in it.
-    files.run(vec![write, FileOp::SetLen { file, len: offset }, sync.clone()]).await?;
-    match files.run(vec![FileOp::SetLen { file, len }]).await {
-        Err(error) if is_disk_full(&error) => current.len = offset,
-        extended => extended?,
+
+    // The rest of the file may contain commands that look like records. Erase it by a truncation,
+    // which is atomic. After a crash while zeros are written, the header of an old record could be
+    // gone, and the next start would examine the command in it.
+    let truncate = FileOp::SetLen { file, len: current.offset };
+    files.run(vec![rewrite, truncate, FileOp::SyncData { file }]).await?;
+
+    // Restore the length of the segment. On a full disk, the segment stays short.
+    match files.run(vec![FileOp::SetLen { file, len: current.len }]).await {
+        Ok(()) => {}
+        Err(error) if is_disk_full(&error) => current.len = current.offset,
+        Err(error) => return Err(error),
     }
-    files.run(vec![sync]).await
+    files.run(vec![FileOp::SyncData { file }]).await
 }
 
+/// Returns the number of the last record that is known to be fsynced, or `None` if the watermark is
+/// missing or invalid.
 async fn read_watermark(files: &dyn Files) -> Result<Option<u64>, StorageError> {
-    let failed = StorageError::io("reading the watermark");
     let file = match files.open(WATERMARK_NAME, OpenMode::Read).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(StorageError::io("opening the watermark"))?,
     };
-    let bytes = files.read(file, 0, record::WATERMARK_LEN).await;
+    let read = files.read(file, 0, record::WATERMARK_LEN).await;
     files.close(file);
-    Ok(record::read_watermark(bytes.map_err(failed)?))
+
+    let bytes = read.map_err(StorageError::io("reading the watermark"))?;
+    Ok(record::read_watermark(bytes))
 }
 
 async fn read_all(files: &dyn Files, file: FileId) -> io::Result<Bytes> {
-    let mut all = Vec::new();
+    let mut content = Vec::new();
     loop {
-        let chunk = files.read(file, all.len() as u64, READ_BYTES).await?;
+        let chunk = files.read(file, content.len() as u64, READ_BYTES).await?;
         if chunk.is_empty() {
-            return Ok(all.into());
+            return Ok(content.into());
         }
-        all.extend_from_slice(&chunk);
+        content.extend_from_slice(&chunk);
     }
 }
 
 /// Returns the error for a segment with another format version than the expected one.
 fn version_error(segment: &Bytes, number: u64, version: u32) -> StorageError {
-    let has = |format| matches!(segment::read_header(segment, number, format), Header::Valid(_));
+    let is_valid_as =
+        |format| matches!(segment::read_header(segment, number, format), Header::Valid(_));
     match version {
-        1 if has(Format::Single) => StorageError::DataOfNode,
-        2 if has(Format::Shared) => StorageError::DataOfHost,
+        1 if is_valid_as(Format::Single) => StorageError::DataOfNode,
+        2 if is_valid_as(Format::Shared) => StorageError::DataOfHost,
         1 | 2 => corrupt(number, 0, "the start of the segment is corrupt"),
         _ => corrupt(number, 0, &format!("unknown format version {version}")),
     }
@@ -298,6 +390,6 @@ pub(crate) fn corrupt(segment: u64, offset: u64, reason: &str) -> StorageError {
 }
 
 const READ_BYTES: usize = 4 << 20;
-/// The maximum number of records that a damaged segment can have lost, which is more than fit in 1
+/// The maximum number of records that a corrupt segment can have lost, which is more than fit in 1
 /// GiB. A record with a higher number is not part of this log.
 const MAX_RECORDS_LOST: u64 = 1 << 26;

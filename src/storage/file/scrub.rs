@@ -60,7 +60,7 @@ impl Scrubber {
         lock(&self.segments).corrupt.last().copied()
     }
 
-    /// Returns whether the segment is corrupt to which the log is written.
+    /// Returns whether the segment to which the log is written is corrupt.
     pub(super) fn is_current_corrupt(&self) -> bool {
         let Segments { ends, corrupt, .. } = &*lock(&self.segments);
         corrupt.last().is_some_and(|newest| ends.keys().next_back() == Some(newest))
@@ -85,9 +85,14 @@ impl Scrubber {
             if (pace.is_cancelled)() {
                 return;
             }
-            // One failed read does not prove that the data is lost.
-            if self.verify(number, end, pace).await.is_err()
-                && let Err(error) = self.verify(number, end, pace).await
+
+            if self.verify(number, end, pace).await.is_ok() {
+                continue;
+            }
+
+            // One failed read does not prove that the data is lost, so only a second failure
+            // counts.
+            if let Err(error) = self.verify(number, end, pace).await
                 && !error.is_out_of_files()
             {
                 self.note(number, error);
@@ -95,34 +100,45 @@ impl Scrubber {
         }
     }
 
+    /// Reads the segment `number` from the disk, and verifies its records up to the offset `end`.
+    /// Also returns `Ok` if scrubbing is cancelled.
     async fn verify(&self, number: u64, end: u64, pace: &Pace) -> Result<(), StorageError> {
-        let id = self.files.open(&segment::name(number), OpenMode::Read).await;
-        let id = id.map_err(StorageError::io("opening a segment"))?;
+        let opened = self.files.open(&segment::name(number), OpenMode::Read).await;
+        let id = opened.map_err(StorageError::io("opening a segment"))?;
         let file = OpenFile { files: Arc::clone(&self.files), id };
+
+        // Cached pages would hide corruption on the disk.
         self.files.drop_cache(id, u64::MAX).await;
         let mut window = Window { file, number, end, at: 0, bytes: Bytes::new(), pace };
-        if !window.load(segment::HEADER_LEN as u64).await? {
+
+        // The header of the segment has the sequence number of the first record.
+        if window.load(segment::HEADER_LEN as u64).await? == Load::Cancelled {
             return Ok(());
         }
         let Header::Valid(start) = segment::read_header(&window.bytes, number, self.format) else {
             return Err(corrupt(number, 0, "the start of the segment is corrupt"));
         };
         window.advance(segment::HEADER_LEN as u64);
+
         let mut expected = start.sequence;
         while window.at < end {
-            if !window.load(record::RECORD_HEAD as u64).await? {
+            // Load the header of the record to learn its length, and then the whole record.
+            if window.load(record::RECORD_HEAD as u64).await? == Load::Cancelled {
                 return Ok(());
             }
-            let len = record::unverified_head(&window.bytes, 0).map_or(0, |(_, len)| len);
-            if !window.load(len).await? {
+            let len = record::unverified_head(&window.bytes, 0).map_or(0, |head| head.record_len());
+            if window.load(len).await? == Load::Cancelled {
                 return Ok(());
             }
-            if record::read(&window.bytes, number, 0).is_none_or(|(found, _)| found != expected) {
+
+            let sequence = record::read(&window.bytes, number, 0).map(|(sequence, _)| sequence);
+            if sequence != Some(expected) {
                 return Err(corrupt(number, window.at, "a record fails its checksum"));
             }
             window.advance(len);
             expected += 1;
         }
+
         window.read_rest().await
     }
 }
@@ -138,12 +154,20 @@ struct Window<'a> {
     pace: &'a Pace,
 }
 
+/// The result of [`Window::load`].
+#[derive(PartialEq)]
+enum Load {
+    Cancelled,
+    Complete,
+}
+
 impl Window<'_> {
-    /// Reads until `len` bytes are available. Returns `false` if scrubbing is cancelled.
-    async fn load(&mut self, len: u64) -> Result<bool, StorageError> {
+    /// Reads until `len` bytes are available, or scrubbing is cancelled.
+    async fn load(&mut self, len: u64) -> Result<Load, StorageError> {
         if len <= self.bytes.len() as u64 {
-            return Ok(true);
+            return Ok(Load::Complete);
         }
+
         let mut bytes = self.bytes.to_vec();
         while (bytes.len() as u64) < len {
             let from = self.at + bytes.len() as u64;
@@ -153,13 +177,15 @@ impl Window<'_> {
             if read.is_empty() || self.at + len > self.end {
                 return Err(corrupt(self.number, self.at, "a record is incomplete"));
             }
+
             if !self.pace.continues_after(read.len()).await {
-                return Ok(false);
+                return Ok(Load::Cancelled);
             }
             bytes.extend_from_slice(&read);
         }
+
         self.bytes = bytes.into();
-        Ok(true)
+        Ok(Load::Complete)
     }
 
     /// Reads what follows the records, because a bad sector there would also prevent a start.

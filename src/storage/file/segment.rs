@@ -25,6 +25,11 @@ pub(super) fn parse_spare_name(text: &str) -> Option<u64> {
     parse(text, "spare-").filter(|number| text == spare_name(*number))
 }
 
+/// Returns whether a file is a spare or recycled segment, which a start removes.
+pub(super) fn is_spare_name(text: &str) -> bool {
+    text.starts_with("spare-")
+}
+
 fn parse(text: &str, prefix: &str) -> Option<u64> {
     let number = text.strip_prefix(prefix)?.strip_suffix(".seg")?.parse().ok()?;
     (1..u64::MAX).contains(&number).then_some(number)
@@ -41,6 +46,7 @@ pub(super) async fn new_spare(
     let file = files.open(&name, OpenMode::Create).await;
     let file = file.map_err(StorageError::io("creating a segment"))?;
     let spare = SpareSegment { name, file, len, filled: 0, must_clear: false };
+
     match files.run(vec![FileOp::SetLen { file, len }]).await {
         Ok(()) => Ok(spare),
         Err(error) => {
@@ -56,37 +62,40 @@ pub(super) async fn discard(files: &dyn Files, spare: SpareSegment) {
     let _ = files.run(vec![FileOp::Remove { name: spare.name }]).await;
 }
 
-/// Fills a spare file with up to `max_bytes` of zeros. Fsyncs it after each
-/// [`FSYNC_STEP_BYTES`], and when it is full.
-///
-/// Without `zeros`, nothing is written. Each later sync then also has to write the location of new
-/// data, which matters only for small batches.
+/// Prepares up to `max_bytes` more of a spare file, usually by writing zeros. Fsyncs the file after
+/// each [`FSYNC_STEP_BYTES`] of zeros, and when it is ready.
 pub(super) async fn fill(
     files: &dyn Files,
     spare: &mut SpareSegment,
     max_bytes: u64,
-    zeros: bool,
+    mode: FillMode,
 ) -> Result<(), StorageError> {
-    let (len, zeros) = (spare.len, zeros || spare.must_clear);
-    if spare.filled >= len {
+    if spare.is_ready() {
         return Ok(());
     }
-    let end = len.min(spare.filled.saturating_add(max_bytes));
-    let completes_step = zeros && end / FSYNC_STEP_BYTES > spare.filled / FSYNC_STEP_BYTES;
+
+    // Old content that may look like records must be overwritten in either mode.
+    let writes_zeros = mode == FillMode::Zeros || spare.must_clear;
+    let start = spare.filled;
+    let end = spare.len.min(start.saturating_add(max_bytes));
+
     let mut ops = Vec::new();
-    if !zeros {
-        spare.filled = end;
+    if writes_zeros {
+        for offset in (start..end).step_by(ZEROS.len()) {
+            let len = (end - offset).min(ZEROS.len() as u64);
+            let len = usize::try_from(len).expect("at most the length of the zeros");
+            let parts = vec![Bytes::from_static(&ZEROS[..len])];
+            ops.push(FileOp::Write { file: spare.file, at: offset, parts });
+        }
     }
-    while spare.filled < end {
-        let bytes = (end - spare.filled).min(ZEROS.len() as u64);
-        let part = &ZEROS[..usize::try_from(bytes).expect("at most the length of the zeros")];
-        let parts = vec![Bytes::from_static(part)];
-        ops.push(FileOp::Write { file: spare.file, at: spare.filled, parts });
-        spare.filled += bytes;
-    }
-    if completes_step || spare.filled >= len {
+    spare.filled = end;
+
+    // Commands wait for each fsync, so the zeros are fsynced in steps instead of all at the end.
+    let completes_step = writes_zeros && end / FSYNC_STEP_BYTES > start / FSYNC_STEP_BYTES;
+    if completes_step || spare.is_ready() {
         ops.push(FileOp::SyncData { file: spare.file });
     }
+
     files.run(ops).await.map_err(StorageError::io("filling a segment"))
 }
 
@@ -166,6 +175,19 @@ impl SpareSegment {
         let must_clear = record::is_guessable(sequence);
         Self { name, file, len, filled: if must_clear { 0 } else { len }, must_clear }
     }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.filled >= self.len
+    }
+}
+
+/// What [`fill`] writes to a spare file.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum FillMode {
+    /// Each later fsync then also has to write the location of new data, which matters only for
+    /// small batches.
+    Nothing,
+    Zeros,
 }
 
 /// The content of the records. The number is the format version of the segment.
@@ -196,16 +218,21 @@ pub(super) enum Header {
     Version(u32),
 }
 
+/// Decodes and checks the header of the segment `number`, which should have this `format`.
 pub(super) fn read_header(segment: &Bytes, number: u64, format: Format) -> Header {
     if segment.len() < HEADER_LEN {
         return Header::Torn;
     }
-    let mut bytes = segment.slice(..HEADER_LEN);
-    let checksum = crc32c::crc32c(&bytes[..HEADER_LEN - 4]);
-    let mut magic = [0; 8];
+
+    let mut bytes = &segment[..HEADER_LEN];
+    let mut magic = [0; MAGIC.len()];
     bytes.copy_to_slice(&mut magic);
-    let (version, found) = (bytes.get_u32_le(), bytes.get_u64_le());
-    let (sequence, last_index) = (bytes.get_u64_le(), bytes.get_u64_le());
+    let version = bytes.get_u32_le();
+    let stored_number = bytes.get_u64_le();
+    let sequence = bytes.get_u64_le();
+    let last_index = bytes.get_u64_le();
+    let stored_checksum = bytes.get_u32_le();
+
     // An incomplete write can leave the magic number followed by zeros.
     if magic != *MAGIC || version == 0 {
         return Header::Torn;
@@ -214,14 +241,21 @@ pub(super) fn read_header(segment: &Bytes, number: u64, format: Format) -> Heade
     if version != format as u32 {
         return Header::Version(version);
     }
-    // Adding to these numbers must not overflow.
-    let is_possible = sequence.max(last_index) < MAX_INDEX;
-    // A different number means that the file was recycled, but not started again before the crash.
-    let valid = checksum == bytes.get_u32_le() && found == number && is_possible;
-    match valid {
-        true => Header::Valid(SegmentStart { format, sequence, last_index }),
-        false => Header::Torn,
+
+    let checksum = crc32c::crc32c(&segment[..HEADER_LEN - size_of::<u32>()]);
+    if stored_checksum != checksum {
+        return Header::Torn;
     }
+    // A different number means that the file was recycled, but not started again before the crash.
+    if stored_number != number {
+        return Header::Torn;
+    }
+    // Adding to these numbers must not overflow.
+    if sequence >= MAX_INDEX || last_index >= MAX_INDEX {
+        return Header::Torn;
+    }
+
+    Header::Valid(SegmentStart { format, sequence, last_index })
 }
 
 pub(crate) const HEADER_LEN: usize = 40;

@@ -56,6 +56,7 @@ impl FileLogStore {
     ) -> Result<Self, StorageError> {
         config.check()?;
         lock_directory(&*files, "opening the log's directory").await?;
+
         let OpenedLog { reader, metadata, recovered, writer, segments } =
             recovery::open(files, config).await?;
         Ok(Self {
@@ -90,6 +91,7 @@ impl FileLogStore {
             self.rotate(payload.len()).await?;
         }
         let Written { segment, payload_at, len } = self.writer.append(&payload).await?;
+
         self.metadata.apply(batch);
         self.reader.lock().apply(batch, payload_at, segment);
         self.segments.apply(batch);
@@ -99,6 +101,7 @@ impl FileLogStore {
     /// Begins the next segment, or extends the current one if no other one can be created.
     async fn rotate(&mut self, payload: usize) -> Result<(), StorageError> {
         let Some(spare) = self.writer.make_room(payload).await? else { return Ok(()) };
+
         let previous = self.writer.current;
         let last_index = self.reader.lock().last();
         let first = record::encode(&self.metadata.batch());
@@ -107,18 +110,24 @@ impl FileLogStore {
         Ok(())
     }
 
+    /// Writes a batch, releases the segments that it has compacted, and prepares the next segment.
     async fn write_batch(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
         self.reader.lock().check(&batch)?;
+
         // Every write is synced, so there is nothing to write for an empty batch.
         let len = if batch.is_empty() { 0 } else { self.append(&batch).await? };
         if self.writer.should_end_segment() {
             self.rotate(0).await?;
         }
+
         let unused = self.segments.take_unused(self.metadata.base.log_id.index);
-        unused.iter().for_each(|segment| self.reader.segments().release(segment.number));
+        for segment in &unused {
+            self.reader.segments().release(segment.number);
+        }
         let compacts = batch.compact_to.is_some() || batch.reset_to.is_some();
         let has_backlog = self.writer.release(unused, compacts).await?;
         self.writer.maintenance.set_backlog(has_backlog);
+
         self.writer.prepare_next(len).await
     }
 }
@@ -133,6 +142,7 @@ impl LogStore for FileLogStore {
         if self.failed {
             return Err(StorageError::Poisoned);
         }
+
         // Stays set if this future is dropped before the write ends, because the content of the
         // disk is unknown then.
         self.failed = true;

@@ -11,7 +11,7 @@ mod release;
 
 use super::maintenance::LogMaintenance;
 use super::record::{self, Payload};
-use super::segment::{self, CurrentSegment, Format, SegmentStart, SpareSegment};
+use super::segment::{self, CurrentSegment, FillMode, Format, SegmentStart, SpareSegment};
 use super::unfinished::UnfinishedSnapshots;
 use super::watermark::Watermark;
 use crate::runtime::{FileId, FileOp, Files};
@@ -38,7 +38,7 @@ pub(crate) struct SegmentWriter {
     has_large_batches: bool,
     /// Segments that nothing needs, but that still exist, oldest first.
     unused: VecDeque<UnusedSegment>,
-    /// `true` if the first of them could not be removed.
+    /// `true` if the first `unused` segment could not be removed.
     release_failed: bool,
     /// Spare segments of an earlier process that the start could not remove.
     pub(crate) leftovers: Vec<String>,
@@ -46,7 +46,7 @@ pub(crate) struct SegmentWriter {
     pub(crate) sequence: u64,
     /// `true` if the last attempt to prepare a segment failed.
     spare_failed: bool,
-    /// `true` if it failed because the disk is full.
+    /// `true` if that attempt failed because the disk is full.
     is_refused: bool,
     /// `true` if the last attempt to give the next segment its final name failed.
     rename_failed: bool,
@@ -62,8 +62,9 @@ pub(crate) struct Written {
 }
 
 impl SegmentWriter {
-    /// Continues a log, or prepares a new one if `current` is `None`. Its owner then calls
-    /// [`create`](Self::create).
+    /// Continues a log in its `current` segment. `sequence` is the number of the next record.
+    ///
+    /// For a new log, `current` is `None`, and the caller must then call [`create`](Self::create).
     pub(crate) async fn open(
         files: Arc<dyn Files>,
         format: Format,
@@ -71,15 +72,20 @@ impl SegmentWriter {
         current: Option<CurrentSegment>,
         sequence: u64,
     ) -> Result<Self, StorageError> {
-        let watermark = Watermark::open(Arc::clone(&files), current.map(|_| sequence - 1)).await;
-        let watermark = watermark.map_err(StorageError::io("opening the watermark"))?;
-        let nothing = CurrentSegment { number: 0, file: FileId(0), offset: 0, len: 0 };
+        // The recovery has made the last record durable, so the watermark can name it.
+        let last_sequence = if current.is_some() { Some(sequence - 1) } else { None };
+        let watermark = Watermark::open(Arc::clone(&files), last_sequence)
+            .await
+            .map_err(StorageError::io("opening the watermark"))?;
+
+        // A new log has a placeholder, until `create` begins segment 1.
+        let placeholder = CurrentSegment { number: 0, file: FileId(0), offset: 0, len: 0 };
         let writer = Self {
             maintenance: LogMaintenance::new(Arc::clone(&files), format, segment_bytes, watermark),
             files,
             format,
             segment_bytes,
-            current: current.unwrap_or(nothing),
+            current: current.unwrap_or(placeholder),
             spare: None,
             keeps_segments: false,
             closed_bytes: 0,
@@ -93,6 +99,8 @@ impl SegmentWriter {
             is_refused: false,
             rename_failed: false,
         };
+
+        // Tell the background work which records it can verify, and how much space is free.
         if let Some(current) = current {
             writer.maintenance.scrubber.set_end(current.number, current.offset);
         }
@@ -100,19 +108,23 @@ impl SegmentWriter {
         Ok(writer)
     }
 
-    /// Adds a segment before the current one. If a start reads it, its records have an `end`.
+    /// Adds a segment before the current one. `end` is the offset at which its records end, or
+    /// `None` if a start does not read this segment.
     pub(crate) fn add_closed(&mut self, number: u64, len: u64, end: Option<u64>) {
         self.closed_bytes += len;
-        end.into_iter().for_each(|end| self.maintenance.scrubber.set_end(number, end));
-        drop(self.space());
+        if let Some(end) = end {
+            self.maintenance.scrubber.set_end(number, end);
+        }
+        self.publish_usage();
     }
 
     /// Creates the first segment of a new log.
     pub(crate) async fn create(&mut self, first: &Payload) -> Result<(), StorageError> {
         let len = self.space().segment_len();
         let mut spare = segment::new_spare(&*self.files, 1, len).await?;
-        segment::fill(&*self.files, &mut spare, u64::MAX, true).await?;
+        segment::fill(&*self.files, &mut spare, u64::MAX, FillMode::Zeros).await?;
         segment::rename(&*self.files, &spare, 1).await?;
+
         self.start_segment(spare, 0, first).await?;
         self.measure().await;
         Ok(())
@@ -124,40 +136,54 @@ impl SegmentWriter {
         let framed = record::frame(payload, number, self.sequence);
         let len = framed.iter().map(Bytes::len).sum::<usize>() as u64;
         let ops = vec![FileOp::Write { file, at, parts: framed }, FileOp::SyncData { file }];
+
         // The watermark is written only after a successful fsync. It may be out of date after a
         // crash, or if this write follows one of the next owner of the directory, but it is never
         // ahead of the log.
-        let (watermark, mark) = (&self.maintenance.watermark, record::watermark(self.sequence));
+        let watermark = &self.maintenance.watermark;
+        let mark = record::watermark(self.sequence);
         let written = self.files.run_then_write(ops, watermark.file, mark).await;
         written.map_err(StorageError::io("writing the log"))?;
         watermark.advanced(self.sequence).await?;
+
         self.maintenance.scrubber.set_end(number, at + len);
         self.current.offset = at + len;
         self.sequence += 1;
         Ok(Written { segment: number, payload_at: at + record::RECORD_HEAD as u64, len })
     }
 
-    /// Begins a segment with room for a payload after its first record.
+    /// Turns `spare` into the current segment, with room for a payload of `payload_len` bytes after
+    /// its `first` record. `last_index` is the index of the last entry before this segment.
     pub(crate) async fn begin(
         &mut self,
         mut spare: SpareSegment,
         last_index: u64,
         first: &Payload,
-        payload: usize,
+        payload_len: usize,
     ) -> Result<(), StorageError> {
         let previous = self.current;
-        let records = record::framed_len(first.len()) + record::framed_len(payload);
-        let needed = segment::HEADER_LEN as u64 + records;
+
+        // A large payload needs a longer segment.
+        let records_len = record::framed_len(first.len()) + record::framed_len(payload_len);
+        let needed = segment::HEADER_LEN as u64 + records_len;
         if needed > spare.len {
-            while self.extend(spare.file, needed, 0).await?.is_none() {}
+            loop {
+                match self.extend(spare.file, needed, 0).await? {
+                    Extension::Done { .. } => break,
+                    Extension::Retry => {}
+                }
+            }
             spare.filled = needed;
         }
+
         self.start_segment(spare, last_index, first).await?;
         self.closed_bytes += previous.len;
         self.files.close(previous.file);
         self.measure().await;
+
+        // A segment of more than the usual length may have grown until the disk was full.
         if previous.len > self.segment_bytes {
-            self.leave_space_for_checkpoint(3 * records).await;
+            self.leave_space_for_checkpoint(3 * records_len).await;
         }
         Ok(())
     }
@@ -190,6 +216,22 @@ impl SegmentWriter {
         self.maintenance.scrubber.set_end(number, self.current.offset);
         Ok(())
     }
+}
+
+/// The result of an attempt to extend a segment.
+#[derive(Clone, Copy, PartialEq)]
+enum Extension {
+    /// The segment has this length now.
+    Done { len: u64 },
+    /// The disk was full, but another attempt may succeed now.
+    Retry,
+}
+
+/// Whether the file of a released segment may become a later segment.
+#[derive(Clone, Copy, PartialEq)]
+enum Reuse {
+    Allowed,
+    Forbidden,
 }
 
 /// A segment that can be removed or recycled.

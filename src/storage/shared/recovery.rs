@@ -1,5 +1,5 @@
 //! Opens the log. Keeps all valid records, drops an incomplete last one, and reports any other
-//! damage as an error.
+//! corruption as an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,10 +13,12 @@ use crate::runtime::Files;
 use crate::storage::file::index::EntryLocation;
 use crate::storage::file::reader::OpenSegments;
 use crate::storage::file::record;
-use crate::storage::file::scan::{self, Record, SegmentEnd, SegmentScan, corrupt};
-use crate::storage::file::segment::{self, CurrentSegment, Format};
+use crate::storage::file::scan::{
+    self, LastSegment, NextRecord, Record, Repaired, SegmentEnd, SegmentScan, corrupt,
+};
+use crate::storage::file::segment::{self, Format};
 use crate::storage::file::writer::SegmentWriter;
-use crate::storage::{FileStoreConfig, StorageError, WriteBatch, log_dropped_write};
+use crate::storage::{FileStoreConfig, StorageError, WriteBatch};
 
 /// What the segments contain. Nothing is changed on the disk until all were checked.
 #[derive(Default)]
@@ -27,14 +29,14 @@ struct SharedLogScan {
     /// The offset at which the records of these segments end.
     end_offsets: BTreeMap<u64, u64>,
     /// The last segment, and the end of its records.
-    last: Option<(CurrentSegment, SegmentEnd)>,
+    last: Option<LastSegment>,
     /// The offset at which its first record ends.
     first_record_bytes: u64,
     /// A segment whose creation was interrupted by a crash. It has no acknowledged records.
     unfinished: Option<u64>,
 }
 
-/// Opens the log, or creates one whose first record has the number `first_record`.
+/// Opens the log, or creates one whose first record has the number `first_sequence`.
 ///
 /// This number must be random. Clients can write bytes that look like records, and these bytes
 /// follow the end of the log when their segment was recycled. Without the right number, they have
@@ -42,41 +44,46 @@ struct SharedLogScan {
 pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
-    first_record: u64,
+    first_sequence: u64,
 ) -> Result<(SegmentWriter, Logs, Usage), StorageError> {
     let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
-    let lengths = listed.iter().filter_map(|(name, len)| Some((segment::parse_name(name)?, *len)));
-    let lengths: BTreeMap<u64, u64> = lengths.collect_tree();
+    let lengths = segment_lengths(&listed);
+
+    // Check the whole log before anything is changed. The last segment has the state of all groups,
+    // and so tells which older segments are needed.
     let mut log = SharedLogScan::default();
     log.read_last(&*files, &lengths).await?;
-    let sequence = log.last.as_ref().map_or(1, |(_, end)| end.sequence);
-    let end = log.last.as_ref().map_or((1, 0), |(last, _)| (last.number, last.offset));
-    scan::check_watermark(&*files, sequence, end).await?;
+    let next_record = NextRecord::after(log.last.as_ref());
+    scan::check_watermark(&*files, next_record).await?;
     log.read_older(&*files, &lengths).await?;
 
+    // Remove what a crash has left unfinished, and make the rest durable.
     let SharedLogScan { logs, ends, end_offsets, last, first_record_bytes, unfinished } = log;
-    let (mut current, end) = last.unzip();
-    log_dropped_write(end.as_ref().map_or(0, |end| end.dropped_bytes));
-    let leftovers = scan::repair(&*files, &listed, current.as_mut().zip(end), unfinished).await?;
-    let mut usage = Usage::default();
-    for (&key, log) in &logs {
-        for (_, location) in log.index.iter() {
-            usage.add(key, location.segment, u64::from(location.len));
-        }
-    }
-    let (format, len) = (Format::Shared, config.segment_bytes);
+    let Repaired { current, leftovers, .. } =
+        scan::repair(&*files, &listed, last, unfinished).await?;
+
+    // Continue after the last record.
     let open_segments = OpenSegments::new(Arc::clone(&files));
-    let sequence = if current.is_some() { sequence } else { first_record };
-    let mut writer = SegmentWriter::open(files, format, len, current, sequence).await?;
+    let sequence = if current.is_some() { next_record.sequence } else { first_sequence };
+    let mut writer =
+        SegmentWriter::open(files, Format::Shared, config.segment_bytes, current, sequence).await?;
     writer.leftovers = leftovers;
     writer.first_record_bytes = first_record_bytes;
+
+    // Register all older segments, so that each is released when no group has entries in it.
+    let mut usage = usage_of(&logs);
     for (&number, &len) in lengths.range(..writer.current.number) {
-        usage.close(number, len, ends.get(&number).copied().unwrap_or(0));
+        let end_sequence = ends.get(&number).copied().unwrap_or(0);
+        usage.close(number, len, end_sequence);
         writer.add_closed(number, len, end_offsets.get(&number).copied());
     }
+
+    // A new log begins with a segment without groups.
     if current.is_none() {
-        writer.create(&format::encode_first(usage.ends(), std::iter::empty())).await?;
+        let first_record = format::encode_first(usage.ends(), std::iter::empty());
+        writer.create(&first_record).await?;
     }
+
     let logs = Logs::new(open_segments, Arc::clone(&writer.maintenance), logs);
     Ok((writer, logs, usage))
 }
@@ -93,14 +100,18 @@ impl SharedLogScan {
         if last.start.is_some() {
             return self.replay_last(last);
         }
-        // If its creation was interrupted, the previous segment still exists.
-        let previous = number - 1;
-        let follows = previous == 0 || lengths.contains_key(&previous);
-        if previous > 0 && follows {
-            self.replay_last(SegmentScan::read(files, previous, Format::Shared).await?)?;
+
+        // The last segment has no valid start. If a crash has interrupted its creation, it is the
+        // first segment, or the previous one still exists and has the state.
+        let has_previous = lengths.contains_key(&(number - 1));
+        if has_previous {
+            let previous = SegmentScan::read(files, number - 1, Format::Shared).await?;
+            self.replay_last(previous)?;
         }
-        let sequence = self.last.as_ref().map_or(1, |(_, end)| end.sequence);
-        last.check_unfinished(sequence, follows)?;
+        let continues_log = number == 1 || has_previous;
+        let next_record = NextRecord::after(self.last.as_ref());
+        last.check_unfinished(next_record.sequence, continues_log)?;
+
         last.close(files);
         self.unfinished = Some(number);
         Ok(())
@@ -108,28 +119,31 @@ impl SharedLogScan {
 
     fn replay_last(&mut self, segment: SegmentScan) -> Result<(), StorageError> {
         let end = replay(&segment, |record| self.apply(record, segment.number))?;
-        self.last = Some((segment.into_current(&end), end));
+        self.last = Some(segment.into_last(end));
         Ok(())
     }
 
+    /// Applies a record of the last segment. The first record has the state of all logs, and the
+    /// others have changes.
     fn apply(&mut self, record: &Record, segment: u64) -> Result<(), StorageError> {
         let payload = record.payload.clone();
         if record.is_first {
-            let first = format::decode_first(payload);
-            let first = first.ok_or_else(|| record.undecodable(segment))?;
-            (self.ends, self.logs) = (first.ends, first.logs);
+            let first = format::decode_first(payload).ok_or_else(|| record.undecodable(segment))?;
+            self.ends = first.ends;
+            self.logs = first.logs;
             self.first_record_bytes = record.payload_at() + record.payload.len() as u64;
             return Ok(());
         }
-        for item in format::decode(payload).ok_or_else(|| record.undecodable(segment))? {
+
+        let items = format::decode(payload).ok_or_else(|| record.undecodable(segment))?;
+        for item in items {
             let batch_at = record.payload_at() + item.batch_at;
-            let applied = self.apply_item(item, batch_at, segment);
-            applied.ok_or_else(|| record.out_of_place(segment))?;
+            self.apply_item(item, batch_at, segment).ok_or_else(|| record.out_of_place(segment))?;
         }
         Ok(())
     }
 
-    /// Returns `None` if the change does not follow the previous ones.
+    /// Applies the change of one log. Returns `None` if it does not follow the previous ones.
     fn apply_item(&mut self, item: Item, batch_at: u64, segment: u64) -> Option<()> {
         match item.change {
             LogChange::Batch(batch) => {
@@ -145,42 +159,52 @@ impl SharedLogScan {
                     *location = EntryLocation::new(entry, segment, offset);
                 }
             }
-            LogChange::Removal => drop(self.logs.remove(&item.key)),
+            LogChange::Removal => {
+                self.logs.remove(&item.key);
+            }
         }
         Some(())
     }
 
-    /// Finds the entries in older segments.
+    /// Reads the older segments that still have entries, to find the offset and the length of each
+    /// entry. The last segment tells only in which segment an entry is.
     async fn read_older(
         &mut self,
         files: &dyn Files,
         lengths: &BTreeMap<u64, u64>,
     ) -> Result<(), StorageError> {
-        let Some(current) = self.last.as_ref().map(|(current, _)| current.number) else {
-            return Ok(());
-        };
-        let locations = self.logs.values().flat_map(|log| log.index.iter());
-        let segments: BTreeSet<u64> =
-            locations.map(|(_, location)| location.segment).collect_tree();
-        for number in segments.into_iter().filter(|number| *number != current) {
+        let Some(last) = &self.last else { return Ok(()) };
+        let mut needed: BTreeSet<u64> =
+            self.locations().map(|(_, location)| location.segment).collect_tree();
+        needed.remove(&last.segment.number);
+
+        for number in needed {
             if !lengths.contains_key(&number) {
                 return Err(corrupt(number, 0, "the file is missing, but its entries are needed"));
             }
             let segment = SegmentScan::read(files, number, Format::Shared).await?;
             let end = replay(&segment, |record| self.find_entries(record, number))?;
+
+            // The first record of the last segment states where this segment must end.
             if self.ends.get(&number) != Some(&end.sequence) {
                 return Err(corrupt(number, end.offset, "records at the end are missing"));
             }
             self.end_offsets.insert(number, end.offset);
             segment.close(files);
         }
-        let mut locations = self.logs.values().flat_map(|log| log.index.iter());
-        match locations.find(|(_, location)| location.len == 0) {
-            None => Ok(()),
-            Some((index, location)) => {
-                Err(corrupt(location.segment, 0, &format!("entry {index} is missing")))
+
+        // An entry that was not found in its segment still has the length zero.
+        for (index, location) in self.locations() {
+            if location.len == 0 {
+                return Err(corrupt(location.segment, 0, &format!("entry {index} is missing")));
             }
         }
+        Ok(())
+    }
+
+    /// Returns the index and the location of each entry of each log.
+    fn locations(&self) -> impl Iterator<Item = (u64, &EntryLocation)> {
+        self.logs.values().flat_map(|log| log.index.iter())
     }
 
     /// Sets the locations of the entries in a record. If the segment contains an entry several
@@ -189,8 +213,10 @@ impl SharedLogScan {
         if record.is_first {
             return Ok(());
         }
-        let items = format::decode(record.payload.clone());
-        for item in items.ok_or_else(|| record.undecodable(segment))? {
+
+        let items =
+            format::decode(record.payload.clone()).ok_or_else(|| record.undecodable(segment))?;
+        for item in items {
             let (LogChange::Batch(batch) | LogChange::Copy(batch)) = &item.change else { continue };
             let Some(log) = self.logs.get_mut(&item.key) else { continue };
             find_batch(log, batch, record.payload_at() + item.batch_at, segment);
@@ -199,6 +225,23 @@ impl SharedLogScan {
     }
 }
 
+/// Returns the length of each segment among the `listed` files, by number.
+fn segment_lengths(listed: &[(String, u64)]) -> BTreeMap<u64, u64> {
+    listed.iter().filter_map(|(name, len)| Some((segment::parse_name(name)?, *len))).collect_tree()
+}
+
+/// Counts the bytes of the entries that each log has in each segment.
+fn usage_of(logs: &BTreeMap<LogKey, LogState>) -> Usage {
+    let mut usage = Usage::default();
+    for (&key, log) in logs {
+        for (_, location) in log.index.iter() {
+            usage.add(key, location.segment, u64::from(location.len));
+        }
+    }
+    usage
+}
+
+/// Sets the locations of those entries of a batch that `log` expects in `segment`.
 fn find_batch(log: &mut LogState, batch: &WriteBatch, batch_at: u64, segment: u64) {
     for (offset, entry) in record::entry_offsets(batch, batch_at) {
         if let Some(location) = log.index.location_mut(entry.log_id.index)
@@ -214,7 +257,11 @@ fn replay(
     segment: &SegmentScan,
     mut apply: impl FnMut(&Record) -> Result<(), StorageError>,
 ) -> Result<SegmentEnd, StorageError> {
-    let damaged = || corrupt(segment.number, 0, "the start of the segment is corrupt");
-    let end = segment.replay(segment.start.ok_or_else(damaged)?, |record| apply(&record))?;
-    end.check(segment.number).map(|()| end)
+    let Some(start) = segment.start else {
+        return Err(corrupt(segment.number, 0, "the start of the segment is corrupt"));
+    };
+
+    let end = segment.replay(start, |record| apply(&record))?;
+    end.check(segment.number)?;
+    Ok(end)
 }

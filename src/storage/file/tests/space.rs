@@ -138,8 +138,8 @@ fn next_segment_is_fsynced_in_steps() {
         let (len, part) = (4 << 20, 300 << 10);
         let mut spare = segment::new_spare(&*files, 1, len).await.unwrap();
         files.fail_next_sync();
-        segment::fill(&*files, &mut spare, part, true).await.unwrap();
-        let filled = segment::fill(&*files, &mut spare, part, true).await;
+        segment::fill(&*files, &mut spare, part, segment::FillMode::Zeros).await.unwrap();
+        let filled = segment::fill(&*files, &mut spare, part, segment::FillMode::Zeros).await;
         filled.expect_err("nothing is fsynced before the segment is full");
     });
 }

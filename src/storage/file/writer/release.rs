@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{SegmentWriter, UnusedSegment};
+use super::{Reuse, SegmentWriter, UnusedSegment};
 use crate::runtime::{FileOp, OpenMode};
 use crate::storage::StorageError;
 use crate::storage::file::directory::remove_file;
@@ -23,38 +23,56 @@ impl SegmentWriter {
         if self.unused.is_empty() {
             return Ok(false);
         }
-        // In these cases, no further compaction may follow.
+
+        // After a failure, wait for the next compaction. If space is tight or a segment is corrupt,
+        // retry at once, because no further compaction may follow.
         let is_urgent =
             self.tight_space().is_some() || self.maintenance.scrubber.newest_corrupt().is_some();
         if self.release_failed && !compacts && !is_urgent {
             return Ok(false);
         }
-        // Commands wait for an fsync for each segment.
-        let max = if self.maintenance.is_running() { MAX_SEGMENTS_PER_WRITE } else { usize::MAX };
-        for _ in 0..max {
-            if !self.release_oldest(true).await? {
+
+        // Commands wait for one fsync per segment. So release only a few segments at a time, if a
+        // running node will call again for the rest.
+        let limit = if self.maintenance.is_running() { MAX_SEGMENTS_PER_WRITE } else { usize::MAX };
+        for _ in 0..limit {
+            let is_released = self.release_oldest(Reuse::Allowed).await?;
+            if !is_released {
                 break;
             }
         }
-        self.has_large_batches &= !self.unused.is_empty();
+
+        if self.unused.is_empty() {
+            self.has_large_batches = false;
+        }
         self.measure().await;
-        Ok(!self.unused.is_empty() && (is_urgent || !self.release_failed))
+
+        let may_continue = is_urgent || !self.release_failed;
+        Ok(may_continue && !self.unused.is_empty())
     }
 
-    /// Returns `false` if there is no unused segment, or if the oldest one stays.
-    pub(super) async fn release_oldest(&mut self, may_reuse: bool) -> Result<bool, StorageError> {
+    /// Recycles or removes the oldest unused segment. Returns `false` if there is none, or if its
+    /// file cannot be removed now.
+    pub(super) async fn release_oldest(&mut self, reuse: Reuse) -> Result<bool, StorageError> {
         let Some(&unused) = self.unused.front() else { return Ok(false) };
         let UnusedSegment { number, len } = unused;
-        let end = self.maintenance.scrubber.exclude(number);
-        // The sectors of a corrupt segment may be bad.
-        let is_reusable =
-            may_reuse && len == self.segment_bytes && !self.maintenance.scrubber.is_corrupt(number);
+
+        // The scrubber would take a file that is renamed or overwritten for a corrupt one.
+        let records_end = self.maintenance.scrubber.exclude(number);
+
+        // Reuse only files of the usual length, and no corrupt ones, whose sectors may be bad.
+        let is_reusable = reuse == Reuse::Allowed
+            && len == self.segment_bytes
+            && !self.maintenance.scrubber.is_corrupt(number);
         let taken = self.take_out(unused, is_reusable).await;
         let failed_before = std::mem::replace(&mut self.release_failed, taken.is_err());
-        let renamed = match taken {
-            Ok(renamed) => renamed,
+        let new_name = match taken {
+            Ok(new_name) => new_name,
             Err(error) => {
-                end.into_iter().for_each(|end| self.maintenance.scrubber.set_end(number, end));
+                // The segment stays in the log, so the scrubber must verify it again.
+                if let Some(end) = records_end {
+                    self.maintenance.scrubber.set_end(number, end);
+                }
                 if !failed_before {
                     let file = segment::name(number);
                     tracing::warn!(file, %error, "old segments stay until the next compaction");
@@ -62,17 +80,23 @@ impl SegmentWriter {
                 return Ok(false);
             }
         };
-        // Otherwise, a crash could undo only this change and leave a gap, or return a segment to
-        // the log that is already overwritten or truncated.
+
+        // Without this fsync, a crash could undo only this change and leave a gap, or return a
+        // segment to the log that is already overwritten or truncated.
         let synced = self.files.run(vec![FileOp::SyncDir]).await;
         synced.map_err(StorageError::io("releasing segments"))?;
         self.unused.pop_front();
         self.maintenance.scrubber.removed(number);
         self.closed_bytes -= len;
-        let recycled = &self.maintenance.recycled;
-        let is_wanted = is_reusable && self.keeps_segments;
-        if let Some(name) = renamed.filter(|name| !(is_wanted && recycled.keep(name))) {
-            recycled.remove(name).await;
+
+        // A file that was only renamed waits for its reuse, if the log has room for it.
+        if let Some(name) = new_name {
+            let recycled = &self.maintenance.recycled;
+            let is_wanted = is_reusable && self.keeps_segments;
+            let is_kept = if is_wanted { recycled.keep(&name) } else { false };
+            if !is_kept {
+                recycled.remove(name).await;
+            }
         }
         Ok(true)
     }
@@ -81,41 +105,56 @@ impl SegmentWriter {
     pub(super) async fn remove_leftovers(&mut self) {
         for name in std::mem::take(&mut self.leftovers) {
             let is_reused = self.spare.as_ref().is_some_and(|spare| spare.name == name);
-            if !is_reused && remove_file(&*self.files, name.clone()).await.is_err() {
+            if is_reused {
+                continue;
+            }
+            if remove_file(&*self.files, name.clone()).await.is_err() {
                 self.leftovers.push(name);
             }
         }
         self.measure().await;
     }
 
-    /// Turns a segment into the spare one if there is none, and removes a short one. Otherwise,
-    /// returns its new name.
+    /// Takes the file of a segment out of the log, by renaming or removing it.
+    ///
+    /// Returns the new name of a file that the caller must still keep or remove, or `None` if the
+    /// file has become the spare segment or is gone.
     async fn take_out(
         &mut self,
-        UnusedSegment { number, len }: UnusedSegment,
+        unused: UnusedSegment,
         is_reusable: bool,
     ) -> io::Result<Option<String>> {
-        let name = segment::name(number);
-        let rename = |to: &str| vec![FileOp::Rename { from: name.clone(), to: to.to_owned() }];
-        // If the file cannot be opened or renamed, it is removed like the others.
+        let name = segment::name(unused.number);
+
+        // Prefer to use the file as the next segment. If it cannot be opened or renamed, it is
+        // treated like the other files.
         if self.spare.is_none()
             && is_reusable
             && let Ok(file) = self.files.open(&name, OpenMode::Write).await
         {
-            let spare = segment::spare_name(self.current.number + 1);
-            if self.files.run(rename(&spare)).await.is_ok() {
-                self.spare = Some(SpareSegment::recycled(spare, file, len, self.sequence));
+            let spare_name = segment::spare_name(self.current.number + 1);
+            let rename = FileOp::Rename { from: name.clone(), to: spare_name.clone() };
+            if self.files.run(vec![rename]).await.is_ok() {
+                self.spare =
+                    Some(SpareSegment::recycled(spare_name, file, unused.len, self.sequence));
                 return Ok(None);
             }
             self.files.close(file);
         }
-        // All releases remove files with this prefix when they start.
-        let new_name = format!("spare-{name}");
-        let is_costly = self.has_large_batches || len >= MIN_REUSED_BYTES;
-        if is_costly && self.files.run(rename(&new_name)).await.is_ok() {
-            return Ok(Some(new_name));
+
+        // A file that is costly to delete and to create again gets a new name instead.
+        let is_costly = self.has_large_batches || unused.len >= MIN_REUSED_BYTES;
+        if is_costly {
+            // All releases of kontiki remove files with this prefix when they start.
+            let new_name = format!("spare-{name}");
+            let rename = FileOp::Rename { from: name.clone(), to: new_name.clone() };
+            if self.files.run(vec![rename]).await.is_ok() {
+                return Ok(Some(new_name));
+            }
         }
-        remove_file(&*self.files, name).await.map(|()| None)
+
+        remove_file(&*self.files, name).await?;
+        Ok(None)
     }
 }
 
