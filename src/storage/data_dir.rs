@@ -36,8 +36,11 @@ impl DataDir {
     /// Returns whether `marker` names a file that kontiki neither creates nor moves in the data
     /// directory `path`.
     pub(crate) fn may_be_marker(path: &Path, marker: &Path) -> bool {
-        let is_within = |own: &&str| path.join(marker).starts_with(path.join(own));
-        marker.file_name().is_some() && ![KEEP_FILE, LOG, REPLACED, SNAPSHOTS].iter().any(is_within)
+        let marker_path = path.join(marker);
+        let is_reserved = [KEEP_FILE, LOG, REPLACED, SNAPSHOTS]
+            .iter()
+            .any(|name| marker_path.starts_with(path.join(name)));
+        marker.file_name().is_some() && !is_reserved
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -88,6 +91,7 @@ impl DataDir {
         let created = async {
             let files = (self.open)(&self.path)?;
             let file = files.open(KEEP_FILE, OpenMode::Create).await?;
+
             // Only the file's existence matters. So fsync the directory first, and ignore a failure
             // to write the reason: the disk may be full.
             let synced = files.run(vec![FileOp::SyncDir]).await;
@@ -132,6 +136,7 @@ impl DataDir {
         if self.has_old_data().await? {
             self.rename(REPLACED, Path::new(ARCHIVING_DIR).join(REPLACED)).await?;
         }
+
         let name = self.archive_name().await?;
         self.move_stores(ARCHIVING_DIR, &name).await?;
         Ok(self.path.join(name))
@@ -152,6 +157,7 @@ impl DataDir {
         if !self.is_moving().await? {
             return self.finish_deletion().await;
         }
+
         let _locks = self.lock_stores().await?;
         self.finish_deletion().await?;
         if self.has(MOVING_DIR).await? {
@@ -173,7 +179,8 @@ impl DataDir {
     pub(crate) async fn lock_stores(&self) -> Result<Vec<Arc<dyn Files>>, StorageError> {
         let mut locks = Vec::new();
         for store in [LOG, SNAPSHOTS] {
-            // A store that exists in both places was created again, and does not move.
+            // Look in the data directory itself last. If a staging directory has the store, a store
+            // with the same name outside was created again, and does not move.
             for parent in STAGING_DIRS.into_iter().chain([""]) {
                 let path = Path::new(parent).join(store);
                 if self.has(&path).await? {
@@ -184,6 +191,7 @@ impl DataDir {
                 }
             }
         }
+
         if cfg!(windows) {
             // Windows cannot rename a directory that contains an open file, such as the lock file.
             locks.clear();
@@ -209,6 +217,7 @@ impl DataDir {
         Ok(format!("old-{number}"))
     }
 
+    /// Moves both stores into the directory `staging`, and then renames that directory to `to`.
     async fn move_stores(&self, staging: &str, to: &str) -> Result<(), StorageError> {
         for store in [SNAPSHOTS, LOG] {
             let moved = Path::new(staging).join(store);
@@ -231,7 +240,8 @@ impl DataDir {
     }
 
     async fn rename(&self, from: &str, to: impl AsRef<Path> + Send) -> Result<(), StorageError> {
-        let (from, to) = (self.path.join(from), self.path.join(to));
+        let from = self.path.join(from);
+        let to = self.path.join(to);
         let moved = async { self.system()?.move_directory(&from, &to).await };
         moved.await.map_err(StorageError::io("moving the old data"))
     }

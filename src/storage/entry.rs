@@ -38,15 +38,15 @@ pub(crate) enum EntryKind {
 
 impl EntryKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        let all = [Self::Application, Self::Change, Self::System, Self::Empty, Self::Session];
-        all.into_iter().find(|kind| *kind as u8 == byte)
+        let kinds = [Self::Application, Self::Change, Self::System, Self::Empty, Self::Session];
+        kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     /// Decodes the kind of entries that a server proposes.
     pub(crate) fn proposed_from_byte(byte: u8) -> Option<Self> {
-        let all =
+        let kinds =
             [Self::Application, Self::System, Self::Session, Self::Envelope, Self::SessionEnvelope];
-        all.into_iter().find(|kind| *kind as u8 == byte)
+        kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     pub(crate) fn is_command(self) -> bool {
@@ -133,6 +133,7 @@ impl Entry {
         if bytes.len() < Self::HEAD_LEN {
             return Err(MalformedRecord);
         }
+
         let data = bytes.split_off(Self::HEAD_LEN);
         let log_id = LogId { term: bytes.get_u64_le(), index: bytes.get_u64_le() };
         let kind = EntryKind::from_byte(bytes.get_u8()).ok_or(MalformedRecord)?;
@@ -182,8 +183,11 @@ impl HardState {
         if bytes.len() != Self::LEN {
             return Err(MalformedRecord);
         }
-        let (term, vote) = (bytes.get_u64_le(), bytes.get_u64_le());
-        Ok(Self { term, vote, commit: bytes.get_u64_le() })
+
+        let term = bytes.get_u64_le();
+        let vote = bytes.get_u64_le();
+        let commit = bytes.get_u64_le();
+        Ok(Self { term, vote, commit })
     }
 
     /// Returns the current term.
@@ -214,10 +218,13 @@ pub(crate) fn take_bytes<T>(
     max_bytes: u64,
     size: impl Fn(&T) -> u64,
 ) -> impl Iterator<Item = T> {
-    let (mut bytes, mut is_first) = (0, true);
+    let mut bytes = 0;
+    let mut is_first = true;
     entries.take_while(move |entry| {
         bytes += size(entry);
-        std::mem::take(&mut is_first) || bytes <= max_bytes
+        let is_taken = is_first || bytes <= max_bytes;
+        is_first = false;
+        is_taken
     })
 }
 

@@ -71,10 +71,16 @@ impl MemoryLogStore {
     pub fn crash(&self, keep: usize) -> Self {
         let mut disk = lock(&self.disk);
         if let Some(Unsynced { batches, hard_state, log }) = disk.unsynced.take() {
-            let log = log.unwrap_or_else(|| std::mem::take(&mut disk.log));
-            disk.log = MemoryLog { hard_state, ..log };
-            batches.into_iter().take(keep).for_each(|batch| disk.log.write(batch));
+            // Return to the state of the last sync, and repeat the batches that survive.
+            if let Some(log) = log {
+                disk.log = log;
+            }
+            disk.log.hard_state = hard_state;
+            for batch in batches.into_iter().take(keep) {
+                disk.log.write(batch);
+            }
         }
+
         disk.generation += 1;
         disk.failed = false;
         disk.fail_next = false;
@@ -116,25 +122,22 @@ impl LogStore for MemoryLogStore {
 
     async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
         let mut disk = self.lock_usable()?;
-        if std::mem::take(&mut disk.fail_next) {
+        if disk.fail_next {
+            disk.fail_next = false;
             disk.failed = true;
             return Err(StorageError::io("writing to memory")(io::Error::other("injected")));
         }
+
         let last = disk.log.entries.back().map_or(disk.log.base.log_id, |entry| entry.log_id);
         if let Err(error) = batch.check(disk.log.base.log_id.index, last.index) {
             disk.failed = true;
             return Err(error);
         }
+
         if batch.sync {
             disk.unsynced = None;
         } else {
-            let MemoryDisk { log, unsynced, .. } = &mut *disk;
-            let hard_state = log.hard_state;
-            let unsynced = unsynced.get_or_insert(Unsynced { hard_state, ..Unsynced::default() });
-            if batch.changes_log() {
-                unsynced.log.get_or_insert_with(|| log.clone());
-            }
-            unsynced.batches.push(batch.clone());
+            disk.add_unsynced(&batch);
         }
         disk.log.write(batch);
         Ok(())
@@ -156,6 +159,18 @@ impl LogReader for MemoryLogStore {
     }
 }
 
+impl MemoryDisk {
+    /// Remembers a batch that a crash may lose, and what it is about to replace.
+    fn add_unsynced(&mut self, batch: &WriteBatch) {
+        let hard_state = self.log.hard_state;
+        let unsynced = self.unsynced.get_or_insert(Unsynced { hard_state, ..Unsynced::default() });
+        if batch.changes_log() && unsynced.log.is_none() {
+            unsynced.log = Some(self.log.clone());
+        }
+        unsynced.batches.push(batch.clone());
+    }
+}
+
 impl MemoryLog {
     fn write(&mut self, batch: WriteBatch) {
         self.identity = batch.identity.or(self.identity);
@@ -167,6 +182,7 @@ impl MemoryLog {
             self.entries.drain(..self.position(base.log_id.index + 1));
             self.base = base;
         }
+
         if let Some(first) = batch.entries.first() {
             self.entries.truncate(self.position(first.log_id.index));
         }
@@ -188,7 +204,7 @@ impl MemoryLog {
 
     fn recovered(&self) -> Recovered {
         let mut terms: Vec<LogId> = self.entries.iter().map(Entry::log_id).collect();
-        terms.dedup_by_key(|at| at.term);
+        terms.dedup_by_key(|log_id| log_id.term);
         Recovered {
             identity: self.identity,
             base: self.base.clone(),

@@ -144,42 +144,47 @@ impl WriteBatch {
 
     /// Returns an error unless the batch can be written to a log that begins after `base` and ends
     /// with `last`: it must not leave a gap or contain compacted entries.
-    pub(crate) fn check(&self, base: u64, last: u64) -> Result<(), StorageError> {
-        let reject = |reason: &str| {
-            let error = io::Error::new(io::ErrorKind::InvalidInput, reason);
-            Err(StorageError::io("checking a batch")(error))
-        };
-        let (mut base, mut last) = (base, last);
-        if let Some(to) = &self.reset_to {
-            (base, last) = (to.log_id.index, to.log_id.index);
+    pub(crate) fn check(&self, mut base: u64, mut last: u64) -> Result<(), StorageError> {
+        // A reset and a compaction take effect before the entries are appended.
+        if let Some(reset_to) = &self.reset_to {
+            base = reset_to.log_id.index;
+            last = base;
         }
-        if let Some(to) = &self.compact_to {
-            if to.log_id.index < base {
-                return reject("the batch contains compacted entries");
+        if let Some(compact_to) = &self.compact_to {
+            if compact_to.log_id.index < base {
+                return Err(invalid_batch("the batch contains compacted entries"));
             }
-            base = to.log_id.index;
+            base = compact_to.log_id.index;
             last = last.max(base);
         }
         if last >= MAX_INDEX {
-            return reject("the index of the base is too high");
+            return Err(invalid_batch("the index of the base is too high"));
         }
-        if let Some(first) = self.entries.first().map(|entry| entry.log_id.index)
-            && !(base + 1..=last + 1).contains(&first)
+
+        // The first entry must replace an entry of the log, or directly follow the last one.
+        if let Some(first) = self.entries.first()
+            && !(base + 1..=last + 1).contains(&first.log_id.index)
         {
-            return reject("the entries do not follow the log");
+            return Err(invalid_batch("the entries do not follow the log"));
         }
-        let follows =
-            |pair: &[Entry]| pair[0].log_id.index.checked_add(1) == Some(pair[1].log_id.index);
-        if !self.entries.windows(2).all(follows) {
-            return reject("the indexes of the entries are not consecutive");
-        }
-        match self.entries.last() {
-            Some(entry) if entry.log_id.index >= MAX_INDEX => {
-                reject("the index of the last entry is too high")
+
+        for pair in self.entries.windows(2) {
+            let expected = pair[0].log_id.index.checked_add(1);
+            if expected != Some(pair[1].log_id.index) {
+                return Err(invalid_batch("the indexes of the entries are not consecutive"));
             }
-            _ => Ok(()),
         }
+        if self.entries.last().is_some_and(|entry| entry.log_id.index >= MAX_INDEX) {
+            return Err(invalid_batch("the index of the last entry is too high"));
+        }
+
+        Ok(())
     }
+}
+
+fn invalid_batch(reason: &str) -> StorageError {
+    let error = io::Error::new(io::ErrorKind::InvalidInput, reason);
+    StorageError::io("checking a batch")(error)
 }
 
 /// Warns if the recovery of a log has dropped bytes.
@@ -300,7 +305,9 @@ pub trait SnapshotStore: Debug + Send + Sync + 'static {
     async fn remove_older(&self, newest: LogId) -> Result<(), StorageError> {
         let mut result = Ok(());
         for old in self.list().await?.into_iter().filter(|old| old.log_id < newest) {
-            result = result.and(self.remove(&old).await);
+            // Continue after a failure, and return the first error.
+            let removed = self.remove(&old).await;
+            result = result.and(removed);
         }
         result
     }

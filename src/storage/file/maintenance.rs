@@ -118,61 +118,96 @@ impl LogMaintenance {
         self.scrubber.is_current_corrupt() || self.space().is_current_too_long()
     }
 
+    /// Fsyncs the watermark and measures the disk in the background, until the log is stopped.
     async fn run(&self, runtime: &dyn Runtime) -> Result<(), StorageError> {
-        let (has_changed, mut pressure) = (&self.watermark.has_changed, (false, false, None));
+        let has_changed = &self.watermark.has_changed;
+        let mut pressure = Pressure::default();
+
         while !self.stopped.is_set() {
+            // Wait for a new watermark, the stop, or the time of the next measurement.
             let pause = if self.space().is_full() { WATERMARK_DELAY } else { MEASURE_INTERVAL };
             let mut timer = runtime.timer(runtime.now() + pause);
-            poll_fn(|cx| match (has_changed.poll_set(cx), self.stopped.poll_set(cx)) {
-                (Poll::Pending, Poll::Pending) => timer.as_mut().poll(cx),
-                _ => Poll::Ready(()),
+            poll_fn(|cx| {
+                let changed = has_changed.poll_set(cx);
+                let stopped = self.stopped.poll_set(cx);
+                if changed.is_ready() || stopped.is_ready() {
+                    return Poll::Ready(());
+                }
+                timer.as_mut().poll(cx)
             })
             .await;
-            // The flag is cleared before the delay. A watermark that is written just too late for
-            // this fsync therefore causes another one.
+
+            // Delay the fsync, so that it covers several writes. The flag is cleared before the
+            // delay. A watermark that is written just too late for this fsync therefore causes
+            // another one.
             if has_changed.take() {
                 timer.as_mut().reset(runtime.now() + WATERMARK_DELAY);
                 select(timer, pin!(self.stopped.wait())).await;
-                match self.stopped.is_set() {
-                    true => has_changed.set(),
-                    false => self.watermark.sync().await?,
+                if self.stopped.is_set() {
+                    // Leave the fsync to the flush after the loop.
+                    has_changed.set();
+                } else {
+                    self.watermark.sync().await?;
                 }
             }
+
             self.measure().await;
             pressure = self.wake_nodes(pressure);
         }
-        if has_changed.take() { self.watermark.flush().await } else { Ok(()) }
+
+        if has_changed.take() {
+            self.watermark.flush().await?;
+        }
+        Ok(())
     }
 
+    /// Measures the free space, and wakes a write that waits for it.
     async fn measure(&self) {
         if self.space().is_full() {
             self.snapshots.remove_abandoned().await;
         }
+
+        // If the writer measures the disk in the meantime, this result is out of date.
         let measurements = self.space().measurements;
         let free = self.files.free_bytes().await;
         let mut space = self.space();
         if space.measurements == measurements {
-            (space.free, space.log.recycled) = (free, self.recycled.bytes());
+            space.free = free;
+            space.log.recycled = self.recycled.bytes();
         }
         self.measured.set();
     }
 
-    /// Wakes sleeping groups if there is a new reason to compact their logs.
+    /// Wakes sleeping groups if there is a new reason to compact their logs. Returns the current
+    /// reasons.
     fn wake_nodes(&self, before: Pressure) -> Pressure {
-        let corrupt = self.scrubber.newest_corrupt();
+        let newest_corrupt = self.scrubber.newest_corrupt();
         let space = self.space();
-        let now = (space.is_tight(), space.is_full(), corrupt);
+        let now = Pressure { is_tight: space.is_tight(), is_full: space.is_full(), newest_corrupt };
         drop(space);
-        if now.0 && !before.0 || now.1 && !before.1 || corrupt.is_some() && corrupt != before.2 {
+
+        let became_tight = now.is_tight && !before.is_tight;
+        let became_full = now.is_full && !before.is_full;
+        let has_new_corruption =
+            newest_corrupt.is_some() && newest_corrupt != before.newest_corrupt;
+        if became_tight || became_full || has_new_corruption {
             let wakers: Vec<_> = lock(&self.wakers).values().cloned().collect();
-            wakers.iter().for_each(|wake| wake());
+            for wake in &wakers {
+                wake();
+            }
         }
+
         now
     }
 }
 
-/// Whether space is tight, whether the disk is full, and the newest corrupt segment.
-type Pressure = (bool, bool, Option<u64>);
+/// The reasons to compact the log.
+#[derive(Clone, Copy, Default)]
+struct Pressure {
+    is_tight: bool,
+    is_full: bool,
+    newest_corrupt: Option<u64>,
+}
 
 struct NodeAccess {
     log: Arc<LogMaintenance>,
@@ -204,10 +239,14 @@ impl Maintain for NodeAccess {
         lock(&self.log.wakers).insert(self.id, wake);
     }
 
-    fn claim(&self, claim: Claim) -> Option<Room> {
-        let only_log = Claim { snapshot_bytes: 0, unsaved_bytes: 0, ..claim };
+    fn claim(&self, mut claim: Claim) -> Option<Room> {
+        if !self.has_snapshots {
+            claim.snapshot_bytes = 0;
+            claim.unsaved_bytes = 0;
+        }
+
         let mut space = self.log.space();
-        space.set_claim(self.id, Some(if self.has_snapshots { claim } else { only_log }));
+        space.set_claim(self.id, Some(claim));
         space.room()
     }
 
@@ -215,7 +254,7 @@ impl Maintain for NodeAccess {
         self.log.has_backlog.load(Ordering::Relaxed)
             || self.log.should_end_segment()
             || self.log.space().has_excess()
-            || self.log.may_remove_files.load(Ordering::Relaxed) && self.log.space().is_tight()
+            || (self.log.may_remove_files.load(Ordering::Relaxed) && self.log.space().is_tight())
     }
 
     async fn scrub(&self, pace: &Pace) {
@@ -227,10 +266,9 @@ impl Maintain for NodeAccess {
     }
 
     fn note_corruption(&self, error: &StorageError) -> bool {
-        self.reader
-            .bad_segment(error)
-            .inspect(|bad| self.log.note_corruption(*bad, error))
-            .is_some()
+        let Some(segment) = self.reader.bad_segment(error) else { return false };
+        self.log.note_corruption(segment, error);
+        true
     }
 
     fn take_findings(&self) -> Vec<StorageError> {

@@ -25,9 +25,11 @@ impl Reserve {
     /// Keeps a segment whose new name is durable. Returns `false` if it must be removed instead.
     pub(super) fn keep(&self, name: &str) -> bool {
         let mut names = lock(&self.names);
-        let is_kept = names.len() < MAX_SEGMENTS;
-        names.extend(is_kept.then(|| name.to_owned()));
-        is_kept
+        if names.len() >= MAX_SEGMENTS {
+            return false;
+        }
+        names.push(name.to_owned());
+        true
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -36,9 +38,9 @@ impl Reserve {
 
     /// Opens a segment, if there is one. `sequence` is the number of the next record.
     pub(super) async fn take(&self, sequence: u64) -> Option<SpareSegment> {
-        let name = lock(&self.names).pop()?;
+        let name = self.pop_name()?;
         let Ok(file) = self.files.open(&name, OpenMode::Write).await else {
-            // A new segment needs its space.
+            // Free the space of this file for a new segment.
             self.remove(name).await;
             return None;
         };
@@ -47,18 +49,21 @@ impl Reserve {
 
     /// Removes all segments. Returns `false` if there are none.
     pub(super) async fn discard(&self) -> bool {
-        let mut found = false;
-        let next = || lock(&self.names).pop();
-        while let Some(name) = next() {
+        let mut had_segments = false;
+        while let Some(name) = self.pop_name() {
             self.remove(name).await;
-            found = true;
+            had_segments = true;
         }
-        found
+        had_segments
     }
 
     pub(super) async fn remove(&self, name: String) {
         // If this fails, the next start removes the file.
         let _ = self.files.discard(&name).await;
+    }
+
+    fn pop_name(&self) -> Option<String> {
+        lock(&self.names).pop()
     }
 }
 

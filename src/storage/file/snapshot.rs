@@ -48,20 +48,28 @@ impl FileSnapshotStore {
     pub async fn open(files: Arc<dyn Files>) -> Result<Self, StorageError> {
         lock_directory(&*files, "opening the snapshots' directory").await?;
         let listed = files.list().await.map_err(StorageError::io("listing snapshots"))?;
-        let (unfinished, mut next_number) = (Unfinished::new(Arc::clone(&files)), 0);
+
+        // Remove the temporary files of earlier processes.
+        let unfinished = Unfinished::new(Arc::clone(&files));
+        let mut next_number = 0;
         for (name, _) in listed {
             let Some(rest) = name.strip_prefix("tmp-") else { continue };
-            // The file may stay, so no other one gets its name.
-            let number = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
-            next_number = next_number.max(number.map_or(0, |number| u64::from(number) + 1));
+            // The removal may fail, so new temporary files must get higher numbers.
+            if let Some(digits) = rest.split('-').next()
+                && let Ok(number) = digits.parse::<u32>()
+            {
+                next_number = next_number.max(u64::from(number) + 1);
+            }
             unfinished.add_abandoned(name);
         }
-        // The next snapshot reports the error.
+        // If this fails, the next snapshot retries and reports the error.
         let _ = unfinished.remove_abandoned().await;
-        // Also makes finished snapshots durable: the previous process may have ended before its
-        // sync.
+
+        // This also makes finished snapshots durable: the previous process may have ended before
+        // its fsync.
         let synced = files.run(vec![FileOp::SyncDir]).await;
         synced.map_err(StorageError::io("removing unfinished snapshots"))?;
+
         Ok(Self {
             files,
             next_number: AtomicU64::new(next_number),
@@ -91,6 +99,7 @@ impl FileSnapshotStore {
             // No node would start with a snapshot that has no log.
             return Err(StorageError::replaced(&*log));
         }
+
         tracing::warn!(directory = ?self.files, "the directory of the snapshots was deleted");
         let created = self.files.lock().await;
         created.map_err(StorageError::io("creating the snapshots' directory again"))
@@ -122,32 +131,38 @@ impl FileSnapshotStore {
         format!("tmp-{}-{name}", self.next_number.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// Removes a snapshot. Succeeds if it does not exist.
     async fn remove_file(&self, name: String) -> Result<(), StorageError> {
+        match self.rename_and_discard(name).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(StorageError::io("removing a snapshot")),
+        }
+    }
+
+    async fn rename_and_discard(&self, name: String) -> io::Result<()> {
         // The file may shrink in steps. A crash must then leave a name that every release deletes,
         // and no truncated snapshot.
         let tmp = self.temporary_name(&name);
         let rename = FileOp::Rename { from: name.clone(), to: tmp.clone() };
-        let removed = async {
-            if self.files.run(vec![rename]).await.is_err() {
-                // On a full disk, even a new name may not fit.
-                return self.files.run(vec![FileOp::Remove { name }, FileOp::SyncDir]).await;
-            }
-            let discarded = match self.files.run(vec![FileOp::SyncDir]).await {
-                Ok(()) => self.files.discard(&tmp).await,
-                failed => failed,
-            };
-            discarded.inspect_err(|_| self.unfinished.add_abandoned(tmp))
-        };
-        match removed.await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done.map_err(StorageError::io("removing a snapshot")),
+        if self.files.run(vec![rename]).await.is_err() {
+            // On a full disk, even a new name may not fit.
+            return self.files.run(vec![FileOp::Remove { name }, FileOp::SyncDir]).await;
         }
+
+        let discarded = match self.files.run(vec![FileOp::SyncDir]).await {
+            Ok(()) => self.files.discard(&tmp).await,
+            Err(error) => Err(error),
+        };
+        if discarded.is_err() {
+            self.unfinished.add_abandoned(tmp);
+        }
+        discarded
     }
 
     /// Returns the length of a file, or `None` if it does not exist.
     async fn len(&self, name: &str) -> Result<Option<u64>, StorageError> {
         let listed = self.list_files().await?;
-        Ok(listed.into_iter().find(|(found, _)| found == name).map(|(_, len)| len))
+        Ok(listed.into_iter().find(|(file, _)| file == name).map(|(_, len)| len))
     }
 
     /// Opens a snapshot and reads its metadata. Returns `None` if there is no snapshot with this
@@ -157,58 +172,76 @@ impl FileSnapshotStore {
         name: &str,
     ) -> Result<Option<(OpenFile, SnapshotMeta)>, StorageError> {
         while let Some(len) = self.len(name).await? {
-            let file = match self.files.open(name, OpenMode::Read).await {
+            let id = match self.files.open(name, OpenMode::Read).await {
                 // The file was removed after it was listed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                id => id.map_err(StorageError::io("opening a snapshot"))?,
+                opened => opened.map_err(StorageError::io("opening a snapshot"))?,
             };
-            let file = OpenFile { files: Arc::clone(&self.files), id: file };
-            match read_meta(&file, name, len).await {
+            let file = OpenFile { files: Arc::clone(&self.files), id };
+
+            let error = match read_meta(&file, name, len).await {
                 Ok(meta) => return Ok(Some((file, meta))),
-                // If the file was replaced in the meantime, retry. Otherwise it is damaged.
-                Err(_) if self.len(name).await? != Some(len) => {}
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+
+            // Retry only if the file was replaced in the meantime.
+            let current_len = self.len(name).await?;
+            if current_len == Some(len) {
+                return Err(error);
             }
         }
+
         Ok(None)
     }
 }
 
-/// Reads the metadata of a snapshot, which follows its chunks.
+/// Reads and verifies the metadata of a snapshot whose file has `len` bytes.
+///
+/// The file consists of the chunks, a footer with the metadata, and a tail of a fixed length.
 async fn read_meta(file: &OpenFile, name: &str, len: u64) -> Result<SnapshotMeta, StorageError> {
-    let damaged = |offset, reason: &str| StorageError::Corrupt {
-        location: name.to_owned(),
-        offset,
-        reason: reason.to_owned(),
-    };
-    let read = |at, len| async move {
-        let bytes = file.files.read(file.id, at, len).await;
-        bytes.map_err(StorageError::io("reading a snapshot"))
-    };
-    let tail = len.saturating_sub(TAIL_LEN as u64);
-    let mut end = read(tail, TAIL_LEN).await?;
-    if end.len() != TAIL_LEN {
-        return Err(damaged(0, "the file is too short"));
+    // The tail identifies the format, and has the length and the checksum of the footer.
+    let tail_offset = len.saturating_sub(TAIL_LEN as u64);
+    let mut tail = read_bytes(file, tail_offset, TAIL_LEN).await?;
+    if tail.len() != TAIL_LEN {
+        return Err(corrupt(name, 0, "the file is too short"));
     }
-    let (footer_len, checksum) = (end.get_u32_le(), end.get_u32_le());
-    let (magic, version) = end.split_at(MAGIC.len());
+    let footer_len = tail.get_u32_le();
+    let footer_checksum = tail.get_u32_le();
+    let (magic, version) = tail.split_at(MAGIC.len());
+
     if magic != MAGIC {
-        return Err(damaged(tail, "the marker at the end of the file is missing"));
+        return Err(corrupt(name, tail_offset, "the marker at the end of the file is missing"));
     }
     if version != [VERSION] {
         let reason = format!("unknown format version {}", version[0]);
-        return Err(damaged(tail, &reason));
+        return Err(corrupt(name, tail_offset, &reason));
     }
-    let Some(at) = tail.checked_sub(u64::from(footer_len)) else {
-        return Err(damaged(tail, "the metadata is longer than the file"));
+
+    // The footer directly precedes the tail.
+    let Some(footer_offset) = tail_offset.checked_sub(u64::from(footer_len)) else {
+        return Err(corrupt(name, tail_offset, "the metadata is longer than the file"));
     };
-    let footer = read(at, footer_len as usize).await?;
-    if footer.len() != footer_len as usize || crc32c::crc32c(&footer) != checksum {
-        return Err(damaged(at, "the metadata has a wrong checksum"));
+    let footer = read_bytes(file, footer_offset, footer_len as usize).await?;
+    if footer.len() != footer_len as usize || crc32c::crc32c(&footer) != footer_checksum {
+        return Err(corrupt(name, footer_offset, "the metadata has a wrong checksum"));
     }
-    parse_footer(footer)
-        .filter(|meta| self::name(meta.log_id) == name && chunks_len(meta.size_bytes) == Some(at))
-        .ok_or_else(|| damaged(at, "the metadata does not match the file"))
+
+    // The metadata must agree with the name of the file and with the length of its chunks.
+    if let Some(meta) = parse_footer(footer)
+        && file_name(meta.log_id) == name
+        && chunks_len(meta.size_bytes) == Some(footer_offset)
+    {
+        return Ok(meta);
+    }
+    Err(corrupt(name, footer_offset, "the metadata does not match the file"))
+}
+
+async fn read_bytes(file: &OpenFile, offset: u64, len: usize) -> Result<Bytes, StorageError> {
+    file.files.read(file.id, offset, len).await.map_err(StorageError::io("reading a snapshot"))
+}
+
+fn corrupt(name: &str, offset: u64, reason: &str) -> StorageError {
+    StorageError::Corrupt { location: name.to_owned(), offset, reason: reason.to_owned() }
 }
 
 /// Returns the total length of the chunks, or `None` if it overflows.
@@ -226,20 +259,25 @@ impl fmt::Debug for FileSnapshotStore {
 #[async_trait]
 impl SnapshotStore for FileSnapshotStore {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        // This snapshot may need their space, and frees other segments.
+        // Free the space of unused log segments and of failed snapshots, which this snapshot may
+        // need. The log gets other segments to reuse from the compaction that follows.
         let reserve = lock(&self.log_reserve).upgrade();
         if let Some(reserve) = reserve {
             reserve.discard().await;
         }
         let removed = self.unfinished.remove_abandoned().await;
         removed.map_err(StorageError::io("removing an unfinished snapshot"))?;
-        let tmp = self.temporary_name(&name(meta.log_id));
-        let mut id = self.files.open(&tmp, OpenMode::Create).await;
-        if id.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+
+        // The file has a temporary name until the commit. Another program may have deleted the
+        // directory.
+        let tmp = self.temporary_name(&file_name(meta.log_id));
+        let mut opened = self.files.open(&tmp, OpenMode::Create).await;
+        if opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             self.create_directory_again().await?;
-            id = self.files.open(&tmp, OpenMode::Create).await;
+            opened = self.files.open(&tmp, OpenMode::Create).await;
         }
-        let id = id.map_err(StorageError::io("creating a snapshot"))?;
+        let id = opened.map_err(StorageError::io("creating a snapshot"))?;
+
         let unfinished = self.unfinished.add(tmp, id);
         let file = Arc::new(OpenFile { files: Arc::clone(&self.files), id });
         Ok(Box::new(FileSink {
@@ -255,33 +293,42 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
-        let (mut all, mut failure) = (Vec::new(), None);
+        let mut snapshots = Vec::new();
+        let mut first_error = None;
         for name in self.names().await? {
             match self.open_snapshot(&name).await {
-                Ok(opened) => all.extend(opened.map(|(_, meta)| meta)),
+                Ok(Some((_, meta))) => snapshots.push(meta),
+                Ok(None) => {}
                 Err(error) if error.is_out_of_files() => return Err(error),
                 Err(error) => {
                     tracing::warn!(error = %Chain(&error), "a snapshot cannot be read");
-                    failure.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
             }
         }
-        failure.filter(|_| all.is_empty()).map_or(Ok(all), Err)
+
+        // An unreadable snapshot is an error only if there is no readable one.
+        match first_error {
+            Some(error) if snapshots.is_empty() => Err(error),
+            _ => Ok(snapshots),
+        }
     }
 
     async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError> {
-        let found = self.open_snapshot(&name(meta.log_id)).await?;
+        let opened = self.open_snapshot(&file_name(meta.log_id)).await?;
         // If the length differs, the snapshot was replaced.
-        let Some((file, _)) = found.filter(|(_, found)| found.size_bytes == meta.size_bytes) else {
+        let Some((file, _)) = opened.filter(|(_, stored)| stored.size_bytes == meta.size_bytes)
+        else {
             let missing = io::Error::from(io::ErrorKind::NotFound);
             return Err(StorageError::io("opening a snapshot")(missing));
         };
+
         let chunks = read_chunks(Arc::new(file), meta.log_id, from..meta.size_bytes);
         Ok(Box::pin(chunks.into_async_read()))
     }
 
     async fn drop_cache(&self, meta: &SnapshotMeta) {
-        let name = name(meta.log_id);
+        let name = file_name(meta.log_id);
         // The read that follows reports errors.
         if let Ok(Some(len)) = self.len(&name).await
             && let Ok(id) = self.files.open(&name, OpenMode::Read).await
@@ -292,15 +339,17 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     async fn remove(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
-        self.remove_file(name(meta.log_id)).await
+        self.remove_file(file_name(meta.log_id)).await
     }
 
-    /// Uses the file names, because a damaged snapshot cannot be read.
+    /// Uses the file names, because a corrupt snapshot cannot be read.
     async fn remove_older(&self, newest: LogId) -> Result<(), StorageError> {
-        let newest = name(newest);
+        let newest = file_name(newest);
         let mut result = Ok(());
         for name in self.names().await?.into_iter().filter(|name| *name < newest) {
-            result = result.and(self.remove_file(name).await);
+            // Continue after a failure, and return the first error.
+            let removed = self.remove_file(name).await;
+            result = result.and(removed);
         }
         result
     }
@@ -315,11 +364,13 @@ fn read_chunks(
     let Range { start: from, end: size } = range;
     let chunk = from / CHUNK_BYTES as u64;
     let skip = usize::try_from(from % CHUNK_BYTES as u64).expect("less than a chunk");
+
     let chunks = stream::try_unfold((file, chunk, skip), move |(file, chunk, skip)| async move {
         let start = chunk * CHUNK_BYTES as u64;
         if start >= size {
             return Ok(None);
         }
+
         let len = (size - start).min(CHUNK_BYTES as u64);
         let bytes = read_chunk(&file, log_id, chunk, len).await?;
         let bytes = bytes.slice(skip.min(bytes.len())..);
@@ -328,16 +379,21 @@ fn read_chunks(
     Box::pin(chunks)
 }
 
+/// Reads and verifies the chunk with the number `chunk`, which has `len` bytes of the state.
 async fn read_chunk(file: &OpenFile, log_id: LogId, chunk: u64, len: u64) -> io::Result<Bytes> {
-    let at = chunk * (CHUNK_HEAD + CHUNK_BYTES) as u64;
+    let offset = chunk * (CHUNK_HEAD + CHUNK_BYTES) as u64;
     let expected_len = CHUNK_HEAD + usize::try_from(len).expect("at most a chunk");
-    let mut bytes = file.files.read(file.id, at, expected_len).await?;
-    if bytes.len() != expected_len || bytes.get_u32_le() != checksum(log_id, chunk, &bytes) {
-        let reason = "a chunk is incomplete, or has a wrong checksum".to_owned();
-        let corrupt = StorageError::Corrupt { location: name(log_id), offset: at, reason };
-        return Err(io::Error::new(io::ErrorKind::InvalidData, corrupt));
+    let mut bytes = file.files.read(file.id, offset, expected_len).await?;
+
+    if bytes.len() == expected_len {
+        let stored_checksum = bytes.get_u32_le();
+        if stored_checksum == checksum(log_id, chunk, &bytes) {
+            return Ok(bytes);
+        }
     }
-    Ok(bytes)
+
+    let reason = "a chunk is incomplete, or has a wrong checksum";
+    Err(io::Error::new(io::ErrorKind::InvalidData, corrupt(&file_name(log_id), offset, reason)))
 }
 
 /// Returns the checksum of a chunk. It includes the position, so that a misplaced chunk is
@@ -353,7 +409,9 @@ struct FileSink {
     meta: SnapshotMeta,
     unfinished: Arc<UnfinishedFile>,
     buffer: BytesMut,
+    /// The offset of the next chunk in the file.
     at: u64,
+    /// The bytes of the state in all chunks so far, without `buffer`.
     size_bytes: u64,
     writing: Option<BoxFuture<'static, io::Result<()>>>,
     /// A write has failed, so the file is incomplete.
@@ -361,6 +419,7 @@ struct FileSink {
 }
 
 impl FileSink {
+    /// Turns the buffer into the next chunk. [`poll_writing`](Self::poll_writing) writes it.
     fn start_write(&mut self) {
         let data = self.buffer.split().freeze();
         self.buffer.reserve(CHUNK_BYTES);
@@ -368,12 +427,15 @@ impl FileSink {
         self.size_bytes += data.len() as u64;
         let checksum = checksum(self.meta.log_id, chunk, &data).to_le_bytes();
         let checksum = Bytes::copy_from_slice(&checksum);
-        let (file, at) = (self.file.id, self.at);
+
+        let file = self.file.id;
+        let at = self.at;
         self.at += (CHUNK_HEAD + data.len()) as u64;
         let mut ops = vec![FileOp::Write { file, at, parts: vec![checksum, data] }];
         if (chunk + 1).is_multiple_of(CHUNKS_PER_SYNC) {
             ops.push(FileOp::SyncData { file });
         }
+
         let files = Arc::clone(&self.file.files);
         let unfinished = Arc::clone(&self.unfinished);
         self.writing = Some(Box::pin(async move {
@@ -392,11 +454,11 @@ impl FileSink {
             return Poll::Ready(Err(io::Error::other("an earlier write failed")));
         }
         let Some(writing) = &mut self.writing else { return Poll::Ready(Ok(())) };
-        writing.as_mut().poll(cx).map(|done| {
-            self.writing = None;
-            self.failed = done.is_err();
-            done
-        })
+
+        let written = ready!(writing.as_mut().poll(cx));
+        self.writing = None;
+        self.failed = written.is_err();
+        Poll::Ready(written)
     }
 }
 
@@ -427,18 +489,25 @@ impl AsyncWrite for FileSink {
 #[async_trait]
 impl SnapshotSink for FileSink {
     async fn commit(mut self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
+        // Finish the pending write, and then write the rest of the buffer as the last chunk.
         self.flush().await.map_err(StorageError::io("writing a snapshot"))?;
         if !self.buffer.is_empty() {
             self.start_write();
             self.flush().await.map_err(StorageError::io("writing a snapshot"))?;
         }
         let meta = SnapshotMeta { size_bytes: self.size_bytes, ..self.meta.clone() };
+
+        // From now on, the log cannot take the space of this file, even if the disk is full.
         self.unfinished.begin_commit().map_err(StorageError::io("finishing a snapshot"))?;
-        let (file, from) = (self.file.id, self.unfinished.name().to_owned());
+
+        // Fsync before the rename, so that a crash cannot leave an incomplete file with the name of
+        // a snapshot.
+        let file = self.file.id;
+        let from = self.unfinished.name().to_owned();
         let ops = vec![
             FileOp::Write { file, at: self.at, parts: vec![footer(&meta)] },
             FileOp::SyncData { file },
-            FileOp::Rename { from, to: name(meta.log_id) },
+            FileOp::Rename { from, to: file_name(meta.log_id) },
             FileOp::SyncDir,
         ];
         let files = &self.file.files;
@@ -448,17 +517,21 @@ impl SnapshotSink for FileSink {
             let _ = files.run(vec![FileOp::Remove { name }]).await;
             return Err(StorageError::io("finishing a snapshot")(error));
         }
+
         self.unfinished.committed();
         Ok(meta)
     }
 
     async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
         self.flush().await.map_err(StorageError::io("writing a snapshot"))?;
-        let (file, written) = (Arc::clone(&self.file), self.size_bytes);
+
+        let file = Arc::clone(&self.file);
+        let written = self.size_bytes;
         let chunks = read_chunks(file, self.meta.log_id, from.min(written)..written);
-        // A file whose space the log has taken would otherwise seem corrupt.
+        // If the log has taken the space of this file, report that instead of a corrupt chunk.
         let unfinished = Arc::clone(&self.unfinished);
         let chunks = chunks.map_err(move |error| unfinished.check().err().unwrap_or(error));
+
         // The last chunk is written by the commit.
         let mut last = Cursor::new(self.buffer.to_vec());
         last.set_position(from.saturating_sub(written));
@@ -466,14 +539,16 @@ impl SnapshotSink for FileSink {
     }
 }
 
-fn name(at: LogId) -> String {
-    format!("snapshot-{:020}-{:020}", at.term, at.index)
+fn file_name(log_id: LogId) -> String {
+    format!("snapshot-{:020}-{:020}", log_id.term, log_id.index)
 }
 
 fn footer(meta: &SnapshotMeta) -> Bytes {
     let mut out = Encoder::default();
     out.put(&VERSION).put(&meta.log_id).put(&meta.size_bytes).raw(&meta.system);
-    let (len, checksum) = (out.len(), crc32c::crc32c(&out.open));
+
+    let len = out.len();
+    let checksum = crc32c::crc32c(&out.open);
     out.count(len).put(&checksum).put(MAGIC).put(&VERSION);
     out.into_bytes()
 }

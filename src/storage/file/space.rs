@@ -56,19 +56,30 @@ impl Space {
             Some(claim) => self.claims.insert(node, claim),
             None => self.claims.remove(&node),
         };
-        let (old, new) = (old.unwrap_or_default(), claim.unwrap_or_default());
+        let old = old.unwrap_or_default();
+        let new = claim.unwrap_or_default();
+
         self.pending_bytes = self.pending_bytes + new.pending_bytes - old.pending_bytes;
         self.unsaved_bytes = self.unsaved_bytes + new.unsaved_bytes - old.unsaved_bytes;
         self.uncommitted_bytes =
             self.uncommitted_bytes + new.uncommitted_bytes - old.uncommitted_bytes;
+
         if old.snapshot_bytes != new.snapshot_bytes {
             self.snapshots.remove(&(old.snapshot_bytes, node));
-            self.snapshots.extend((new.snapshot_bytes > 0).then_some((new.snapshot_bytes, node)));
+            if new.snapshot_bytes > 0 {
+                self.snapshots.insert((new.snapshot_bytes, node));
+            }
         }
     }
 
+    /// Returns what all claims leave, or `None` if the free space is unknown or the disk has
+    /// refused it.
     pub(super) fn room(&self) -> Option<Room> {
-        let usable = self.usable().filter(|_| !self.log.is_refused)?;
+        let usable = self.usable()?;
+        if self.log.is_refused {
+            return None;
+        }
+
         let pending = self.with_first_records(self.pending_bytes);
         Some(Room {
             for_commands: self.slack()?.saturating_sub_unsigned(pending),
@@ -104,20 +115,32 @@ impl Space {
         self.slack_part(8).max(self.min_segment_len()).min(self.segment_bytes)
     }
 
-    /// Returns the length of a new segment that fits now. Unless it `is_needed`, it must leave the
-    /// space of the next snapshot free. One that `is_saving` keeps the last bytes.
+    /// Returns the length of a new segment that fits now, or `None` if there is no space for one.
+    ///
+    /// Unless the segment `is_needed`, it must leave the space of the next snapshot free. While a
+    /// snapshot is being written (`is_saving`), the last free bytes stay with that snapshot.
     pub(super) fn fitting_len(&self, is_needed: bool, is_saving: bool) -> Option<u64> {
-        let (free, len, min) =
-            (self.free.unwrap_or(u64::MAX), self.segment_len(), self.min_segment_len());
-        let shortest = if is_saving { min } else { self.last_resort_len() };
-        let fitting = match free.saturating_sub(self.snapshot()) >= len {
-            true => len,
-            false => (is_needed && free >= shortest).then(|| min.min(free))?,
+        let free = self.free.unwrap_or(u64::MAX);
+        let usual_len = self.segment_len();
+        let min_len = self.min_segment_len();
+        let last_resort_len = self.last_resort_len();
+
+        let min_free = if is_saving { min_len } else { last_resort_len };
+        let len = if free.saturating_sub(self.snapshot()) >= usual_len {
+            usual_len
+        } else if is_needed && free >= min_free {
+            min_len.min(free)
+        } else {
+            return None;
         };
+
         // Only the reserve comes before the snapshot, which is the one way to free older segments.
         // The snapshot also gets half of the rest, because its size is an estimate.
-        let rest = free.checked_sub(self.last_resort_len().saturating_add(self.snapshot()));
-        Some(rest.map_or(fitting, |rest| fitting.min(self.last_resort_len() + rest / 2)))
+        let reserved = last_resort_len.saturating_add(self.snapshot());
+        match free.checked_sub(reserved) {
+            Some(rest) => Some(len.min(last_resort_len + rest / 2)),
+            None => Some(len),
+        }
     }
 
     /// Returns whether a new segment fits only if the current one frees its unused end.
@@ -142,7 +165,7 @@ impl Space {
         (self.segment_bytes / 16).clamp(1 << 10, 1 << 20)
     }
 
-    /// Each group of a host needs a part of the margin for its votes and checkpoints.
+    /// Returns the margin. Each group of a host needs a part of it for its votes and checkpoints.
     fn margin(&self) -> u64 {
         (self.segment_bytes / 8).clamp(16 << 10, 8 << 20).max(4 * self.log.first_record)
     }
@@ -153,6 +176,8 @@ impl Space {
         self.snapshots.last().map_or(0, |(bytes, _)| *bytes) + self.unsaved_bytes
     }
 
+    /// Returns the free space and the unused space of the log, less two first records.
+    ///
     /// The first record of a segment describes all groups of a host, so it can be long. A
     /// compaction of all groups writes about as much, and then needs a new segment.
     fn usable(&self) -> Option<u64> {
@@ -178,7 +203,7 @@ impl Space {
 
     fn log_bytes(&self) -> u64 {
         let LogUse { closed, current, .. } = self.log;
-        closed + if current > self.min_used_bytes() { current } else { 0 }
+        if current > self.min_used_bytes() { closed + current } else { closed }
     }
 
     /// Returns the length of records below which another segment would cost more than it frees.
@@ -186,6 +211,7 @@ impl Space {
         self.reserve().max(4 * self.log.first_record)
     }
 
+    /// Returns the length of a segment that holds only its first record and the reserve.
     fn last_resort_len(&self) -> u64 {
         (self.reserve() + self.log.first_record).min(self.segment_bytes)
     }

@@ -22,27 +22,30 @@ impl UnfinishedSnapshots {
 
     pub(super) fn is_any_written(&self) -> bool {
         let is_written = |stage: &Stage| matches!(stage, Stage::Writing(_));
-        let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
-        stores.iter().any(|store| lock(&store.stages).values().any(is_written))
+        self.stores().iter().any(|store| lock(&store.stages).values().any(is_written))
     }
 
-    /// Frees the space of those that have failed.
+    /// Frees the space of the snapshots that have failed.
     pub(super) async fn remove_abandoned(&self) {
-        let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
-        for store in stores {
+        for store in self.stores() {
             // The next snapshot reports the error.
             let _ = store.remove_abandoned().await;
         }
     }
 
-    /// Frees their space. Returns `false` if there are none.
+    /// Frees the space of all unfinished snapshots. Returns `false` if there are none.
     pub(super) async fn discard(&self) -> bool {
-        let stores: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
-        let mut found = false;
-        for store in stores {
-            found |= store.discard().await;
+        let mut has_freed = false;
+        for store in self.stores() {
+            if store.discard().await {
+                has_freed = true;
+            }
         }
-        found
+        has_freed
+    }
+
+    fn stores(&self) -> Vec<Arc<Unfinished>> {
+        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -72,7 +75,7 @@ impl Unfinished {
 
     pub(super) fn add(self: &Arc<Self>, name: String, file: FileId) -> Arc<UnfinishedFile> {
         lock(&self.stages).insert(name.clone(), Stage::Writing(file));
-        Arc::new(UnfinishedFile { all: Arc::clone(self), name })
+        Arc::new(UnfinishedFile { store: Arc::clone(self), name })
     }
 
     /// Adds a file that an earlier process has not finished, or that could not be deleted.
@@ -87,28 +90,34 @@ impl Unfinished {
     pub(super) async fn remove_abandoned(&self) -> io::Result<()> {
         let mut errors = Vec::new();
         for name in self.abandoned() {
-            // It does not exist if the sink was dropped during its commit, after the rename.
+            // The file does not exist if the sink was dropped during its commit, after the rename.
             match remove_file(&*self.files, name.clone()).await {
-                Ok(()) => drop(lock(&self.stages).remove(&name)),
+                Ok(()) => {
+                    lock(&self.stages).remove(&name);
+                }
                 Err(error) => {
                     errors.push(error);
                     self.empty(&name).await;
                 }
             }
         }
-        errors.into_iter().nth(MAX_ABANDONED).map_or(Ok(()), Err)
+
+        if errors.len() > MAX_ABANDONED {
+            return Err(errors.swap_remove(MAX_ABANDONED));
+        }
+        Ok(())
     }
 
     /// Frees the space of all unfinished snapshots. Those that are being written fail then. Returns
     /// `false` if there are none.
     pub(super) async fn discard(&self) -> bool {
-        let with_content = || {
-            lock(&self.stages).values().filter(|stage| matches!(stage, Stage::Abandoned)).count()
-        };
-        let before = with_content();
+        let before = self.count_abandoned_with_content();
         // The next snapshot reports the error.
         let _ = self.remove_abandoned().await;
-        let has_removed = with_content() < before;
+        let has_removed = self.count_abandoned_with_content() < before;
+
+        // Truncate the files that are being written. Removing an open file would not free its
+        // space.
         let mut truncations = Vec::new();
         for stage in lock(&self.stages).values_mut() {
             if let Stage::Writing(file) = *stage {
@@ -116,24 +125,31 @@ impl Unfinished {
                 *stage = Stage::Discarded;
             }
         }
-        let found = has_removed || !truncations.is_empty();
+        let has_discarded = !truncations.is_empty();
         for truncation in truncations {
-            // Removing an open file would not free its space. This fails if the snapshot has been
-            // dropped in the meantime. The next attempt removes its file.
+            // This fails if the snapshot has been dropped in the meantime. The next attempt removes
+            // its file.
             let _ = self.files.run(vec![truncation]).await;
         }
-        found
+
+        has_removed || has_discarded
     }
 
     /// Frees the space of a file, if possible.
     async fn empty(&self, name: &str) {
         let Ok(id) = self.files.open(name, OpenMode::Write).await else { return };
         let file = OpenFile { files: Arc::clone(&self.files), id };
-        if self.files.run(vec![FileOp::SetLen { file: file.id, len: 0 }]).await.is_ok()
+
+        let truncated = self.files.run(vec![FileOp::SetLen { file: file.id, len: 0 }]).await;
+        if truncated.is_ok()
             && let Some(stage) = lock(&self.stages).get_mut(name)
         {
             *stage = Stage::Emptied;
         }
+    }
+
+    fn count_abandoned_with_content(&self) -> usize {
+        lock(&self.stages).values().filter(|stage| matches!(stage, Stage::Abandoned)).count()
     }
 
     fn abandoned(&self) -> Vec<String> {
@@ -146,7 +162,7 @@ impl Unfinished {
 
 /// The temporary file of one snapshot. It is abandoned if this value is dropped before the commit.
 pub(super) struct UnfinishedFile {
-    all: Arc<Unfinished>,
+    store: Arc<Unfinished>,
     name: String,
 }
 
@@ -157,7 +173,7 @@ impl UnfinishedFile {
 
     /// Returns an error if the log needed the space of this file.
     pub(super) fn check(&self) -> io::Result<()> {
-        match lock(&self.all.stages).get(&self.name) {
+        match lock(&self.store.stages).get(&self.name) {
             Some(Stage::Discarded) => {
                 let reason = "the disk is full, and the log needs the space of this snapshot";
                 Err(io::Error::new(io::ErrorKind::StorageFull, reason))
@@ -168,7 +184,7 @@ impl UnfinishedFile {
 
     /// Keeps the space of this file from now on. Returns an error if it was freed already.
     pub(super) fn begin_commit(&self) -> io::Result<()> {
-        let mut stages = lock(&self.all.stages);
+        let mut stages = lock(&self.store.stages);
         if let Some(stage @ Stage::Writing(_)) = stages.get_mut(&self.name) {
             *stage = Stage::Committing;
         }
@@ -178,13 +194,13 @@ impl UnfinishedFile {
 
     /// Records that the file has become a snapshot.
     pub(super) fn committed(&self) {
-        lock(&self.all.stages).remove(&self.name);
+        lock(&self.store.stages).remove(&self.name);
     }
 }
 
 impl Drop for UnfinishedFile {
     fn drop(&mut self) {
-        if let Some(stage) = lock(&self.all.stages).get_mut(&self.name) {
+        if let Some(stage) = lock(&self.store.stages).get_mut(&self.name) {
             *stage = Stage::Abandoned;
         }
     }

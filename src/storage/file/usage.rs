@@ -31,16 +31,24 @@ impl SegmentUse {
     pub(super) fn apply(&mut self, batch: &WriteBatch) {
         if batch.reset_to.is_some() {
             self.last_index = 0;
-            self.older.iter_mut().for_each(|segment| segment.last_index = 0);
+            for segment in &mut self.older {
+                segment.last_index = 0;
+            }
         }
-        let Some((first, last)) = batch.entries.first().zip(batch.entries.last()) else { return };
+
+        let Some(first) = batch.entries.first() else { return };
+        let last = batch.entries.last().unwrap_or(first);
         if first.log_id.index <= self.newest {
             // Replaced entries must not keep their segments: a full log may never reach their
             // indexes again.
             let kept = first.log_id.index - 1;
-            self.older.iter_mut().for_each(|older| older.last_index = older.last_index.min(kept));
+            for segment in &mut self.older {
+                segment.last_index = segment.last_index.min(kept);
+            }
         }
-        (self.last_index, self.newest) = (last.log_id.index, last.log_id.index);
+
+        self.last_index = last.log_id.index;
+        self.newest = last.log_id.index;
     }
 
     /// Records that the current segment was followed by a new one.

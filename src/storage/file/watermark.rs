@@ -25,12 +25,14 @@ impl Watermark {
         let file = match files.open(WATERMARK_NAME, OpenMode::Write).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let file = files.open(WATERMARK_NAME, OpenMode::Create).await?;
-                files.run(vec![FileOp::SyncDir]).await.map(|()| file)?
+                files.run(vec![FileOp::SyncDir]).await?;
+                file
             }
             opened => opened?,
         };
         let watermark =
             Self { files, file, has_changed: Flag::default(), is_awaited: false.into() };
+
         // The node acknowledges recovered entries without writing them again.
         if let Some(last) = last {
             watermark.store(last).await?;
@@ -64,7 +66,8 @@ impl Watermark {
     }
 
     async fn store(&self, sequence: u64) -> io::Result<()> {
-        let (file, parts) = (self.file, vec![record::watermark(sequence)]);
+        let file = self.file;
+        let parts = vec![record::watermark(sequence)];
         match self.files.run(vec![FileOp::Write { file, at: 0, parts }]).await {
             // Only a new file needs space. A full disk must not prevent a start.
             Err(error) if is_disk_full(&error) => Ok(()),

@@ -46,8 +46,12 @@ impl SharedFiles {
     /// Opens a directory, locks it for this process and lists it.
     pub(crate) async fn open(files: Arc<dyn Files>) -> Result<Self, StorageError> {
         lock_directory(&*files, "opening the snapshots' directory").await?;
-        let (turn, names) = (AsyncMutex::new(()), Mutex::default());
-        let directory = Directory { files: Mutex::new(Some(files)), turn, names };
+        let directory = Directory {
+            files: Mutex::new(Some(files)),
+            turn: AsyncMutex::new(()),
+            names: Mutex::default(),
+        };
+
         let listed = async {
             directory.list().await?;
             // The previous process may have ended before its sync.
@@ -77,6 +81,7 @@ impl SharedFiles {
     pub(crate) async fn remove(&self, key: LogKey) -> Result<(), StorageError> {
         let part = self.part(key);
         lock(&self.0.names).stores.remove(&key.to_string());
+
         let removed = async {
             let names = part.list().await?.into_iter().map(|(name, _)| name);
             let mut ops: Vec<_> = names.map(|name| FileOp::Remove { name }).collect();
@@ -102,23 +107,28 @@ impl Directory {
         lock(&self.files).clone().ok_or_else(|| io::Error::other("the directory was closed"))
     }
 
+    /// Lists the directory again, unless its content is known.
     async fn list(&self) -> io::Result<()> {
         let _turn = self.turn.lock().await;
         if lock(&self.names).is_complete {
             return Ok(());
         }
-        // Follows a change whose caller was dropped.
+
+        // An empty list of operations waits for a change whose caller was dropped.
         let files = self.files()?;
         files.run(Vec::new()).await?;
         let listed = files.list().await?;
+
         let mut names = lock(&self.names);
         names.lengths = listed.into_iter().collect_tree();
         names.is_complete = true;
         Ok(())
     }
 
+    /// Executes operations, and records their effects on the names and lengths of the files.
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
         let _turn = self.turn.lock().await;
+
         let was_complete = {
             let mut names = lock(&self.names);
             if names.is_synced && ops.iter().all(|op| matches!(op, FileOp::SyncDir)) {
@@ -131,9 +141,13 @@ impl Directory {
             }
             names.begin_change()
         };
+
+        // After an error, the content stays unknown, until the directory is listed again.
         self.files()?.run(ops.clone()).await?;
         let mut names = lock(&self.names);
-        ops.into_iter().for_each(|op| names.apply(op));
+        for op in ops {
+            names.apply(op);
+        }
         names.is_complete = was_complete;
         Ok(())
     }
@@ -153,6 +167,7 @@ impl Directory {
         lock(&self.names).check_new(&name)?;
         let was_complete = lock(&self.names).begin_change();
         let file = self.files()?.open(&name, mode).await?;
+
         let mut names = lock(&self.names);
         if mode == OpenMode::Create {
             names.lengths.insert(name.clone(), 0);
@@ -223,9 +238,11 @@ impl FileNames {
             FileOp::Rename { from, to } => {
                 self.is_synced = false;
                 self.open.retain(|_, open| *open != to);
-                self.open.values_mut().filter(|open| **open == from).for_each(|open| {
-                    open.clone_from(&to);
-                });
+                for name in self.open.values_mut() {
+                    if *name == from {
+                        name.clone_from(&to);
+                    }
+                }
                 if let Some(len) = self.lengths.remove(&from) {
                     self.lengths.insert(to, len);
                 }
@@ -256,7 +273,7 @@ struct Part {
 }
 
 impl Part {
-    fn full(&self, name: &str) -> String {
+    fn full_name(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 }
@@ -279,12 +296,13 @@ impl Files for Part {
         self.directory.list().await?;
         let names = lock(&self.directory.names);
         let files = names.lengths.range(self.prefix.clone()..);
-        let own = files.map_while(|(name, len)| Some((name.strip_prefix(&self.prefix)?, *len)));
-        Ok(own.map(|(name, len)| (name.to_owned(), len)).collect())
+        let own_files =
+            files.map_while(|(name, len)| Some((name.strip_prefix(&self.prefix)?, *len)));
+        Ok(own_files.map(|(name, len)| (name.to_owned(), len)).collect())
     }
 
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<FileId> {
-        let name = self.full(name);
+        let name = self.full_name(name);
         match mode {
             OpenMode::Create | OpenMode::Write => self.directory.open_for_writing(name, mode).await,
             OpenMode::Read => self.directory.open_for_reading(&name).await,
@@ -294,8 +312,11 @@ impl Files for Part {
     async fn run(&self, mut ops: Vec<FileOp>) -> io::Result<()> {
         for op in &mut ops {
             match op {
-                FileOp::Remove { name } => *name = self.full(name),
-                FileOp::Rename { from, to } => (*from, *to) = (self.full(from), self.full(to)),
+                FileOp::Remove { name } => *name = self.full_name(name),
+                FileOp::Rename { from, to } => {
+                    *from = self.full_name(from);
+                    *to = self.full_name(to);
+                }
                 _ => {}
             }
         }
@@ -307,7 +328,7 @@ impl Files for Part {
     }
 
     async fn discard(&self, name: &str) -> io::Result<()> {
-        self.directory.discard(self.full(name)).await
+        self.directory.discard(self.full_name(name)).await
     }
 
     async fn drop_cache(&self, file: FileId, len: u64) {

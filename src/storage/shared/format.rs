@@ -38,7 +38,8 @@ pub(super) fn encode_first<'a>(
     out.put(&ends.collect::<Vec<_>>());
     for log in logs {
         log.read_state(|metadata, index| {
-            record::put_batch(out.put(&log.key), &metadata.batch());
+            out.put(&log.key);
+            record::put_batch(&mut out, &metadata.batch());
             out.put(&runs(index));
         });
     }
@@ -47,12 +48,16 @@ pub(super) fn encode_first<'a>(
 
 pub(super) fn decode_first(mut bytes: Bytes) -> Option<FirstRecord> {
     let ends = read::<Vec<(u64, u64)>>(&mut bytes).ok()?.into_iter().collect_tree();
+
     let mut logs = BTreeMap::new();
     while !bytes.is_empty() {
         let key = read(&mut bytes).ok()?;
+        let batch = record::take_batch(&mut bytes)?;
+        let runs = read(&mut bytes).ok()?;
+
         let mut metadata = Metadata::default();
-        metadata.apply(&record::take_batch(&mut bytes)?);
-        let index = index(metadata.base.log_id.index, read(&mut bytes).ok()?)?;
+        metadata.apply(&batch);
+        let index = index(metadata.base.log_id.index, runs)?;
         logs.insert(key, LogState { metadata, index });
     }
     Some(FirstRecord { ends, logs })
@@ -65,7 +70,9 @@ pub(super) fn put(payload: &mut Encoder, key: LogKey, change: &LogChange) -> u64
         LogChange::Copy(entries) => (COPY, Some(entries)),
         LogChange::Removal => (REMOVAL, None),
     };
-    let batch_at = payload.put(&key).put(&kind).len() as u64;
+    payload.put(&key).put(&kind);
+
+    let batch_at = payload.len() as u64;
     if let Some(batch) = batch {
         record::put_batch(payload, batch);
     }
@@ -107,6 +114,7 @@ fn index(base: u64, runs: Vec<(u64, u64)>) -> Option<Index> {
     if base >= MAX_INDEX {
         return None;
     }
+
     let mut locations = VecDeque::new();
     let mut before = base;
     for (segment, last) in runs {

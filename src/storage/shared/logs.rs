@@ -31,10 +31,10 @@ impl Logs {
     pub(super) fn new(
         segments: Arc<OpenSegments>,
         maintenance: Arc<LogMaintenance>,
-        found: impl IntoIterator<Item = (LogKey, LogState)>,
+        states: impl IntoIterator<Item = (LogKey, LogState)>,
     ) -> Self {
         let log = |(key, state)| (key, GroupLog::new(key, state, Arc::clone(&segments)));
-        let by_key = Mutex::new(found.into_iter().map(log).collect_tree());
+        let by_key = Mutex::new(states.into_iter().map(log).collect_tree());
         Self {
             segments,
             maintenance,
@@ -122,17 +122,22 @@ impl GroupLog {
 
     /// Applies a change after it was written to `segment`. `batch_at` is the offset of its batch.
     pub(super) fn apply(&self, change: &LogChange, batch_at: u64, segment: u64, usage: &mut Usage) {
+        // Update the locations of the entries, and the bytes that this log uses in each segment.
         let mut index = self.reader.lock();
         match change {
             LogChange::Batch(batch) => {
-                index.removed_by(batch).for_each(|location| usage.remove(self.key, location));
+                for location in index.removed_by(batch) {
+                    usage.remove(self.key, location);
+                }
                 index.apply(batch, batch_at, segment);
                 let bytes = batch.entries.iter().map(|entry| record::entry_len(entry) as u64);
                 usage.add(self.key, segment, bytes.sum());
+
                 // An idle log needs no memory for its former entries.
                 index.shrink();
             }
             LogChange::Copy(entries) => {
+                // The entries stay the same, but have moved to this segment.
                 for (offset, entry) in record::entry_offsets(entries, batch_at) {
                     if let Some(location) = index.location_mut(entry.log_id.index) {
                         usage.remove(self.key, location);
@@ -142,11 +147,14 @@ impl GroupLog {
                 }
             }
             LogChange::Removal => {
-                index.iter().for_each(|(_, location)| usage.remove(self.key, location));
+                for (_, location) in index.iter() {
+                    usage.remove(self.key, location);
+                }
                 *index = Index::default();
             }
         }
         drop(index);
+
         let mut metadata = lock(&self.metadata);
         match change {
             LogChange::Batch(batch) => metadata.apply(batch),
@@ -192,12 +200,18 @@ impl LogReader for GroupLog {
         loop {
             let released = segments.released();
             let read = self.reader.read(indexes.clone(), max_bytes).await;
-            match read {
-                // The entries were copied to another segment during the read.
-                Err(StorageError::Compacted { first }) if first <= indexes.start => {}
-                // A recycled segment may contain an entry of another log with the same position.
-                _ if segments.released() != released => {}
-                read => return read,
+
+            // Retry if the entries were copied to another segment during the read.
+            let has_moved =
+                matches!(read, Err(StorageError::Compacted { first }) if first <= indexes.start);
+            if has_moved {
+                continue;
+            }
+
+            // Also retry if a segment was released. Once it is recycled, it may contain an entry of
+            // another log with the same position.
+            if segments.released() == released {
+                return read;
             }
         }
     }

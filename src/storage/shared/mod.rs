@@ -71,18 +71,26 @@ impl SharedLog {
         config.check()?;
         lock_directory(&*files, "opening the log's directory").await?;
         let (requests, queue) = mpsc::unbounded();
-        // Far below the highest possible number.
-        let first_record = runtime.random() >> 2;
+
+        // A new log begins with a random sequence number, far below the highest possible one.
+        let first_sequence = runtime.random() >> 2;
         let directory = Arc::downgrade(&files);
-        let (segments, logs, usage) = recovery::open(files, config, first_record).await?;
-        let (snapshots, logs) = (segments.snapshots().clone(), Arc::new(logs));
+        let (segments, logs, usage) = recovery::open(files, config, first_sequence).await?;
+        let snapshots = segments.snapshots().clone();
+        let logs = Arc::new(logs);
+
+        // The previous process may have left segments that no group needs.
         let mut writer = SharedWriter::new(queue, Arc::clone(&logs), segments, usage);
-        writer.release_unused(false).await?;
+        let compacts = false;
+        writer.release_unused(compacts).await?;
+
+        // One task writes for all groups. `close` waits for its end.
         let (ended, end) = oneshot::channel();
         runtime.spawn(Box::pin(async move {
             writer.run().await;
             ended.send(());
         }));
+
         let state = Arc::new(Mutex::new(Some(OpenLog { logs, end })));
         Ok(Self { requests, state, snapshots, files: directory })
     }
@@ -105,7 +113,10 @@ impl SharedLog {
 
     /// Returns the keys of all logs that contain something.
     pub(crate) fn keys(&self) -> Vec<LogKey> {
-        lock(&self.state).as_ref().map_or_else(Vec::new, |open| open.logs.keys())
+        match &*lock(&self.state) {
+            Some(open) => open.logs.keys(),
+            None => Vec::new(),
+        }
     }
 
     pub(crate) fn hard_state(&self, key: LogKey) -> Option<HardState> {
@@ -115,18 +126,15 @@ impl SharedLog {
     /// Returns the store of one replica. The first write creates the log. After this store was
     /// dropped, another one can be opened.
     pub(crate) fn log(&self, key: LogKey) -> Box<dyn LogStore> {
-        match self.client() {
-            Some(client) => {
-                let (log, files) = (client.logs.open(key), Weak::clone(&self.files));
-                Box::new(Store { log, client, files, failed: false })
-            }
-            None => {
-                // All calls of this store return errors.
-                let closed = MemoryLogStore::new();
-                let _ = closed.crash(0);
-                Box::new(closed)
-            }
-        }
+        let Some(client) = self.client() else {
+            // The log is closed. After a simulated crash, all calls of this store return errors.
+            let closed = MemoryLogStore::new();
+            let _ = closed.crash(0);
+            return Box::new(closed);
+        };
+
+        let log = client.logs.open(key);
+        Box::new(Store { log, client, files: Weak::clone(&self.files), failed: false })
     }
 
     /// Deletes the log of a replica whose node has stopped. Does nothing if there is none.

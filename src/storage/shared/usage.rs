@@ -47,10 +47,11 @@ impl Usage {
     pub(super) fn remove(&mut self, log: LogKey, entry: &EntryLocation) {
         let bytes = u64::from(entry.len);
         let live = self.live.get_mut(&entry.segment).expect("it contains this entry");
-        let of_log = live.by_log.get_mut(&log).expect("it contains this entry");
-        *of_log -= bytes;
+        let log_bytes = live.by_log.get_mut(&log).expect("it contains this entry");
+        *log_bytes -= bytes;
         live.bytes -= bytes;
-        if *of_log == 0 {
+
+        if *log_bytes == 0 {
             live.by_log.remove(&log);
         }
         if live.bytes == 0 {
@@ -89,23 +90,30 @@ impl Usage {
         if self.older.len() <= MAX_SPARSE_SEGMENTS {
             return None;
         }
-        let live = |number: &u64| self.live_bytes(*number);
-        let total: u64 = self.older.values().map(|segment| segment.len).sum();
-        if 2 * self.older.keys().map(live).sum::<u64>() >= total {
+
+        let total_bytes: u64 = self.older.values().map(|segment| segment.len).sum();
+        let live_bytes: u64 = self.older.keys().map(|number| self.live_bytes(*number)).sum();
+        if 2 * live_bytes >= total_bytes {
             return None;
         }
-        let readable = self.older.iter().filter(|(_, segment)| segment.unreadable.is_empty());
-        let emptiest = readable.map(|(number, _)| *number).min_by_key(live)?;
-        (2 * live(&emptiest) < segment_bytes).then_some(emptiest)
+
+        let emptiest = self
+            .older
+            .iter()
+            .filter(|(_, segment)| segment.unreadable.is_empty())
+            .map(|(number, _)| *number)
+            .min_by_key(|number| self.live_bytes(*number))?;
+        (2 * self.live_bytes(emptiest) < segment_bytes).then_some(emptiest)
     }
 
     /// Like [`mostly_unused`](Self::mostly_unused), for a disk on which each segment counts.
     pub(super) fn any_half_unused(&self) -> Option<u64> {
-        let is_sparse = |(number, segment): &(&u64, &OlderSegment)| {
-            segment.unreadable.is_empty() && 2 * self.live_bytes(**number) < segment.len
-        };
-        let sparse = self.older.iter().filter(is_sparse).map(|(number, _)| *number);
-        sparse.min_by_key(|number| self.live_bytes(*number))
+        self.older
+            .iter()
+            .filter(|(_, segment)| segment.unreadable.is_empty())
+            .filter(|&(&number, segment)| 2 * self.live_bytes(number) < segment.len)
+            .map(|(number, _)| *number)
+            .min_by_key(|number| self.live_bytes(*number))
     }
 
     pub(super) fn live_bytes(&self, segment: u64) -> u64 {
@@ -113,11 +121,10 @@ impl Usage {
     }
 
     /// Returns the logs whose entries can be copied from an older segment.
-    pub(super) fn logs_in(&self, segment: u64) -> impl Iterator<Item = LogKey> {
-        let both = self.older.get(&segment).zip(self.live.get(&segment));
-        both.into_iter().flat_map(|(older, live)| {
-            live.by_log.keys().copied().filter(|log| !older.unreadable.contains(log))
-        })
+    pub(super) fn logs_in(&self, segment: u64) -> Vec<LogKey> {
+        let Some(older) = self.older.get(&segment) else { return Vec::new() };
+        let Some(live) = self.live.get(&segment) else { return Vec::new() };
+        live.by_log.keys().copied().filter(|log| !older.unreadable.contains(log)).collect()
     }
 }
 

@@ -53,15 +53,22 @@ impl SharedWriter {
         segments: SegmentWriter,
         usage: Usage,
     ) -> Self {
-        let (pending, callers, copies) = (VecDeque::new(), Vec::new(), PendingRecord::default());
-        Self { queue, pending, callers, copies, logs, segments, usage }
+        Self {
+            queue,
+            pending: VecDeque::new(),
+            callers: Vec::new(),
+            copies: PendingRecord::default(),
+            logs,
+            segments,
+            usage,
+        }
     }
 
     /// Writes until the log is closed, all its handles are dropped, or a write fails.
     pub(super) async fn run(mut self) {
         while self.receive().await {
             if let Err(error) = self.write_pending().await {
-                // Before `self` is dropped, which ends all pending calls with this error.
+                // Dropping `self` ends all pending calls, so their error must be stored first.
                 self.logs.fail(error);
                 return;
             }
@@ -81,39 +88,53 @@ impl SharedWriter {
         .await
     }
 
+    /// Writes one record with the pending changes, maintains the segments, and responds to the
+    /// callers.
     async fn write_pending(&mut self) -> Result<(), StorageError> {
         let record = self.next_record();
         let compacts = record.compacts();
         let len = self.write(record).await?;
+
         if self.segments.should_end_segment() {
             self.begin_segment(0).await?;
         }
         let has_unused = self.release_unused(compacts).await?;
         self.segments.prepare_next(len).await?;
         self.logs.set_full(self.segments.is_full());
-        self.callers.drain(..).for_each(|caller| caller.send(Ok(())));
+
+        for caller in self.callers.drain(..) {
+            caller.send(Ok(()));
+        }
+
         self.read_copies(len).await;
-        // No record may follow that would take the copies along.
+        // The copies wait for the next record. None may follow, so the backlog requests a write.
         let has_copies = !self.copies.changes.is_empty();
         self.segments.maintenance.set_backlog(has_unused || has_copies);
         Ok(())
     }
 
-    /// Combines copies and pending requests, at most one for each log, because each is checked
-    /// against the state before the record. Copies do not change this state.
+    /// Builds the next record from the copied entries and as many pending requests as fit. Rejects
+    /// invalid requests at once.
     fn next_record(&mut self) -> PendingRecord {
-        let (mut record, mut keys) = (std::mem::take(&mut self.copies), BTreeSet::new());
-        let copied = self.pending.iter().map(|next| match &next.change {
-            LogChange::Batch(batch) => size_of::<LogKey>() + record::copied_len(batch),
-            LogChange::Copy(_) | LogChange::Removal => 0,
-        });
-        record.payload.open.reserve(copied.sum::<usize>().min(MAX_RECORD_BYTES as usize));
-        record.changes.reserve(self.pending.len());
-        while let Some(next) = self.pending.front()
-            && record.has_room(&next.change, self.callers.is_empty())
-            && keys.insert(next.log.key)
-            && let Some(QueuedChange { log, change, done }) = self.pending.pop_front()
-        {
+        let mut record = std::mem::take(&mut self.copies);
+        record.reserve_for(&self.pending);
+
+        let mut included_logs = BTreeSet::new();
+        while let Some(next) = self.pending.front() {
+            let is_first = self.callers.is_empty();
+            if !record.has_room(&next.change, is_first) {
+                break;
+            }
+
+            // Take at most one request for each log, because each is checked against the state
+            // before the record. Copies do not change this state.
+            let is_new_log = included_logs.insert(next.log.key);
+            if !is_new_log {
+                break;
+            }
+
+            let QueuedChange { log, change, done } =
+                self.pending.pop_front().expect("the queue has a first request");
             match self.check(&log, &change) {
                 Ok(()) => {
                     self.callers.push(done);
@@ -122,13 +143,14 @@ impl SharedWriter {
                 Err(error) => done.send(Err(error)),
             }
         }
+
         record
     }
 
     /// Checks a change before it is written. An invalid one does not affect the other logs.
     fn check(&self, log: &Arc<GroupLog>, change: &LogChange) -> Result<(), StorageError> {
-        if !self.logs.find(log.key).is_some_and(|found| Arc::ptr_eq(&found, log)) {
-            // It was removed.
+        if !self.logs.find(log.key).is_some_and(|current| Arc::ptr_eq(&current, log)) {
+            // The log was removed.
             return Err(StorageError::Poisoned);
         }
         match change {
@@ -142,11 +164,13 @@ impl SharedWriter {
         if record.changes.is_empty() {
             return Ok(0);
         }
+
         let payload = Payload::new(record.payload);
         if !self.segments.fits(payload.len()) {
             self.begin_segment(payload.len()).await?;
         }
         let written = self.segments.append(&payload).await?;
+
         for (log, change, batch_at) in record.changes {
             log.apply(&change, written.payload_at + batch_at, written.segment, &mut self.usage);
             if matches!(change, LogChange::Removal) {
@@ -161,11 +185,13 @@ impl SharedWriter {
         let Some(spare) = self.segments.make_room(payload).await? else { return Ok(()) };
         let previous = self.segments.current;
         self.usage.close(previous.number, previous.len, self.segments.sequence);
+
         let logs = self.logs.all();
         let logs = logs.iter().map(|log| &**log).filter(|log| !log.is_empty());
         let first = format::encode_first(self.usage.ends(), logs);
         self.segments.begin(spare, 0, &first, payload).await?;
-        // Otherwise, most of a short segment could consist of its first record.
+
+        // Without this room, most of a short segment could consist of its first record.
         self.segments.reserve(3 * first.len() as u64).await
     }
 
@@ -175,62 +201,89 @@ impl SharedWriter {
     /// New requests wait only for as many reads as the log needs to shrink faster than it grows.
     /// `written` is the length of the last record.
     async fn read_copies(&mut self, written: u64) {
-        let Some(from) = self.copied_segment() else { return };
+        let Some(segment) = self.copied_segment() else { return };
         let min_logs = 1 + written / BYTES_PER_COPIED_LOG;
-        let logs: Vec<LogKey> = self.usage.logs_in(from).collect();
-        for (count, key) in (0..).zip(logs) {
-            // The second part is also true if the log was closed.
-            if self.copies.payload.len() >= MAX_COPIED_BYTES
-                || count >= min_logs && self.receive().now_or_never().is_some()
-            {
+
+        for (visited_logs, key) in (0..).zip(self.usage.logs_in(segment)) {
+            if self.copies.payload.len() >= MAX_COPIED_BYTES {
                 return;
             }
-            let Some(log) = self.logs.find(key) else { continue };
-            let Some(indexes) = log.entries_in(from) else { continue };
-            let entries = match log.read(indexes, MAX_COPIED_BYTES as u64).await {
-                Ok(entries) => entries,
-                // The next attempt may succeed.
-                Err(error) if error.is_out_of_files() => return,
-                Err(error) => {
-                    self.segments.maintenance.note_corruption(from, &error);
-                    let (log, error) = (log.key, Chain(&error));
-                    tracing::warn!(%log, %error, "a segment of the log cannot be removed");
-                    self.usage.set_unreadable(from, log);
-                    continue;
+
+            // After the minimum, stop as soon as a request is waiting or the log is closed.
+            if visited_logs >= min_logs {
+                let is_interrupted = self.receive().now_or_never().is_some();
+                if is_interrupted {
+                    return;
                 }
-            };
-            self.copies.add(log, LogChange::Copy(WriteBatch { entries, ..WriteBatch::default() }));
+            }
+
+            let Some(log) = self.logs.find(key) else { continue };
+            let Some(indexes) = log.entries_in(segment) else { continue };
+            match log.read(indexes, MAX_COPIED_BYTES as u64).await {
+                Ok(entries) => {
+                    let batch = WriteBatch { entries, ..WriteBatch::default() };
+                    self.copies.add(log, LogChange::Copy(batch));
+                }
+                // The next attempt may get a file descriptor.
+                Err(error) if error.is_out_of_files() => return,
+                // Stop copying this log from this segment. Other logs may still be readable.
+                Err(error) => {
+                    self.segments.maintenance.note_corruption(segment, &error);
+                    let error = Chain(&error);
+                    tracing::warn!(log = %key, %error, "a segment of the log cannot be removed");
+                    self.usage.set_unreadable(segment, key);
+                }
+            }
         }
     }
 
     /// Returns the older segment whose entries are copied next, if there is space for them.
     fn copied_segment(&self) -> Option<u64> {
-        // A group that does not run takes no snapshot. Its entries would keep a corrupt segment,
-        // and no group of the host could start again.
-        let mut corrupt = self.segments.maintenance.corrupt_segments().into_iter();
-        let corrupt = corrupt.find(|number| self.usage.logs_in(*number).next().is_some());
-        match self.segments.tight_space() {
-            // Half of the remaining space is for new entries.
-            Some(left) => {
-                let mut candidates = corrupt.into_iter().chain(self.usage.any_half_unused());
-                candidates.find(|from| 2 * self.usage.live_bytes(*from) <= left)
-            }
-            None => corrupt.or_else(|| {
-                let from = self.usage.mostly_unused(self.segments.segment_bytes);
-                from.filter(|_| self.segments.has_space(MAX_COPIED_BYTES))
-            }),
+        // A corrupt segment comes first. A group that does not run takes no snapshot. Its entries
+        // would keep that segment, and no group of the host could start again.
+        let corrupt = self
+            .segments
+            .maintenance
+            .corrupt_segments()
+            .into_iter()
+            .find(|number| !self.usage.logs_in(*number).is_empty());
+
+        // If space is tight, half of what remains is for new entries.
+        if let Some(remaining) = self.segments.tight_space() {
+            let mut candidates = [corrupt, self.usage.any_half_unused()].into_iter().flatten();
+            return candidates.find(|number| 2 * self.usage.live_bytes(*number) <= remaining);
         }
+        if corrupt.is_some() {
+            return corrupt;
+        }
+
+        let sparse = self.usage.mostly_unused(self.segments.segment_bytes)?;
+        self.segments.has_space(MAX_COPIED_BYTES).then_some(sparse)
     }
 
     /// [Releases](SegmentWriter::release) the segments without entries.
     pub(super) async fn release_unused(&mut self, compacts: bool) -> Result<bool, StorageError> {
         let unused = self.usage.take_unused();
-        unused.iter().for_each(|segment| self.logs.segments.release(segment.number));
+        for segment in &unused {
+            self.logs.segments.release(segment.number);
+        }
         self.segments.release(unused, compacts).await
     }
 }
 
 impl PendingRecord {
+    /// Allocates the memory for these requests at once.
+    fn reserve_for(&mut self, requests: &VecDeque<QueuedChange>) {
+        let lengths = requests.iter().map(|request| match &request.change {
+            LogChange::Batch(batch) => size_of::<LogKey>() + record::copied_len(batch),
+            LogChange::Copy(_) | LogChange::Removal => 0,
+        });
+        let total_len: usize = lengths.sum();
+
+        self.payload.open.reserve(total_len.min(MAX_RECORD_BYTES as usize));
+        self.changes.reserve(requests.len());
+    }
+
     fn add(&mut self, log: Arc<GroupLog>, change: LogChange) {
         // An empty batch only waits for the earlier ones.
         if !matches!(&change, LogChange::Batch(batch) if batch.is_empty()) {
