@@ -18,12 +18,15 @@ use crate::runtime::ByteReader;
 pub async fn backup_state(backup: ByteReader) -> Result<ByteReader, ArchiveError> {
     let backup = ArchiveReader::new(backup).await?;
     backup.version()?;
+
     let next = |mut backup: ArchiveReader| async move {
         let bytes = backup.next().await.map_err(io::Error::other)?;
         Ok::<_, io::Error>(bytes.map(|bytes| (bytes, backup)))
     };
     let parts = Box::pin(stream::try_unfold(backup, next));
     let mut state: ByteReader = Box::pin(parts.into_async_read());
+
+    // Skip the sessions, which precede the state.
     read_sessions(&mut state).await?;
     Ok(state)
 }

@@ -64,7 +64,7 @@ impl StoppedServer {
     }
 }
 
-/// Positions then stay exact as numbers in JavaScript, even after 30 restores.
+/// With this limit, positions stay exact as numbers in JavaScript, even after 30 restores.
 const MAX_POSITIONS: u64 = 1 << 48;
-/// They are written at once, so that an interrupted recovery changes nothing.
+/// The empty entries are written at once, so that an interrupted recovery changes nothing.
 const MAX_EMPTY_ENTRIES: u64 = 1 << 20;

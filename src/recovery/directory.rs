@@ -1,7 +1,7 @@
 //! Data directories of stopped servers.
 
 use std::fs::{self, File};
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,6 +27,7 @@ pub async fn open(data_dir: impl AsRef<Path>) -> Result<StoppedServer, RecoveryE
     if has_groups(data_dir)? {
         return Err(RecoveryError::SeveralGroups);
     }
+
     let (log, snapshots) = open_for_tool(data_dir).await?;
     StoppedServer::read(StoppedLog::Files(Box::new(log)), Arc::new(snapshots)).await
 }
@@ -38,22 +39,25 @@ pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
     if !log.is_dir() {
         return Ok(false);
     }
-    let is_shared = |path: PathBuf| {
-        let mut start = [0; SHARED_LOG_HEADER.len()];
-        // A segment that is shorter than its header has never held an entry.
-        File::open(path)
-            .map(|mut file| file.read_exact(&mut start).is_ok() && start == *SHARED_LOG_HEADER)
-    };
-    let search = || {
-        for entry in fs::read_dir(log)? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "seg") && is_shared(path)? {
-                return Ok(true);
-            }
+    has_shared_segment(&log).map_err(StorageError::io("reading the version of the log"))
+}
+
+/// Returns whether a segment in the directory `log` has the header of a shared log.
+fn has_shared_segment(log: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(log)? {
+        let path = entry?.path();
+        if path.extension().is_none_or(|extension| extension != "seg") {
+            continue;
         }
-        Ok(false)
-    };
-    search().map_err(StorageError::io("reading the version of the log"))
+
+        // A segment that is shorter than its header has never held an entry.
+        let mut header = [0; SHARED_LOG_HEADER.len()];
+        let read = File::open(path)?.read_exact(&mut header);
+        if read.is_ok() && header == *SHARED_LOG_HEADER {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Moves the data of a stopped server to a new directory inside the data directory, and returns
@@ -78,10 +82,12 @@ async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
     if !is_interrupted {
         directory.finish_moves().await?;
     }
+
     let has_stores = directory.has(LOG).await? || directory.has(SNAPSHOTS).await?;
     if !is_interrupted && !has_stores && !directory.has_old_data().await? {
         return Err(RecoveryError::Uninitialized);
     }
+
     let _locks = directory.lock_stores().await?;
     Ok(directory.archive_all().await?)
 }

@@ -19,17 +19,21 @@ impl StoppedServer {
     /// Returns [`RecoveryError::HasMajority`] in this case.
     pub fn ensure_majority_lost(&self) -> Result<(), RecoveryError> {
         let Some(servers) = &self.servers else { return Ok(()) };
-        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some()
-            // An operator may notice only after a recovery that it needed a bump.
-            || self.bump != Bump::default() && self.others().next().is_none();
+
+        // An operator may notice only after a recovery that it needed a bump. The replica is then
+        // the only member.
+        let is_late_bump = self.bump != Bump::default() && self.others().next().is_none();
+        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some() || is_late_bump;
+
         let can_continue = |id| {
-            let member = self.membership.by_raft_id(id);
-            let is_left = member.is_some_and(|member| servers.contains(&member.address));
-            is_left && !(is_stuck && id == self.identity.node.to_raft())
+            if is_stuck && id == self.identity.node.to_raft() {
+                return false;
+            }
+            self.membership.by_raft_id(id).is_some_and(|member| servers.contains(&member.address))
         };
-        match self.membership.has_majority(can_continue) {
-            true => Err(RecoveryError::HasMajority { group: self.identity.group }),
-            false => Ok(()),
+        if self.membership.has_majority(can_continue) {
+            return Err(RecoveryError::HasMajority { group: self.identity.group });
         }
+        Ok(())
     }
 }

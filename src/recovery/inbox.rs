@@ -40,9 +40,8 @@ pub(super) fn request_read(
     identity: Identity,
     address: &str,
     to: &Member,
-    (incarnation, number): (u64, u64),
+    id: RequestId,
 ) {
-    let id = RequestId { origin: identity.node, incarnation, number };
     let body = RequestBody::ReadIndex;
     let request = Request { id, hops: 1, term: 0, timeout_ms: TIMEOUT_MS, body };
     let message = Message {
@@ -53,6 +52,7 @@ pub(super) fn request_read(
         to: Some(to.id),
         body: MessageBody::Request(request),
     };
+
     // A member that cannot be reached knows no leader for this purpose.
     let _ = transport.send(&Peer { id: Some(to.id), address: to.address.clone() }, message);
 }
@@ -69,8 +69,10 @@ impl Inbox for ResponseInbox {
             && matches!(response.result, Ok(Reply::ReadAt { .. }))
         {
             let sender = lock(&self.leader).take();
-            // The caller may have reached its timeout.
-            let _ = sender.map(|sender| sender.send((message.from, message.from_address)));
+            if let Some(sender) = sender {
+                // The caller may have reached its timeout.
+                let _ = sender.send((message.from, message.from_address));
+            }
         }
     }
 
@@ -81,10 +83,7 @@ impl Inbox for ResponseInbox {
     }
 
     fn accepts(&self, cluster: ClusterId, _: NodeId) -> Admission {
-        match cluster == self.identity.cluster {
-            true => Admission::Accepted,
-            false => Admission::Rejected,
-        }
+        if cluster == self.identity.cluster { Admission::Accepted } else { Admission::Rejected }
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}

@@ -76,36 +76,50 @@ pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster
     Ok(stored.map(|stored| stored.cluster))
 }
 
+/// Moves the stores of a removed server to [`REPLACED`], so that it can join under a new id. That
+/// directory may still have old data from an earlier call.
 async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
     // A server that has detected data loss may have the only copy of a committed command, and
     // rejoining would eventually delete that copy.
     if directory.is_protected().await? {
         return Err(RecoveryError::Kept);
     }
+
+    // Without a log of a member, there is nothing to move. That is a success only if an earlier
+    // call has moved the data.
     directory.finish_moves().await?;
     let former = former_cluster(directory).await?;
+    let nothing_to_move = if former.is_some() { Ok(()) } else { Err(RecoveryError::Uninitialized) };
     if !directory.has(LOG).await? {
-        return former.map(drop).ok_or(RecoveryError::Uninitialized);
+        return nothing_to_move;
     }
+
     let current = LogSummary::read(directory.files(LOG)?).await?;
     let _locks = directory.lock_stores().await?;
     let Some(current) = current else {
         // The log belongs to no cluster. Change nothing: the snapshots may be the only data left.
-        return former.map(drop).ok_or(RecoveryError::Uninitialized);
+        return nothing_to_move;
     };
-    let is_same_group = former.is_some_and(|old| old.id == current.cluster.id) && !current.is_host;
-    match is_same_group {
-        // The server was removed again before it caught up. Its new log may lack commands of which
-        // the old data is the last copy, so keep the old data.
-        true if !current.has_caught_up => return Ok(directory.discard_stores().await?),
+
+    // Decide what happens to the old data of an earlier call.
+    let is_same_cluster = former.is_some_and(|former| former.id == current.cluster.id);
+    if is_same_cluster && !current.is_host {
+        if !current.has_caught_up {
+            // The server was removed again before it caught up. Its new log may lack commands of
+            // which the old data is the last copy, so keep the old data.
+            directory.discard_stores().await?;
+            return Ok(());
+        }
         // The new log has caught up, so it supersedes the old data.
-        true => directory.delete_old_data().await?,
+        directory.delete_old_data().await?;
+    } else if directory.has(REPLACED).await? {
         // Nothing proves that the old data is superseded: it is from another cluster, or from a
         // host, whose catalog log does not show whether each group has caught up.
-        false if directory.has(REPLACED).await? => directory.archive_old_data().await?,
-        false => {}
+        directory.archive_old_data().await?;
     }
-    Ok(directory.move_stores_aside().await?)
+
+    directory.move_stores_aside().await?;
+    Ok(())
 }
 
 /// What the log of a stopped server records about its cluster and its own membership.
@@ -119,18 +133,21 @@ struct LogSummary {
 }
 
 impl LogSummary {
-    /// Returns `None` if the server was never part of a cluster.
+    /// Reads the log in `files`. Returns `None` if the server was never part of a cluster.
     async fn read(files: Arc<dyn Files>) -> Result<Option<Self>, StorageError> {
-        if files.list().await.map_err(StorageError::io("listing the log"))?.is_empty() {
+        let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
+        if listed.is_empty() {
             // Opening a store in an empty directory would create a log.
             return Ok(None);
         }
+
         let location = format!("{files:?}");
         let RecoveredLog { mut recovered, is_host } = recover(files).await?;
         format_0::convert(&mut recovered);
-        let Some(identity) = recovered.identity.filter(|known| !known.cluster.is_nil()) else {
+        let Some(identity) = recovered.identity.filter(|stored| !stored.cluster.is_nil()) else {
             return Ok(None);
         };
+
         let corrupt = |reason| StorageError::Corrupt { location, offset: 0, reason };
         let membership = membership_at(&recovered, u64::MAX).map_err(corrupt)?;
         let has_caught_up =

@@ -33,12 +33,14 @@ impl StoppedLog {
     ) -> Result<(), RecoveryError> {
         match self {
             Self::Custom(mut log) => {
+                // A custom store writes only a single batch atomically.
                 let mut entries = end.read_all(MAX_CUSTOM_BYTES).await?;
                 entries.extend(last.entries);
                 Ok(log.write(WriteBatch { entries, ..last }).await?)
             }
             #[cfg(feature = "storage-file")]
             Self::Files(log) => {
+                // The batches go to new segments, which join the log only at the commit.
                 let mut writer = log.replace_end();
                 let written = async {
                     while let Some(entries) = end.next().await? {
@@ -46,6 +48,7 @@ impl StoppedLog {
                     }
                     writer.write(&last).await
                 };
+
                 if let Err(error) = written.await {
                     writer.discard().await;
                     return Err(error.into());
@@ -70,25 +73,28 @@ impl LogEnd {
         if self.rest.is_empty() {
             return Ok(None);
         }
+
         let entries = self.reader.read(self.rest.clone(), READ_BYTES).await?;
         let Some(last) = entries.last() else {
             let reason = format!("entry {} is missing", self.rest.start);
             return Err(StorageError::Corrupt { location: "the log".into(), offset: 0, reason });
         };
+
         self.rest.start = last.log_id.index + 1;
         Ok(Some(entries.into_iter().map(|entry| self.skipped.replace(entry)).collect()))
     }
 
     async fn read_all(&mut self, limit: u64) -> Result<Vec<Entry>, RecoveryError> {
-        let (mut all, mut bytes) = (Vec::new(), 0);
+        let mut all_entries = Vec::new();
+        let mut bytes = 0;
         while let Some(entries) = self.next().await? {
             bytes += entries.iter().map(|entry| entry.encoded_len() as u64).sum::<u64>();
             if bytes > limit {
                 return Err(RecoveryError::TooLarge { limit });
             }
-            all.extend(entries);
+            all_entries.extend(entries);
         }
-        Ok(all)
+        Ok(all_entries)
     }
 }
 

@@ -66,7 +66,7 @@ use crate::storage::{
     Entry, HardState, Identity, LogStore, Recovered, SnapshotMeta, SnapshotStore, StorageError,
     WriteBatch,
 };
-use crate::transport::Bound;
+use crate::transport::{Bound, RequestId};
 
 /// The data of a server that is not running.
 pub struct StoppedServer {
@@ -178,6 +178,7 @@ impl StoppedServer {
         Self::read(StoppedLog::Custom(log), snapshots).await
     }
 
+    /// Recovers the log, and finds the identity, the membership and the witness of the server.
     async fn read(
         mut log: StoppedLog,
         snapshots: Arc<dyn SnapshotStore>,
@@ -185,25 +186,37 @@ impl StoppedServer {
         let mut recovered = log.store().recover().await?;
         format_0::convert(&mut recovered);
         let snapshots = format_0::adapt_snapshots(snapshots);
-        let identity = recovered.identity.filter(|identity| !identity.cluster.is_nil());
-        let identity = identity.ok_or(RecoveryError::Uninitialized)?;
+
+        let identity = match recovered.identity {
+            Some(identity) if !identity.cluster.is_nil() => identity,
+            _ => return Err(RecoveryError::Uninitialized),
+        };
+
+        // A recovery treats the whole log as committed, so it uses the last membership.
         let membership =
             membership_at(&recovered, u64::MAX).map_err(RecoveryError::Inconsistent)?;
-        let (log, skipped) = (Mutex::new(log), Skipped::new(membership.positions()));
-        // A removal that is not known to be committed may not be in force on the other server.
+        let skipped = Skipped::new(membership.positions());
+
+        // If the removal of the witness is not known to be committed, the other server may still
+        // use the witness.
         let committed = membership_at(&recovered, recovered.hard_state.commit());
-        let witness = membership.witness().or_else(|| committed.ok()?.witness());
-        let (servers, bump) = (None, Bump::default());
+        let mut witness = membership.witness();
+        if witness.is_none()
+            && let Ok(committed) = committed
+        {
+            witness = committed.witness();
+        }
+
         Ok(Self {
-            log,
+            log: Mutex::new(log),
             snapshots,
             identity,
             recovered,
             membership,
             skipped,
-            bump,
+            bump: Bump::default(),
             witness,
-            servers,
+            servers: None,
         })
     }
 
@@ -256,8 +269,12 @@ impl StoppedServer {
     pub fn data_loss(&self) -> Option<String> {
         let state = self.recovered.hard_state;
         let loss = DataLoss::stored_in(state)?;
-        let text = loss.describe(state.term, self.id().to_raft(), &self.membership);
-        Some(text + if self.servers.is_some() { loss.advice_for_host() } else { "" })
+
+        let mut text = loss.describe(state.term, self.id().to_raft(), &self.membership);
+        if self.servers.is_some() {
+            text.push_str(loss.advice_for_host());
+        }
+        Some(text)
     }
 
     /// Returns the snapshots, newest first.
@@ -285,8 +302,13 @@ impl StoppedServer {
     pub async fn check_snapshot(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
         let mut reader = self.snapshots.open(meta, 0).await?;
         let mut buffer = vec![0; 64 << 10];
-        while reader.read(&mut buffer).await.map_err(StorageError::io("reading a snapshot"))? > 0 {}
-        Ok(())
+        loop {
+            let len =
+                reader.read(&mut buffer).await.map_err(StorageError::io("reading a snapshot"))?;
+            if len == 0 {
+                return Ok(());
+            }
+        }
     }
 
     /// Asks the other members for a leader, in the name of this server. Returns the server that has
@@ -301,19 +323,23 @@ impl StoppedServer {
         timeout: Duration,
     ) -> Option<Member> {
         let deadline = runtime.now() + timeout.min(LONGEST);
-        let (responses, mut leader) = ResponseInbox::new(self.identity);
+        let (responses, mut first_response) = ResponseInbox::new(self.identity);
         bound.transport.attach(responses);
-        let (incarnation, mut found) = (runtime.random(), None);
-        // A request may be lost, or arrive during an election.
+
+        // Only a leader with a quorum can serve a read. Repeat the request until the deadline,
+        // because it may be lost, or arrive during an election.
+        let incarnation = runtime.random();
+        let mut leader = None;
         for number in 0.. {
+            let id = RequestId { origin: self.identity.node, incarnation, number };
             for member in self.others() {
-                let (transport, address) = (&*bound.transport, &bound.address);
-                let id = (incarnation, number);
-                inbox::request_read(transport, self.identity, address, member, id);
+                inbox::request_read(&*bound.transport, self.identity, &bound.address, member, id);
             }
-            let retry = runtime.timer((runtime.now() + RETRY_AFTER).min(deadline));
-            if let Either::Left((leader, _)) = select(&mut leader, retry).await {
-                found = leader.ok();
+
+            let retry_at = (runtime.now() + RETRY_AFTER).min(deadline);
+            let retry = runtime.timer(retry_at);
+            if let Either::Left((response, _)) = select(&mut first_response, retry).await {
+                leader = response.ok();
                 break;
             }
             if runtime.now() >= deadline {
@@ -321,9 +347,13 @@ impl StoppedServer {
             }
         }
         bound.transport.detach(self.identity.group).await;
-        let (id, address) = found?;
-        let known = self.membership.member(id).cloned();
-        Some(known.unwrap_or_else(|| Member::voter(id, &*address)))
+
+        // The stored membership lacks a leader that has joined since this server stopped.
+        let (id, address) = leader?;
+        match self.membership.member(id) {
+            Some(member) => Some(member.clone()),
+            None => Some(Member::voter(id, &*address)),
+        }
     }
 
     /// Returns the other members.
@@ -357,14 +387,20 @@ impl StoppedServer {
                 reason: "call `retire_witness` first".to_owned(),
             });
         }
-        let cluster = if self.servers.is_some() { self.identity.cluster } else { cluster };
+
+        // In a new term, remove all other members. The empty entries of a bump come first, because
+        // the state machine also sees the positions of the removals.
         let id = self.identity.node;
         let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
-        // They come first, because the state machine also sees the positions of the removals.
         let mut entries = self.empty_entries(term);
-        let last = self.recovered.last.index + entries.len() as u64;
-        let removals = removals(self.membership, id, last, term);
-        entries.extend(removals.map_err(|_| RecoveryError::NotMember { id })?);
+        let bump_end = self.recovered.last.index + entries.len() as u64;
+        let changes = removals(self.membership, id, bump_end, term)
+            .map_err(|_| RecoveryError::NotMember { id })?;
+        entries.extend(changes);
+
+        // The same batch sets the id of the cluster, and commits the whole log.
+        let is_group_of_host = self.servers.is_some();
+        let cluster = if is_group_of_host { self.identity.cluster } else { cluster };
         let last = entries.last().map_or(self.recovered.last, Entry::log_id);
         let batch = WriteBatch {
             identity: Some(Identity { cluster, ..self.identity }),
@@ -373,9 +409,15 @@ impl StoppedServer {
             sync: true,
             ..WriteBatch::default()
         };
+
         let mut log = self.log.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let Some(first) = self.skipped.first() else { return Ok(log.store().write(batch).await?) };
-        let rest = first.0..self.recovered.last.index + 1;
+        let Some(EntryIndex(first_skipped)) = self.skipped.first() else {
+            log.store().write(batch).await?;
+            return Ok(());
+        };
+
+        // To drop the skipped commands, rewrite the log from the first of them on.
+        let rest = first_skipped..self.recovered.last.index + 1;
         let end = LogEnd { reader: log.store().reader(), rest, skipped: self.skipped };
         log.replace_end(end, batch).await
     }
@@ -390,42 +432,67 @@ impl StoppedServer {
 /// These are ordinary changes. The state machine need not be loaded for them, the engine needs no
 /// special case, and the removed ids cannot return.
 fn removals(
-    mut membership: Membership,
+    membership: Membership,
     id: NodeId,
     last: u64,
     term: u64,
 ) -> Result<Vec<Entry>, MembershipError> {
-    let mut entries = Vec::new();
-    let mut append = |membership: &Membership, record: Option<ChangeRecord>| {
-        let index = last + 1 + entries.len() as u64;
+    let mut changes = PlannedChanges { membership, term, last_index: last, entries: Vec::new() };
+
+    // Finish a change that is in progress. An entry without a record leaves joint consensus.
+    if changes.membership.is_joint() {
+        changes.append(None);
+    }
+
+    // Remove the witness and its slot, so that the new cluster gets a witness like any other one.
+    if let Some(record) = changes.membership.plan(&Change::RemoveWitness)? {
+        changes.append(Some(record));
+    }
+    if changes.membership.witness_slot.is_some() {
+        let record = changes.membership.plan_without_witness_slot()?;
+        changes.append(record);
+    }
+
+    // This server must be a voter before the other voters can leave.
+    if changes.membership.member(id).is_some_and(|member| member.role == Role::Learner) {
+        let record = changes.membership.plan(&Change::Promote(id))?;
+        changes.append(record);
+    }
+
+    let members: Vec<NodeId> = changes.membership.members().map(|member| member.id).collect();
+    for member in members {
+        if member != id {
+            let record = changes.membership.plan(&Change::Remove(member))?;
+            changes.append(record);
+        }
+    }
+
+    if changes.membership.member(id).is_none() {
+        return Err(MembershipError::NotFound { id });
+    }
+    Ok(changes.entries)
+}
+
+/// Membership changes that a recovery will append to the log.
+struct PlannedChanges {
+    /// The membership after all `entries`.
+    membership: Membership,
+    term: u64,
+    /// The index of the entry that the next change follows.
+    last_index: u64,
+    entries: Vec<Entry>,
+}
+
+impl PlannedChanges {
+    /// Adds an entry with a change that was planned on the current membership, and applies it.
+    fn append(&mut self, record: Option<ChangeRecord>) {
+        self.last_index += 1;
+        let log_id = LogId { term: self.term, index: self.last_index };
         let data = record.as_ref().map(ChangeRecord::encode).unwrap_or_default();
-        entries.push(Entry::change(LogId { term, index }, &data));
-        membership.after(record.as_ref(), index).expect("the change was planned on this membership")
-    };
-    if membership.is_joint() {
-        membership = append(&membership, None);
-    }
-    if let Some(record) = membership.plan(&Change::RemoveWitness)? {
-        membership = append(&membership, Some(record));
-    }
-    if membership.witness_slot.is_some() {
-        // The new cluster gets a witness like any other one.
-        let record = membership.plan_without_witness_slot()?;
-        membership = append(&membership, record);
-    }
-    if membership.member(id).is_some_and(|member| member.role == Role::Learner) {
-        let record = membership.plan(&Change::Promote(id))?;
-        membership = append(&membership, record);
-    }
-    let others: Vec<NodeId> =
-        membership.members().map(|member| member.id).filter(|other| *other != id).collect();
-    for other in others {
-        let record = membership.plan(&Change::Remove(other))?;
-        membership = append(&membership, record);
-    }
-    match membership.member(id) {
-        Some(_) => Ok(entries),
-        None => Err(MembershipError::NotFound { id }),
+        self.entries.push(Entry::change(log_id, &data));
+
+        let after = self.membership.after(record.as_ref(), log_id.index);
+        self.membership = after.expect("the change was planned on this membership");
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Bump;
-use super::restore::restore_after;
+use super::restore::{RANDOM_ID_BIT, restore_after};
 use super::witness::{open_store, write_final_record};
 use crate::backup::RestoreError;
 use crate::common::id::{ClusterId, NodeId, RaftId};
@@ -99,24 +99,36 @@ impl OldWitness {
         self.restore(backup, log, snapshots).await
     }
 
-    /// Writes the final records. `servers` are those of the backup.
+    /// Writes a final record to each witness object of the old cluster, and returns the names of
+    /// these objects. `servers` are the members that the backup names.
     async fn retire(&self, servers: Vec<NodeId>) -> Result<Vec<String>, String> {
         let store = open_store(self.runtime.clone(), self.store.clone());
-        let (mut objects, clusters) = match &self.object {
+
+        // Identify the old cluster by the name of its object, or else by its servers.
+        let mut objects = Vec::new();
+        let clusters = match &self.object {
             Some(name) => {
                 let id = parse(name).ok_or_else(|| format!("{name:?} is no name of a witness"))?;
-                // Fails in a wrong store before anything is written there.
+                // If this is the wrong store, the read fails before anything is written there.
                 store.read(id).await.map_err(|problem| format!("{name}: {}", problem.reason()))?;
-                (vec![id], vec![id.cluster])
+                objects.push(id);
+                vec![id.cluster]
             }
-            None => (Vec::new(), self.clusters_of(&store, &servers).await?),
+            None => self.clusters_of(&store, &servers).await?,
         };
-        // The server that was off may use a newer or an older witness than the one that was found.
+
+        // Add all other objects of that cluster. A server that was off may use a newer or an older
+        // witness than the one that was found.
         for id in self.listed().filter(|id| clusters.contains(&id.cluster)) {
-            if !objects.contains(&id) && read_listed(&store, id).await?.is_some() {
+            if objects.contains(&id) {
+                continue;
+            }
+            let record = read_listed(&store, id).await?;
+            if record.is_some() {
                 objects.push(id);
             }
         }
+
         for id in &objects {
             let written = write_final_record(&store, *id, |_, _| ()).await;
             written.map_err(|reason| format!("{}: {reason}", id.name()))?;
@@ -132,21 +144,22 @@ impl OldWitness {
     ) -> Result<Vec<ClusterId>, String> {
         // Only random ids, which have the highest bit, identify a server. Two clusters with the
         // configured ids 1 and 2 may share a store, and a final record would stop the wrong one.
-        let ids: Vec<u64> =
-            servers.iter().map(|id| id.raft_id()).filter(|id| id >> 63 == 1).collect();
+        let random_ids: Vec<u64> =
+            servers.iter().map(|id| id.raft_id()).filter(|id| id & RANDOM_ID_BIT != 0).collect();
+
         let mut clusters = Vec::new();
         for id in self.listed() {
             let record = read_listed(store, id).await?;
-            clusters.extend(
-                record
-                    .filter(|one| one.server.is_some_and(|server| ids.contains(&server.0)))
-                    .map(|_| id.cluster),
-            );
+            let server = record.and_then(|record| record.server);
+            if server.is_some_and(|server| random_ids.contains(&server.0)) {
+                clusters.push(id.cluster);
+            }
         }
-        match clusters.is_empty() {
-            true => Err("the name of its object is unknown, and must be given".to_owned()),
-            false => Ok(clusters),
+
+        if clusters.is_empty() {
+            return Err("the name of its object is unknown, and must be given".to_owned());
         }
+        Ok(clusters)
     }
 
     fn listed(&self) -> impl Iterator<Item = ObjectId> {

@@ -97,7 +97,10 @@ pub(super) async fn open_stores(
     Ok((Box::new(log), Arc::new(snapshots)))
 }
 
-/// Restores a backup if `retire` succeeds, which receives the servers that the backup names.
+/// Writes a backup to empty stores, as the data of the only voter of a new cluster.
+///
+/// `retire` ends the old cluster, and receives the servers that the backup names. The new data
+/// takes effect only if `retire` succeeds, whose result is returned.
 pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>>(
     retire: impl FnOnce(Vec<NodeId>) -> F,
     bump: Bump,
@@ -106,39 +109,65 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     mut log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
 ) -> Result<T, RestoreError> {
-    if log.recover().await?.identity.is_some() || !snapshots.list().await?.is_empty() {
-        return Err(RestoreError::NotEmpty);
-    }
+    ensure_empty(&mut *log, &*snapshots).await?;
+
+    // The new log begins after the backup, and after the terms and positions to skip.
     let mut backup = ArchiveReader::new(backup).await?;
-    let (version, mut log_id) = (backup.version()?, backup.log_id());
+    let version = backup.version()?;
+    let mut log_id = backup.log_id();
     log_id.term = log_id.term.saturating_add(bump.terms);
     log_id.index = log_id.index.saturating_add(bump.positions);
-    let node = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
-    // The server sets its address and its name when it starts.
+
+    // The server gets a new id. It sets its address and its name when it starts.
+    let node = NodeId::from_random(runtime.random() | RANDOM_ID_BIT, runtime.random());
     let membership = Membership::first([Member::voter(node, "restored")]);
     let system = Membership { index: log_id.index, version, ..membership }.encode();
+
+    // Copy the state to a snapshot. Reading the backup to its end also verifies it.
     let meta = SnapshotMeta { log_id, system: system.clone(), size_bytes: 0 };
     let mut snapshot = snapshots.create(meta).await?;
     while let Some(bytes) = backup.next().await? {
         let written = snapshot.write_all(&bytes).await;
         written.map_err(StorageError::io("writing a snapshot"))?;
     }
-    // Earlier, a corrupt backup would end the old cluster without creating a new one. Later, a
-    // failure would leave a new cluster that can start while the old witness still votes.
+
+    // Retire the old cluster exactly here. Any earlier, a corrupt backup would end the old cluster
+    // without creating a new one. Any later, a failure would leave a new cluster that can start
+    // while the old witness still votes.
     let retired = retire(backup.servers()).await?;
     let meta = snapshot.commit().await?;
+
+    // This write creates the cluster: it stores the identity, and begins the log at the snapshot.
     let cluster = ClusterId::from_random(runtime.random(), runtime.random());
-    let written = log.write(WriteBatch {
+    let batch = WriteBatch {
         identity: Some(Identity { cluster, node, group: GroupId::default() }),
         reset_to: Some(Base { log_id, system }),
         hard_state: Some(HardState::new(log_id.term, None, log_id.index)),
         sync: true,
         ..WriteBatch::default()
-    });
-    if let Err(error) = written.await {
-        // Otherwise, the next attempt would find a snapshot.
+    };
+    if let Err(error) = log.write(batch).await {
+        // The next attempt needs empty stores again.
         snapshots.remove(&meta).await?;
         return Err(error.into());
     }
+
     Ok(retired)
 }
+
+/// Returns an error if one of the stores has data of a server.
+async fn ensure_empty(
+    log: &mut dyn LogStore,
+    snapshots: &dyn SnapshotStore,
+) -> Result<(), RestoreError> {
+    if log.recover().await?.identity.is_some() {
+        return Err(RestoreError::NotEmpty);
+    }
+    if !snapshots.list().await?.is_empty() {
+        return Err(RestoreError::NotEmpty);
+    }
+    Ok(())
+}
+
+/// The bit that is set in all ids of servers that kontiki has chosen at random.
+pub(super) const RANDOM_ID_BIT: u64 = 1 << 63;

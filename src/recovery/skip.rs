@@ -126,25 +126,36 @@ impl StoppedServer {
     /// See [`SkipError`].
     pub async fn skip(&mut self, at: LogId) -> Result<SkippedCommand, SkipError> {
         self.check_position(at).await?;
-        let (positions, last) = (self.positions(), self.last());
-        let index = positions.entry(at.index).0;
+
+        // Several commands can share an entry. Read the entry, and find the position in it.
+        let positions = self.positions();
+        let EntryIndex(index) = positions.entry(at.index);
         let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
         let reader = log.store().reader();
-        let rest = index..self.recovered.last.index + 1;
-        let read = reader.read(index..index + 1, 0).await?;
-        let contents = read.first().map(|entry| contents(entry, positions)).unwrap_or_default();
-        let content = contents.into_iter().find(|(position, _)| *position == at);
-        let (_, content) = content.ok_or(SkipError::Missing { at, last })?;
+        let entries = reader.read(index..index + 1, 0).await?;
+        let contents = match entries.first() {
+            Some(entry) => contents(entry, positions),
+            None => Vec::new(),
+        };
+        let Some((_, content)) = contents.into_iter().find(|(position, _)| *position == at) else {
+            return Err(SkipError::Missing { at, last: self.last() });
+        };
+
         let (kind, data) = match content {
             Content::Command(kind, data) => (kind, data),
             Content::Other(kind) => return Err(SkipError::NotCommand { at, kind }),
             Content::Skipped => return Err(SkipError::AlreadySkipped { at }),
         };
+
+        // Report later commands with the same content, because they may fail, too.
+        let rest = index..self.recovered.last.index + 1;
         let end = LogEnd { reader, rest, skipped: Skipped::new(positions) };
         let repetitions = match kind {
             SkippedKind::Restoration => Vec::new(),
             _ => repetitions(end, at, kind, &data).await?,
         };
+
+        // Only note the command here. `recover` changes the log.
         self.skipped.insert(at.index, kind);
         let is_committed = index <= self.recovered.hard_state.commit();
         Ok(SkippedCommand { log_id: at, kind, data, is_committed, repetitions })
@@ -152,17 +163,22 @@ impl StoppedServer {
 
     /// Returns an error unless the log contains this position and no snapshot includes it.
     async fn check_position(&self, at: LogId) -> Result<(), SkipError> {
-        let (base, last) = (self.base(), self.last());
+        let base = self.base();
+        let last = self.last();
         if at.index == 0 || at.index > last.index {
             return Err(SkipError::Missing { at, last });
         }
         if at.index <= base.index {
             return Err(SkipError::Applied { at, snapshot: base });
         }
-        let term = self.recovered.term_of(self.positions().entry(at.index).0);
-        if let Some(term) = term.filter(|term| *term != at.term) {
+
+        let EntryIndex(index) = self.positions().entry(at.index);
+        if let Some(term) = self.recovered.term_of(index)
+            && term != at.term
+        {
             return Err(SkipError::OtherTerm { at, found: LogId { term, ..at } });
         }
+
         match self.newest_snapshot().await?.map(|meta| meta.log_id) {
             Some(snapshot) if snapshot.index >= at.index => {
                 Err(SkipError::Applied { at, snapshot })
@@ -205,16 +221,33 @@ impl Content {
             kind => Self::command(kind, entry.data.clone()),
         }
     }
+
+    /// Returns whether this is another command with the same content as a skipped one.
+    fn repeats(&self, skipped_kind: SkippedKind, skipped_data: &Bytes) -> bool {
+        let Self::Command(kind, data) = self else { return false };
+        match kind {
+            SkippedKind::Restoration => false,
+            // A further attempt with the same id is the same command, and is skipped with it.
+            SkippedKind::Session(_) if *kind == skipped_kind => false,
+            SkippedKind::Application | SkippedKind::Session(_) => data == skipped_data,
+        }
+    }
 }
 
 /// Returns everything that an entry has, with the positions.
 pub(super) fn contents(entry: &Entry, positions: Positions) -> Vec<(LogId, Content)> {
     let last = positions.of_id(entry.log_id);
     let Some(batch) = Batch::of(entry, positions) else { return vec![(last, Content::of(entry))] };
-    let (kind, later) = (batch.kind, (0..batch.len() as u64).rev());
-    let commands = later.zip(batch.into_commands()).map(|(later, command)| {
-        let content = command.map_or(Content::Skipped, |data| Content::command(kind, data));
-        (LogId { index: last.index - later, ..last }, content)
+
+    // The last command of a batch has the position of the entry, and the others precede it.
+    let kind = batch.kind;
+    let distances = (0..batch.len() as u64).rev();
+    let commands = distances.zip(batch.into_commands()).map(|(distance, command)| {
+        let content = match command {
+            Some(data) => Content::command(kind, data),
+            None => Content::Skipped,
+        };
+        (LogId { index: last.index - distance, ..last }, content)
     });
     commands.collect()
 }
@@ -226,25 +259,25 @@ async fn repetitions(
     kind: SkippedKind,
     data: &Bytes,
 ) -> Result<Vec<LogId>, StorageError> {
-    let (mut found, positions) = (Vec::new(), end.skipped.positions);
+    let positions = end.skipped.positions;
+    let mut repetitions = Vec::new();
+
     while let Some(entries) = end.next().await? {
-        let all = entries.iter().flat_map(|entry| contents(entry, positions));
-        let later = all.filter(|(position, _)| position.index > at.index);
-        let same = later.filter(|(_, content)| match content {
-            Content::Command(SkippedKind::Restoration, _) => false,
-            Content::Command(other @ SkippedKind::Session(_), _) if *other == kind => false,
-            Content::Command(_, other) => other == data,
-            Content::Other(_) | Content::Skipped => false,
-        });
-        found.extend(same.map(|(position, _)| position));
-        if found.len() >= MAX_REPETITIONS {
-            found.truncate(MAX_REPETITIONS);
+        for (position, content) in entries.iter().flat_map(|entry| contents(entry, positions)) {
+            if position.index > at.index && content.repeats(kind, data) {
+                repetitions.push(position);
+            }
+        }
+        if repetitions.len() >= MAX_REPETITIONS {
+            repetitions.truncate(MAX_REPETITIONS);
             break;
         }
     }
-    Ok(found)
+
+    Ok(repetitions)
 }
 
+/// The commands that a recovery drops.
 #[derive(Debug)]
 pub(super) struct Skipped {
     positions: Positions,
@@ -277,31 +310,37 @@ impl Skipped {
         if self.commands.is_empty() {
             return entry;
         }
+
         let contents = contents(&entry, self.positions);
         let dropped: Vec<bool> = contents.iter().map(|content| self.drops(content)).collect();
         if !dropped.contains(&true) {
             return entry;
         }
+
+        // A dropped command leaves a placeholder, so that all other commands keep their positions.
         let data = match Batch::of(&entry, self.positions) {
             None => InternalEntry::skipped(),
             Some(batch) => {
                 let kind = batch.kind;
-                let kept = batch.into_commands().zip(dropped);
-                let kept: Vec<_> = kept.map(|(data, dropped)| data.filter(|_| !dropped)).collect();
+                let kept: Vec<_> = batch
+                    .into_commands()
+                    .zip(dropped)
+                    .map(|(command, is_dropped)| if is_dropped { None } else { command })
+                    .collect();
                 Batch::encode(kind, kept.iter().map(Option::as_ref))
             }
         };
         Entry { log_id: entry.log_id, kind: EntryKind::System, data }
     }
 
-    fn drops(&self, (at, content): &(LogId, Content)) -> bool {
-        let is_repeated = || match content {
-            Content::Command(SkippedKind::Session(id), _) => {
-                self.attempts.get(id).is_some_and(|first| *first <= at.index)
-            }
-            _ => false,
-        };
-        self.commands.contains(&at.index) || is_repeated()
+    /// Returns whether a command is skipped, or is a later attempt of a skipped command.
+    fn drops(&self, (position, content): &(LogId, Content)) -> bool {
+        if self.commands.contains(&position.index) {
+            return true;
+        }
+
+        let Content::Command(SkippedKind::Session(id), _) = content else { return false };
+        self.attempts.get(id).is_some_and(|first| *first <= position.index)
     }
 }
 

@@ -7,6 +7,7 @@ use super::skip::{Content, SkippedKind, contents};
 use super::{LogEnd, RecoveryError, Skipped, StoppedServer};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::common::position::EntryIndex;
 use crate::core::committed_membership;
 use crate::driver::read_sessions;
 use crate::membership::Membership;
@@ -20,24 +21,21 @@ impl StoppedServer {
         &mut self,
         machine: &mut dyn StateMachine,
     ) -> Result<(), RecoveryError> {
-        let (positions, snapshot) = (self.positions(), self.newest_snapshot().await?);
-        let mut applied = LogId::default();
-        if let Some(meta) = snapshot {
-            let mut state = self.snapshots.open(&meta, 0).await?;
-            read_sessions(&mut state).await.map_err(StorageError::io("reading a snapshot"))?;
-            machine.restore(&meta, state).await.map_err(unreadable)?;
-            applied = meta.log_id;
-        }
+        let applied = self.restore_snapshot(machine).await?;
         if applied.index < self.base().index {
             let reason = format!("there is no snapshot of {}, after which it begins", self.base());
             return Err(RecoveryError::Inconsistent(reason));
         }
+
+        // Read the log from the first entry after the snapshot on.
+        let positions = self.positions();
         let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let first = positions.entry(applied.index).next().0;
+        let EntryIndex(first) = positions.entry(applied.index).next();
         let rest = first..self.recovered.last.index + 1;
         let skipped = Skipped::new(positions);
         let mut end = LogEnd { reader: log.store().reader(), rest, skipped };
-        let mut attempts = BTreeSet::new();
+
+        let mut seen_ids = BTreeSet::new();
         while let Some(entries) = end.next().await? {
             let mut commands = Vec::new();
             for (log_id, content) in entries.iter().flat_map(|entry| contents(entry, positions)) {
@@ -46,14 +44,20 @@ impl StoppedServer {
                         let reason = format!("it contains a restored backup at {log_id}");
                         return Err(RecoveryError::Inconsistent(reason));
                     }
-                    // Only the first attempt has an effect.
-                    Content::Command(SkippedKind::Session(id), _) if !attempts.insert(id) => {}
+                    Content::Command(SkippedKind::Session(id), data) => {
+                        // A client may retry a command, but only the first attempt has an effect.
+                        let is_first_attempt = seen_ids.insert(id);
+                        if is_first_attempt {
+                            commands.push(Command { log_id, data });
+                        }
+                    }
                     Content::Command(_, data) => commands.push(Command { log_id, data }),
                     Content::Other(_) | Content::Skipped => {}
                 }
             }
             machine.apply_without_responses(commands).await.map_err(unreadable)?;
         }
+
         Ok(())
     }
 
@@ -62,6 +66,20 @@ impl StoppedServer {
         let snapshot = self.newest_snapshot().await?;
         let committed = committed_membership(&self.recovered, snapshot.as_ref());
         committed.map_err(RecoveryError::Inconsistent)
+    }
+
+    /// Restores the newest snapshot to `machine`. Returns its position, or zero if there is none.
+    async fn restore_snapshot(
+        &self,
+        machine: &mut dyn StateMachine,
+    ) -> Result<LogId, RecoveryError> {
+        let Some(meta) = self.newest_snapshot().await? else { return Ok(LogId::default()) };
+
+        // Skip the sessions, which precede the state.
+        let mut state = self.snapshots.open(&meta, 0).await?;
+        read_sessions(&mut state).await.map_err(StorageError::io("reading a snapshot"))?;
+        machine.restore(&meta, state).await.map_err(unreadable)?;
+        Ok(meta.log_id)
     }
 }
 

@@ -80,7 +80,9 @@ impl StoppedServer {
         witness: Arc<dyn Witness>,
     ) -> Result<Option<SystemTime>, RecoveryError> {
         let Some(id) = self.object_to_retire()? else { return Ok(None) };
-        let (store, mut alone_since) = (open_store(runtime, witness), None);
+        let store = open_store(runtime, witness);
+
+        let mut alone_since = None;
         let written = write_final_record(&store, id, |old, written_at| {
             match self.loss(old, written_at) {
                 RecoveryLoss::Alone { since } => alone_since = Some(since),
@@ -90,6 +92,7 @@ impl StoppedServer {
             }
         });
         written.await.map_err(|reason| RecoveryError::Witness { reason })?;
+
         self.witness = None;
         Ok(alone_since)
     }
@@ -100,8 +103,11 @@ impl StoppedServer {
         self.witness = None;
     }
 
+    /// Returns the object of the witness, if there is one. Fails if this server cannot be
+    /// recovered.
     fn object_to_retire(&self) -> Result<Option<ObjectId>, RecoveryError> {
         let Some(witness) = self.witness else { return Ok(None) };
+
         // A final record without a recovery would only stop the servers that are left.
         let recovery = removals(self.membership.clone(), self.id(), self.recovered.last.index, 1);
         recovery.map_err(|_| RecoveryError::NotMember { id: self.id() })?;
@@ -134,14 +140,22 @@ pub(super) async fn write_final_record(
     mut inspect: impl FnMut(&Record, u64),
 ) -> Result<(), String> {
     for _ in 0..MAX_ATTEMPTS {
-        let (old, written_at, tag) = store.read(id).await.map_err(|one| one.reason().to_owned())?;
+        let (old, written_at, tag) =
+            store.read(id).await.map_err(|problem| problem.reason().to_owned())?;
         inspect(&old, written_at);
-        let (number, nonce) = (old.number + 1, store.runtime.random());
-        let record = Record { number, nonce, server: None, is_solo: true, ..old };
-        if store.replace(id, Some(&tag), &record).await.map_err(|one| one.reason().to_owned())? {
+
+        // A final record is solo for no server, so it grants no vote.
+        let nonce = store.runtime.random();
+        let record = Record { number: old.number + 1, nonce, server: None, is_solo: true, ..old };
+        let is_replaced = store
+            .replace(id, Some(&tag), &record)
+            .await
+            .map_err(|problem| problem.reason().to_owned())?;
+        if is_replaced {
             return Ok(());
         }
     }
+
     Err("the store rejects all replacements".to_owned())
 }
 
