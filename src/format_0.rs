@@ -30,7 +30,8 @@ pub(crate) fn adapt(
     snapshots: Arc<dyn SnapshotStore>,
 ) -> (Box<dyn LogStore>, Arc<dyn SnapshotStore>) {
     let is_old = convert(recovered);
-    (if is_old { Box::new(ConvertedLog(log)) } else { log }, adapt_snapshots(snapshots))
+    let log = if is_old { Box::new(ConvertedLog(log)) } else { log };
+    (log, adapt_snapshots(snapshots))
 }
 
 /// Converts the data that a log has recovered. Returns whether any of it had version 0.
@@ -41,7 +42,10 @@ pub(crate) fn convert(recovered: &mut Recovered) -> bool {
         is_old = true;
     }
     for change in &mut recovered.changes {
-        is_old |= convert_entry(change);
+        let is_converted = convert_entry(change);
+        if is_converted {
+            is_old = true;
+        }
     }
     is_old
 }
@@ -125,26 +129,33 @@ impl SnapshotStore for Snapshots {
     }
 
     async fn list(&self) -> Result<Vec<SnapshotMeta>, StorageError> {
-        let mut all = self.store.list().await?;
+        let mut snapshots = self.store.list().await?;
         let mut old = Vec::new();
-        for meta in &mut all {
+        for meta in &mut snapshots {
             if let Some(converted) = convert_meta(meta) {
-                old.push(std::mem::replace(meta, converted));
+                let stored = std::mem::replace(meta, converted);
+                old.push(stored);
             }
         }
         *lock(&self.old) = old;
-        Ok(all)
+        Ok(snapshots)
     }
 
     async fn open(&self, meta: &SnapshotMeta, from: u64) -> Result<ByteReader, StorageError> {
         let Some(old) = self.find_old(meta) else { return self.store.open(meta, from).await };
-        let sessions = &NO_SESSIONS[usize::try_from(from).unwrap_or(usize::MAX).min(8)..];
-        match self.store.open(&old, from.saturating_sub(8)).await {
+
+        // The current version begins with sessions, so put empty ones before the stored state.
+        let sessions_from = usize::try_from(from).unwrap_or(usize::MAX).min(NO_SESSIONS.len());
+        let sessions = &NO_SESSIONS[sessions_from..];
+        let state_from = from.saturating_sub(NO_SESSIONS.len() as u64);
+
+        match self.store.open(&old, state_from).await {
+            Ok(state) => Ok(Box::pin(Cursor::new(sessions).chain(state))),
             // The leader has sent the same snapshot again, in the current version.
             Err(StorageError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
                 self.store.open(meta, from).await
             }
-            state => Ok(Box::pin(Cursor::new(sessions).chain(state?))),
+            Err(error) => Err(error),
         }
     }
 
@@ -170,8 +181,10 @@ fn convert_meta(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
 
 /// Converts a membership change of version 0. Returns whether the entry is one.
 fn convert_entry(entry: &mut Entry) -> bool {
-    let converted = if entry.is_change() { convert_record(&entry.data) } else { None };
-    let Some(record) = converted else { return false };
+    if !entry.is_change() {
+        return false;
+    }
+    let Some(record) = convert_record(&entry.data) else { return false };
     entry.data = record;
     true
 }
@@ -183,10 +196,11 @@ fn convert_record(record: &Bytes) -> Option<Bytes> {
     if ChangeRecord::decode(record.clone()).is_ok() {
         return None;
     }
+
     let count = *record.first()?;
-    let after = 1 + usize::from(count) * STEP_BYTES;
-    let steps = record.get(1..after)?;
-    let membership = convert_membership(&record.slice(after..))?;
+    let steps_end = 1 + usize::from(count) * STEP_BYTES;
+    let steps = record.get(1..steps_end)?;
+    let membership = convert_membership(&record.slice(steps_end..))?;
     Some([&u32::from(count).to_le_bytes()[..], steps, &membership].concat().into())
 }
 
@@ -201,23 +215,29 @@ fn convert_membership(membership: &Bytes) -> Option<Bytes> {
     }
 }
 
+/// Decodes a membership of version 0. Returns `None` if the bytes are not a valid one.
 fn decode(mut bytes: Bytes) -> Option<Membership> {
     read_version(&mut bytes, MARK).ok()?;
     let mut membership = Membership { index: read(&mut bytes).ok()?, ..Membership::first([]) };
+
     for group in [&mut membership.members, &mut membership.outgoing] {
-        for _ in 0..read::<u32>(&mut bytes).ok()? {
+        let count: u32 = read(&mut bytes).ok()?;
+        for _ in 0..count {
             let (id, role) = read(&mut bytes).ok()?;
             let (name, address): (String, String) = read(&mut bytes).ok()?;
             group.insert(id, Member { role, ..Member::voter(id, address).with_name(name) });
         }
     }
+
     let (staging, removed): (Vec<NodeId>, Vec<u64>) = read(&mut bytes).ok()?;
     let tombstone = |id| Tombstone { id: RaftId(id), index: UNKNOWN_INDEX, by_autopilot: false };
     membership.staging.extend(staging);
     membership.tombstones.extend(removed.into_iter().map(tombstone));
+
     (bytes.is_empty() && membership.is_valid()).then_some(membership)
 }
 
+/// Encodes a membership in version 0.
 fn encode(membership: &Membership) -> Bytes {
     let mut out = Encoder::default();
     out.put(&MARK).put(&membership.index);

@@ -20,45 +20,29 @@ use crate::membership::Membership;
 use crate::runtime::{ByteReader, yield_now};
 use crate::storage::SnapshotMeta;
 
-/// Writes the snapshot `meta` with the state `from`.
+/// Writes an archive of the snapshot `meta`, whose state is read from `from`.
 pub(crate) async fn write(
     meta: &SnapshotMeta,
     mut from: ByteReader,
     now: SystemTime,
     to: &mut (dyn AsyncWrite + Send + Unpin),
 ) -> io::Result<()> {
+    // The description comes first. It has the format of Nomad's `meta.json`.
     let membership = Membership::decode(meta.system.clone()).map_err(io::Error::other)?;
-    let chunks = meta.size_bytes.div_ceil(CHUNK_BYTES as u64);
-    let size = 1 + chunks * CHUNK_HEAD as u64 + meta.size_bytes;
-    let description = Description::new(meta.log_id, &membership, size, now);
-    let mut text = serde_json::to_vec(&description)?;
-    text.push(b'\n');
-    let mut writer =
-        ArchiveWriter { gzip: GzEncoder::new(Vec::new(), Compression::fast()), to, now };
-    let mut sums = writer.file(META, &text).await?;
+    let description =
+        Description::new(meta.log_id, &membership, state_file_len(meta.size_bytes), now);
+    let mut json = serde_json::to_vec(&description)?;
+    json.push(b'\n');
 
-    writer.header(STATE, size).await?;
-    let mut hash = Sha256::new_with_prefix([EMPTY_MAP]);
-    writer.write(&[EMPTY_MAP]).await?;
-    let mut rest = meta.size_bytes;
-    while rest > 0 {
-        let len = rest.min(CHUNK_BYTES as u64);
-        rest -= len;
-        let len = u32::try_from(len).expect("a chunk is short");
-        let mut chunk = vec![RECORD_TYPE, BINARY];
-        chunk.extend(len.to_be_bytes());
-        chunk.resize(CHUNK_HEAD + len as usize, 0);
-        from.read_exact(&mut chunk[CHUNK_HEAD..]).await?;
-        hash.update(&chunk);
-        for part in chunk.chunks(COMPRESSED_AT_ONCE) {
-            writer.write(part).await?;
-            // Compression takes a while, so other tasks may run in between.
-            yield_now().await;
-        }
-    }
-    writer.pad(size).await?;
-    sums += &sum_line(hash, STATE);
+    // The last file lists the hashes of the other two.
+    let gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    let mut writer = ArchiveWriter { gzip, to, now };
+    let meta_sum = writer.file(META, &json).await?;
+    let state_sum = writer.state_file(&mut from, meta.size_bytes).await?;
+    let sums = meta_sum + &state_sum;
     writer.file(SUMS, sums.as_bytes()).await?;
+
+    // A tar file ends with two empty blocks.
     writer.write(&[0; 2 * BLOCK]).await?;
     let ArchiveWriter { gzip, to, .. } = writer;
     to.write_all(&gzip.finish()?).await?;
@@ -94,6 +78,34 @@ impl ArchiveWriter<'_> {
         self.write(&[0; BLOCK][..padding(len)]).await
     }
 
+    /// Writes `state.bin` with `state_len` bytes of `state`, and returns the line with its hash.
+    async fn state_file(&mut self, state: &mut ByteReader, state_len: u64) -> io::Result<String> {
+        let file_len = state_file_len(state_len);
+        self.header(STATE, file_len).await?;
+
+        // So that Nomad's tools can inspect the file, it consists of `MessagePack` values: an empty
+        // map, and then a byte string for each chunk of the state.
+        let mut hash = Sha256::new_with_prefix([EMPTY_MAP]);
+        self.write(&[EMPTY_MAP]).await?;
+
+        let mut remaining = state_len;
+        while remaining > 0 {
+            let len = remaining.min(CHUNK_BYTES as u64);
+            remaining -= len;
+            let chunk = read_chunk(state, len).await?;
+            hash.update(&chunk);
+
+            // Compression takes a while, so let other tasks run between the parts of a chunk.
+            for part in chunk.chunks(COMPRESSED_AT_ONCE) {
+                self.write(part).await?;
+                yield_now().await;
+            }
+        }
+
+        self.pad(file_len).await?;
+        Ok(sum_line(hash, STATE))
+    }
+
     /// Writes a short file, and returns the line with its hash.
     async fn file(&mut self, name: &str, content: &[u8]) -> io::Result<String> {
         self.header(name, content.len() as u64).await?;
@@ -101,6 +113,23 @@ impl ArchiveWriter<'_> {
         self.pad(content.len() as u64).await?;
         Ok(sum_line(Sha256::new_with_prefix(content), name))
     }
+}
+
+/// Reads `len` bytes of the state, and returns them as a record of `state.bin`.
+async fn read_chunk(state: &mut ByteReader, len: u64) -> io::Result<Vec<u8>> {
+    let len = u32::try_from(len).expect("a chunk is short");
+    let mut chunk = vec![RECORD_TYPE, BINARY];
+    chunk.extend(len.to_be_bytes());
+
+    chunk.resize(CHUNK_HEAD + len as usize, 0);
+    state.read_exact(&mut chunk[CHUNK_HEAD..]).await?;
+    Ok(chunk)
+}
+
+/// Returns the length of `state.bin`: one byte for the empty map, and the state in chunks.
+fn state_file_len(state_len: u64) -> u64 {
+    let chunks = state_len.div_ceil(CHUNK_BYTES as u64);
+    1 + chunks * CHUNK_HEAD as u64 + state_len
 }
 
 /// A backup that is being read.
@@ -123,6 +152,8 @@ impl ArchiveReader {
         let meta_sum = sum_line(Sha256::new_with_prefix(&text), META);
         let description: Description = serde_json::from_slice(&text)
             .map_err(|error| ArchiveError::invalid(format!("{META}: {error}")))?;
+
+        // The state must have the length that the description states, and begin with an empty map.
         let rest = input.header(STATE).await?;
         let mut reader = Self { input, description, meta_sum, hash: Sha256::new(), rest };
         if rest != reader.description.size || reader.state(1).await? != [EMPTY_MAP] {
@@ -153,6 +184,7 @@ impl ArchiveReader {
             self.check_sums().await?;
             return Ok(None);
         }
+
         let head = self.state(CHUNK_HEAD).await?;
         let len = u32::from_be_bytes([head[2], head[3], head[4], head[5]]) as usize;
         if head[..2] != [RECORD_TYPE, BINARY] || len > CHUNK_BYTES {
@@ -170,18 +202,21 @@ impl ArchiveReader {
         Ok(bytes)
     }
 
+    /// Reads the rest of the archive after the state, and verifies the hashes of both files.
     async fn check_sums(&mut self) -> Result<(), ArchiveError> {
         self.input.take(padding(self.description.size)).await?;
         let state_sum = sum_line(std::mem::take(&mut self.hash), STATE);
         let sums = self.input.file(SUMS).await?;
+
         // Nomad writes the lines in any order.
-        let mut found: Vec<&[u8]> = sums.split_inclusive(|byte| *byte == b'\n').collect();
+        let mut stored: Vec<&[u8]> = sums.split_inclusive(|byte| *byte == b'\n').collect();
         let mut expected = [self.meta_sum.as_bytes(), state_sum.as_bytes()];
-        found.sort_unstable();
+        stored.sort_unstable();
         expected.sort_unstable();
-        if found != expected {
+        if stored != expected {
             return Err(ArchiveError::invalid("a checksum does not match"));
         }
+
         self.input.finish().await
     }
 }
@@ -212,7 +247,7 @@ impl Decompressor {
         if header.path_bytes()[..] != *name.as_bytes() {
             return Err(ArchiveError::invalid(format!("{name} is missing")));
         }
-        header.entry_size().map_err(damaged)
+        header.entry_size().map_err(corrupt)
     }
 
     /// Reads the end of the archive, which contains only zeros.
@@ -223,7 +258,7 @@ impl Decompressor {
             }
             self.bytes.clear();
             if !self.read_more().await? {
-                return self.gzip.try_finish().map_err(damaged);
+                return self.gzip.try_finish().map_err(corrupt);
             }
         }
     }
@@ -244,15 +279,16 @@ impl Decompressor {
         // A short input limits the memory for data with a high compression ratio.
         let mut compressed = vec![0; READ_BYTES];
         let read = self.from.read(&mut compressed).await?;
-        self.gzip.write_all(&compressed[..read]).map_err(damaged)?;
-        self.gzip.flush().map_err(damaged)?;
+
+        self.gzip.write_all(&compressed[..read]).map_err(corrupt)?;
+        self.gzip.flush().map_err(corrupt)?;
         self.bytes.append(self.gzip.get_mut());
         yield_now().await;
         Ok(read > 0)
     }
 }
 
-fn damaged(error: io::Error) -> ArchiveError {
+fn corrupt(error: io::Error) -> ArchiveError {
     ArchiveError::invalid(error.to_string())
 }
 

@@ -39,11 +39,8 @@ impl GroupBackups {
     pub(crate) async fn open(files: Arc<dyn Files>) -> io::Result<Self> {
         let names = files.list().await?.into_iter().map(|(name, _)| name);
         let (lists, others): (Vec<_>, Vec<_>) = names.partition(|name| is_list(name));
-        let number = |name: &String| {
-            let number = name.strip_prefix("group-")?.strip_suffix(".tgz")?.parse::<u64>().ok();
-            number.filter(|number| file_name(GroupId(*number)) == *name)
-        };
-        Ok(Self { saved: others.iter().filter_map(number).collect(), files, lists })
+        let saved = others.iter().filter_map(|name| parse_file_name(name)).collect();
+        Ok(Self { files, saved, lists })
     }
 
     pub(crate) fn contains(&self, group: GroupId) -> bool {
@@ -58,6 +55,7 @@ impl GroupBackups {
     ) -> io::Result<()> {
         let groups = groups.into_iter().map(|(group, kind)| Listed { group: group.0, kind });
         let listed: Vec<Listed> = groups.collect();
+
         let mut file = self.create_file(format!("groups-{from}.json")).await?;
         let written = file.write_all(&serde_json::to_vec_pretty(&listed)?).await;
         file.finish(written).await
@@ -69,16 +67,17 @@ impl GroupBackups {
             let reason = "the directory contains no list of groups";
             return Err(io::Error::new(io::ErrorKind::NotFound, reason));
         }
-        let mut all = BTreeMap::new();
+
+        let mut groups = BTreeMap::new();
         for name in &self.lists {
             let mut text = Vec::new();
             self.read_file(name).await?.read_to_end(&mut text).await?;
             let listed: Vec<Listed> = serde_json::from_slice(&text).map_err(|error| {
                 io::Error::new(io::ErrorKind::InvalidData, format!("{name}: {error}"))
             })?;
-            all.extend(listed.into_iter().map(|listed| (GroupId(listed.group), listed.kind)));
+            groups.extend(listed.into_iter().map(|listed| (GroupId(listed.group), listed.kind)));
         }
-        Ok(all)
+        Ok(groups)
     }
 
     /// Creates the backup of a group.
@@ -100,10 +99,14 @@ impl GroupBackups {
     async fn read_file(&self, name: &str) -> io::Result<ByteReader> {
         let id = self.files.open(name, OpenMode::Read).await?;
         let file = OpenFile { files: Arc::clone(&self.files), id };
+
         let parts = stream::try_unfold((file, 0), |(file, at)| async move {
             let bytes = file.files.read(file.id, at, READ_BYTES).await?;
+            if bytes.is_empty() {
+                return Ok(None);
+            }
             let next = at + bytes.len() as u64;
-            Ok::<_, io::Error>((!bytes.is_empty()).then_some((bytes, (file, next))))
+            Ok::<_, io::Error>(Some((bytes, (file, next))))
         });
         Ok(Box::pin(Box::pin(parts).into_async_read()))
     }
@@ -123,12 +126,18 @@ impl NewFile {
     /// Commits the file if its content was `written`. After an error, removes it, because it may
     /// have filled the disk.
     pub(crate) async fn finish<E: From<io::Error>>(self, written: Result<(), E>) -> Result<(), E> {
-        let (files, name) = (Arc::clone(&self.file.files), unfinished(&self.name));
-        let result = async move {
-            written?;
-            Ok(self.commit().await?)
+        let files = Arc::clone(&self.file.files);
+        let name = unfinished(&self.name);
+
+        // Both cases close the file before it may be removed.
+        let result = match written {
+            Ok(()) => self.commit().await.map_err(E::from),
+            Err(error) => {
+                drop(self);
+                Err(error)
+            }
         };
-        let result = result.await;
+
         if result.is_err() {
             // If this fails too, the next attempt replaces the file.
             let _ = files.run(vec![FileOp::Remove { name }]).await;
@@ -139,8 +148,9 @@ impl NewFile {
     /// Makes the file durable, and gives it its name.
     async fn commit(mut self) -> io::Result<()> {
         self.flush().await?;
-        let (file, from) = (self.file.id, unfinished(&self.name));
-        let rename = FileOp::Rename { from, to: self.name };
+
+        let file = self.file.id;
+        let rename = FileOp::Rename { from: unfinished(&self.name), to: self.name };
         self.file.files.run(vec![FileOp::SyncData { file }, rename, FileOp::SyncDir]).await
     }
 }
@@ -152,7 +162,9 @@ impl AsyncWrite for NewFile {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         ready!(self.as_mut().poll_flush(cx))?;
-        let (file, at) = (Arc::clone(&self.file), self.at);
+
+        let file = Arc::clone(&self.file);
+        let at = self.at;
         let parts = vec![Bytes::copy_from_slice(bytes)];
         self.at += bytes.len() as u64;
         self.writing = Some(Box::pin(async move {
@@ -184,6 +196,12 @@ pub(crate) async fn remove_unfinished(files: &dyn Files) -> io::Result<()> {
 
 fn file_name(group: GroupId) -> String {
     format!("group-{group}.tgz")
+}
+
+/// Returns the number of the group whose backup has this [`file_name`].
+fn parse_file_name(name: &str) -> Option<u64> {
+    let number = name.strip_prefix("group-")?.strip_suffix(".tgz")?.parse().ok()?;
+    (file_name(GroupId(number)) == name).then_some(number)
 }
 
 fn is_list(name: &str) -> bool {

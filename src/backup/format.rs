@@ -55,13 +55,13 @@ impl Description {
     pub(super) fn new(log_id: LogId, membership: &Membership, size: u64, now: SystemTime) -> Self {
         let ms = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let servers = membership.members().map(|member| Server {
-            suffrage: u8::from(member.role == Role::Learner),
+            suffrage: if member.role == Role::Learner { NONVOTER } else { VOTER },
             id: member.id.to_string(),
             address: member.address.clone(),
         });
         let Version { kontiki, application } = membership.version().without_witness();
         Self {
-            version: 1,
+            version: FORMAT_VERSION,
             id: format!("{}-{}-{ms}", log_id.term, log_id.index),
             index: log_id.index,
             term: log_id.term,
@@ -84,6 +84,11 @@ impl Description {
     /// Returns the active versions, or `None` if this is no backup of a kontiki cluster.
     pub(super) fn active_version(&self) -> Option<Version> {
         let ActiveVersion { kontiki, application } = self.active_version?;
-        (self.version == 1).then_some(Version { kontiki, application })
+        (self.version == FORMAT_VERSION).then_some(Version { kontiki, application })
     }
 }
+
+const FORMAT_VERSION: u32 = 1;
+// Nomad's values for the suffrage of a server.
+const VOTER: u8 = 0;
+const NONVOTER: u8 = 1;

@@ -40,6 +40,7 @@ impl SharedFolder {
         Self { path: path.into(), threads: Arc::default() }
     }
 
+    /// Runs `work` on the object `name` in a new thread, because calls to a file server can hang.
     async fn run<T: Send + 'static>(
         &self,
         name: &str,
@@ -48,22 +49,28 @@ impl SharedFolder {
         check_name(name)?;
         let object =
             Object { folder: self.path.clone(), name: name.to_owned(), calls: Arc::new(Os) };
-        let (thread, (sender, result)) = (Arc::clone(&self.threads), oneshot::channel());
+
+        // Each thread holds a clone of `threads` while it works, so the clones count the threads.
+        let thread_token = Arc::clone(&self.threads);
+        let (sender, receiver) = oneshot::channel();
         let run = move || {
-            let done = work(&object);
-            drop(thread);
+            let result = work(&object);
+            drop(thread_token);
             // The caller may have been dropped.
-            drop(sender.send(done));
+            drop(sender.send(result));
         };
-        let done = match Arc::strong_count(&self.threads) > MAX_THREADS + 1 {
-            true => Err(io::Error::new(ErrorKind::TimedOut, "earlier operations hang")),
-            false => {
-                std::thread::Builder::new().name("kontiki-witness".to_owned()).spawn(run)?;
-                result.await.unwrap_or_else(|_| Err(io::Error::other("an operation has panicked")))
-            }
+
+        // The count also includes the reference in `self`.
+        let has_too_many_threads = Arc::strong_count(&self.threads) > MAX_THREADS + 1;
+        let result = if has_too_many_threads {
+            Err(io::Error::new(ErrorKind::TimedOut, "earlier operations hang"))
+        } else {
+            std::thread::Builder::new().name("kontiki-witness".to_owned()).spawn(run)?;
+            receiver.await.unwrap_or_else(|_| Err(io::Error::other("an operation has panicked")))
         };
+
         let path = self.path.display();
-        done.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
+        result.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
     }
 }
 
@@ -90,12 +97,13 @@ impl Object {
         for _ in 0..MAX_READS {
             let Some(number) = self.numbers()?.into_iter().max() else { return Ok(None) };
             let file = match File::open(self.file(number)) {
-                // It was replaced and deleted since.
+                // The file was replaced and deleted since.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 file => file?,
             };
             let mut content = Vec::new();
             file.take(MAX_OBJECT_BYTES as u64).read_to_end(&mut content)?;
+
             // The writer may have failed before its own fsync. A server that then reads its own
             // record commits alone, and a power failure of the file server must not undo that.
             self.sync_for_reader(number)?;
@@ -105,43 +113,58 @@ impl Object {
     }
 
     fn replace(&self, tag: Option<&str>, content: &[u8]) -> io::Result<bool> {
-        // An invented tag would otherwise create the newest file.
+        // Without this check, a caller with an invented tag would create the newest file.
         let newest = self.numbers()?.into_iter().max();
         if newest.map(|number| number.to_string()).as_deref() != tag {
             return Ok(false);
         }
-        let next = newest.unwrap_or_default().checked_add(1);
-        self.publish(next.ok_or_else(|| io::Error::other("no numbers are left"))?, content)
+
+        let Some(next) = newest.unwrap_or_default().checked_add(1) else {
+            return Err(io::Error::other("no numbers are left"));
+        };
+        self.publish(next, content)
     }
 
-    /// Creates the file with this number. Returns whether it is the newest one.
+    /// Durably creates the file with this number. Returns `false` if another client has created
+    /// this number or a higher one.
     fn publish(&self, number: u64, content: &[u8]) -> io::Result<bool> {
-        // A link is the same file, so a draft that is used again would change a published content.
+        // Write the content to a draft with a new name. A hard link is the same file, so a draft
+        // that is used again would change a published content.
         let random = RandomState::new().hash_one(std::process::id());
         let draft = self.folder.join(format!("{DRAFT}{random:016x}"));
         let mut file = File::create_new(&draft)?;
         let written = file.write_all(content).and_then(|()| self.calls.fsync(&file, &draft));
-        let created = file.metadata().and_then(|metadata| metadata.modified());
+        let server_time = file.metadata().and_then(|metadata| metadata.modified());
         drop(file);
+
+        // The hard link is the compare-and-swap: it fails if another client was faster.
         let linked = written.and_then(|()| self.link(&draft, number));
-        // A later replacement removes it.
+        // If the draft cannot be removed now, a later replacement removes it.
         let _ = fs::remove_file(&draft);
         match linked {
+            Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
-            linked => linked?,
+            Err(error) => return Err(error),
         }
+
+        // Local disks need the first fsync to make the new name durable, and SMB the second one.
         self.sync_directory()?;
         self.sync_file(number)?;
+
         // A client that was suspended can create a number that was deleted long ago.
         let numbers = self.numbers()?;
         if numbers.iter().max() != Some(&number) {
             return Ok(false);
         }
-        // Files that stay do no harm.
+
+        // Remove old contents and drafts. Errors are ignored, because files that stay do no harm.
         for old in numbers.into_iter().filter(|old| number - old > KEPT_FILES) {
             let _ = fs::remove_file(self.file(old));
         }
-        let _ = created.and_then(|now| remove_old_drafts(&self.folder, now));
+        if let Ok(now) = server_time {
+            let _ = remove_old_drafts(&self.folder, now);
+        }
+
         Ok(true)
     }
 
@@ -184,13 +207,18 @@ impl Object {
         self.calls.fsync(&self.calls.open_for_writing(&path)?, &path)
     }
 
+    /// Returns the numbers of all files of this object.
     fn numbers(&self) -> io::Result<Vec<u64>> {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             let name = entry?.file_name();
-            let rest = name.to_str().and_then(|name| name.strip_prefix(&self.name));
-            let number = rest.and_then(|rest| rest.strip_prefix('-'));
-            numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
+            if let Some(name) = name.to_str()
+                && let Some(rest) = name.strip_prefix(&self.name)
+                && let Some(digits) = rest.strip_prefix('-')
+                && let Ok(number) = digits.parse::<u64>()
+            {
+                numbers.push(number);
+            }
         }
         Ok(numbers)
     }
@@ -219,13 +247,16 @@ struct Os;
 
 impl SystemCalls for Os {}
 
-/// `now` is the time of the file server.
+/// Removes the drafts that are older than a day. `now` is the time of the file server.
 fn remove_old_drafts(folder: &Path, now: std::time::SystemTime) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(DRAFT)
-            && now.duration_since(entry.metadata()?.modified()?).is_ok_and(|age| age > DAY)
-        {
+        if !entry.file_name().to_string_lossy().starts_with(DRAFT) {
+            continue;
+        }
+
+        let modified = entry.metadata()?.modified()?;
+        if now.duration_since(modified).is_ok_and(|age| age > DAY) {
             fs::remove_file(entry.path())?;
         }
     }
