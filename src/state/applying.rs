@@ -45,6 +45,8 @@ impl Applying {
     pub(crate) async fn run<T>(self: &Arc<Self>, first: LogId, work: impl Future<Output = T>) -> T {
         self.is_exact.store(false, Ordering::Relaxed);
         self.set(first);
+
+        // Mark the thread during each poll, because the task may move between threads.
         let mut work = pin!(work);
         let run = poll_fn(|cx| {
             let _entered = enter(Some(Arc::clone(self)));
@@ -76,11 +78,19 @@ impl Applying {
     /// begins with the first call that finds it.
     pub(crate) fn stalled(&self, now: Instant, timeout: Duration) -> Option<Stall> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        *seen = self.current().map(|at| match *seen {
-            Some(stall) if stall.at == at => stall,
-            _ => Stall { at, since: now },
-        });
-        seen.filter(|stall| now.saturating_duration_since(stall.since) >= timeout)
+        let Some(command) = self.current() else {
+            *seen = None;
+            return None;
+        };
+
+        let stall = match *seen {
+            Some(stall) if stall.at == command => stall,
+            _ => Stall { at: command, since: now },
+        };
+        *seen = Some(stall);
+
+        let duration = now.saturating_duration_since(stall.since);
+        (duration >= timeout).then_some(stall)
     }
 
     /// Returns whether this thread applies a command of this node.
@@ -109,7 +119,10 @@ pub(crate) fn started(at: LogId) {
 /// Returns the time of the command that this thread applies.
 pub(super) fn time() -> Option<LogTime> {
     THREAD.with_borrow(|thread| {
-        let applying = thread.as_ref().filter(|one| one.has_time.load(Ordering::Relaxed))?;
+        let applying = thread.as_ref()?;
+        if !applying.has_time.load(Ordering::Relaxed) {
+            return None;
+        }
         Some(LogTime::from_nanos(applying.time.load(Ordering::Relaxed)))
     })
 }

@@ -29,16 +29,24 @@ impl Batch {
         kind: EntryKind,
         commands: impl ExactSizeIterator<Item = Option<&'a Bytes>> + Clone,
     ) -> Bytes {
-        let bytes: usize = commands.clone().flatten().map(Bytes::len).sum();
-        let lengths = commands.len() * LENGTH_BYTES;
-        let mut out = BytesMut::with_capacity(HEAD_BYTES + lengths + bytes);
-        let length = |len: usize| u32::try_from(len).expect("commands are limited to 1 GiB");
+        let command_bytes: usize = commands.clone().flatten().map(Bytes::len).sum();
+        let table_bytes = commands.len() * LENGTH_BYTES;
+        let mut out = BytesMut::with_capacity(HEAD_BYTES + table_bytes + command_bytes);
+        let to_u32 = |len: usize| u32::try_from(len).expect("commands are limited to 1 GiB");
+
+        // The header is followed by a table of the lengths, and then by the commands.
         out.put_slice(&[TYPE, kind as u8]);
-        out.put_u32_le(length(commands.len()));
+        out.put_u32_le(to_u32(commands.len()));
         for command in commands.clone() {
-            out.put_u32_le(command.map_or(DROPPED, |command| length(command.len())));
+            let length = match command {
+                Some(command) => to_u32(command.len()),
+                None => DROPPED,
+            };
+            out.put_u32_le(length);
         }
-        commands.flatten().for_each(|command| out.put_slice(command));
+        for command in commands.flatten() {
+            out.put_slice(command);
+        }
         out.freeze()
     }
 
@@ -46,15 +54,19 @@ impl Batch {
     /// because they would be copied.
     pub(crate) fn first_of(commands: &[Bytes], max_bytes: u64) -> usize {
         let mut bytes = HEAD_BYTES;
-        let fits = |command: &&Bytes| {
+        let mut count = 0;
+        for command in commands.iter().take(Positions::PER_ENTRY as usize) {
             bytes += LENGTH_BYTES + command.len();
-            command.len() < LONG_COMMAND_BYTES && bytes as u64 <= max_bytes
-        };
-        commands.iter().take(Positions::PER_ENTRY as usize).take_while(fits).count()
+            if command.len() >= LONG_COMMAND_BYTES || bytes as u64 > max_bytes {
+                break;
+            }
+            count += 1;
+        }
+        count
     }
 
-    /// Returns the commands of an entry, or `None` if it is no valid batch. Before the beginning of
-    /// batches, earlier releases would ignore it, so it has no effect.
+    /// Returns the commands of an entry, or `None` if it is no valid batch. A batch has no effect
+    /// at a position before batches were activated, because earlier releases would ignore it.
     pub(crate) fn of(entry: &Entry, positions: Positions) -> Option<Self> {
         let may_be_batch = positions.may_be_batch(EntryIndex(entry.log_id.index));
         if may_be_batch && entry.kind == EntryKind::System {
@@ -64,24 +76,34 @@ impl Batch {
         }
     }
 
-    /// Decodes the content of an internal entry.
+    /// Decodes the content of an internal entry. Returns `None` if it is no valid batch.
     pub(crate) fn decode(content: &Bytes) -> Option<Self> {
         if content.first() != Some(&TYPE) {
             return None;
         }
+
+        // The header has the kind and the number of the commands.
         let mut rest = content.slice(1..);
         let kind = EntryKind::proposed_from_byte(rest.try_get_u8().ok()?)?;
         let count = u64::from(rest.try_get_u32_le().ok()?);
-        let lengths = usize::try_from(count).ok()?.checked_mul(LENGTH_BYTES)?;
-        if !kind.is_command()
-            || !(1..=Positions::PER_ENTRY).contains(&count)
-            || lengths > rest.len()
-        {
+        if !kind.is_command() || !(1..=Positions::PER_ENTRY).contains(&count) {
             return None;
         }
-        let lengths = rest.split_to(lengths);
-        let all = lengths.chunks_exact(LENGTH_BYTES).map(|mut length| length.get_u32_le());
-        let total: u64 = all.filter(|length| *length != DROPPED).map(u64::from).sum();
+
+        // A table with the length of each command follows the header.
+        let table_bytes = usize::try_from(count).ok()?.checked_mul(LENGTH_BYTES)?;
+        if table_bytes > rest.len() {
+            return None;
+        }
+        let lengths = rest.split_to(table_bytes);
+
+        // The commands must fill the rest exactly.
+        let total: u64 = lengths
+            .chunks_exact(LENGTH_BYTES)
+            .map(|mut length| length.get_u32_le())
+            .filter(|length| *length != DROPPED)
+            .map(u64::from)
+            .sum();
         (total == rest.len() as u64).then_some(Self { kind, lengths, commands: rest })
     }
 

@@ -199,34 +199,48 @@ impl<M: BlockingStateMachine> Adapter<M> {
         &mut self,
         change: impl FnOnce(&mut M) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, BoxError> {
-        let both = |machine: &mut M| Ok((change(machine)?, machine.next_deadline()?));
-        let (result, deadline) = self.call(both).await?;
+        let with_deadline = |machine: &mut M| {
+            let result = change(machine)?;
+            let deadline = machine.next_deadline()?;
+            Ok((result, deadline))
+        };
+
+        let (result, deadline) = self.call(with_deadline).await?;
         self.deadline = deadline;
         Ok(result)
     }
 
-    /// Runs `call` on a thread that may block.
+    /// Runs `call` on a thread that may block, or on this thread if no runtime is attached.
+    /// A panic of `call` continues in the caller.
     async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut M) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, BoxError> {
         let Some(runtime) = &self.runtime else { return call(&mut *lock(&self.machine)?) };
-        let machine = Arc::clone(&self.machine);
+
+        // The other thread needs the position and the time of the current command, if there is one.
         let applying = applying::on_this_thread();
-        applying.iter().for_each(|applying| applying.is_offloaded.store(true, Ordering::Relaxed));
+        if let Some(applying) = &applying {
+            applying.is_offloaded.store(true, Ordering::Relaxed);
+        }
+
+        let machine = Arc::clone(&self.machine);
         let (sender, result) = oneshot::channel();
         let work = runtime.spawn_blocking(Box::new(move || {
             let _entered = applying::enter(applying);
             // `move` releases the machine before the result is sent. Otherwise, its database could
             // still be open when a shutdown returns.
             let call = move || call(&mut *lock(&machine)?);
-            // The node may not wait any more.
-            let _ = sender.send(catch_unwind(AssertUnwindSafe(call)));
+            let outcome = catch_unwind(AssertUnwindSafe(call));
+            // The node may have stopped waiting.
+            let _ = sender.send(outcome);
         }));
         // The work continues after its future is dropped.
         drop(work);
+
         match result.await {
-            Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
+            Ok(Ok(result)) => result,
+            Ok(Err(panic)) => resume_unwind(panic),
             Err(oneshot::Canceled) => Err("the runtime has shut down".into()),
         }
     }
@@ -282,25 +296,24 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         // A panic must not prevent later commands.
         let capture = |machine: &mut M| {
-            let captured = catch_unwind(AssertUnwindSafe(|| {
-                let (write, size) = (machine.snapshot()?, machine.snapshot_size()?);
-                let is_counted = size.is_none() && machine.has_repeatable_snapshots();
-                Ok((write, size, is_counted.then(|| machine.snapshot()).transpose()?))
-            }));
+            let captured = catch_unwind(AssertUnwindSafe(|| Captures::take(machine)));
             captured.unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
         };
-        let (write, size, second) = self.call(capture).await?;
-        let (_tracked, in_use) = Tracked::new();
-        let captured = |write: WriteSnapshot| {
+        let Captures { write, size, second } = self.call(capture).await?;
+
+        // Each capture holds `in_use` until it is released, so that a shutdown can wait for it.
+        let (tracked, in_use) = Tracked::new();
+        let track = |write: WriteSnapshot| {
             let in_use = Arc::clone(&in_use);
             let write: WriteSnapshot = Box::new(move |to| {
                 let _until_the_state_is_released = in_use;
                 write(to)
             });
-            let (runtime, threads) = (self.runtime.clone(), Threads::default());
-            Box::new(Captured { write, size, runtime, threads })
+            let runtime = self.runtime.clone();
+            Box::new(Captured { write, size, runtime, threads: Threads::default() })
         };
-        Ok(Box::new(Counted { state: captured(write), second: second.map(captured), _tracked }))
+
+        Ok(Box::new(Counted { state: track(write), second: second.map(track), _tracked: tracked }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
@@ -315,15 +328,36 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
-        let (machine, meta) = (Arc::clone(&self.machine), meta.clone());
+        let machine = Arc::clone(&self.machine);
+        let meta = meta.clone();
         let restore = move |from: &mut dyn Read| {
             let mut machine = lock(&machine)?;
             machine.restore(&meta, from)?;
             machine.next_deadline()
         };
+
         self.deadline =
             offload::read(self.runtime.as_deref(), &Threads::default(), from, restore).await?;
         Ok(())
+    }
+}
+
+/// What a state machine provides for one snapshot.
+struct Captures {
+    write: WriteSnapshot,
+    size: Option<u64>,
+    /// Another capture of the same state, to count its bytes if `size` is unknown.
+    second: Option<WriteSnapshot>,
+}
+
+impl Captures {
+    fn take(machine: &mut impl BlockingStateMachine) -> Result<Self, BoxError> {
+        let write = machine.snapshot()?;
+        let size = machine.snapshot_size()?;
+
+        let must_count = size.is_none() && machine.has_repeatable_snapshots();
+        let second = if must_count { Some(machine.snapshot()?) } else { None };
+        Ok(Self { write, size, second })
     }
 }
 

@@ -48,6 +48,7 @@ impl Capturer {
                 self.has_threads = probe.await == Ok(true);
                 self.probe = None;
             }
+
             if !self.has_threads {
                 return Ok(capture());
             }
@@ -72,24 +73,27 @@ pub(crate) async fn write<W>(
 where
     W: FnOnce(&mut dyn Write) -> Result<(), BoxError> + Send + 'static,
 {
+    // The thread passes its output to this task in chunks, through a bounded channel.
     let (sender, mut chunks) = mpsc::channel(MAX_CHUNKS);
     let run = move |write: W| {
         let mut writer = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender));
         write(&mut writer)?;
         Ok(writer.flush()?)
     };
+
     match on_thread(runtime, threads, write, run).await {
         Ok(thread) => {
-            // The chunks also end if the thread fails. It then returns the reason.
-            let mut bytes = 0_usize;
+            // The chunks also end if the thread fails. `join` then returns the reason.
+            let mut total_bytes = 0_usize;
             while let Some(chunk) = chunks.next().await {
-                bytes = bytes.saturating_add(chunk.len());
-                threads.note_size(bytes);
+                total_bytes = total_bytes.saturating_add(chunk.len());
+                threads.note_size(total_bytes);
                 sink.write_all(&chunk).await?;
             }
             join(thread).await
         }
         Err(write) => {
+            // No thread is available, as in a simulation. Write here, into a buffer.
             let mut bytes = Vec::new();
             write(&mut bytes)?;
             Ok(sink.write_all(&bytes).await?)
@@ -132,17 +136,20 @@ async fn read_erased(
     mut from: ByteReader,
     read: ErasedRead,
 ) -> Result<ErasedValue, BoxError> {
+    // This task passes the input to the thread in chunks, through a bounded channel.
     let (sender, chunks) = mpsc::channel(MAX_CHUNKS);
     let run = move |read: ErasedRead| {
         let reader = ChunkReader { chunks, chunk: io::Cursor::default(), has_ended: false };
         read(&mut BufReader::with_capacity(CHUNK_BYTES, reader))
     };
+
     match on_thread(runtime, threads, read, run).await {
         Ok(thread) => {
             send_all(&mut from, sender).await?;
             join(thread).await
         }
         Err(read) => {
+            // No thread is available, as in a simulation. Read here, from a buffer.
             let mut bytes = Vec::new();
             from.read_to_end(&mut bytes).await?;
             read(&mut &bytes[..])
@@ -157,7 +164,9 @@ async fn send_all(from: &mut ByteReader, mut to: mpsc::Sender<Vec<u8>>) -> io::R
         let mut chunk = vec![0; CHUNK_BYTES];
         let read = from.read(&mut chunk).await?;
         chunk.truncate(read);
-        if to.send(chunk).await.is_err() || read == 0 {
+
+        let has_thread_ended = to.send(chunk).await.is_err();
+        if has_thread_ended || read == 0 {
             return Ok(());
         }
     }
@@ -212,6 +221,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
             self.0.unpark();
         }
     }
+
     let waker = Arc::new(Unpark(thread::current())).into();
     let mut future = pin!(future);
     loop {
@@ -254,6 +264,8 @@ impl Read for ChunkReader {
         if read > 0 || into.is_empty() || self.has_ended {
             return Ok(read);
         }
+
+        // The current chunk is used up. Wait for the next one.
         leave_room();
         let chunk = block_on(self.chunks.next()).ok_or(io::ErrorKind::BrokenPipe)?;
         self.has_ended = chunk.is_empty();

@@ -52,36 +52,57 @@ pub fn read_pairs(
     snapshot: &mut dyn Read,
     mut each: impl FnMut(&[u8], &[u8]) -> BoxResult<()>,
 ) -> BoxResult<()> {
-    let (mut from, mut key, mut value) = (BufReader::new(snapshot), Vec::new(), Vec::new());
-    if read_array(&mut from)? != *HEADER {
+    let mut from = BufReader::new(snapshot);
+    let header = read_array(&mut from)?;
+    if header != *HEADER {
         return Err(INVALID.into());
     }
+
+    let mut key = Vec::new();
+    let mut value = Vec::new();
     loop {
-        match read_array(&mut from)? {
-            [PAIR] => {}
-            [END] if from.read(&mut [0])? == 0 => return Ok(()),
+        let [tag] = read_array(&mut from)?;
+        match tag {
+            PAIR => {
+                read_field(&mut from, &mut key)?;
+                read_field(&mut from, &mut value)?;
+                each(&key, &value)?;
+            }
+            END => break,
             _ => return Err(INVALID.into()),
         }
-        for field in [&mut key, &mut value] {
-            let len = u64::from(u32::from_le_bytes(read_array(&mut from)?));
-            field.clear();
-            // The memory grows with the bytes that arrive, not with the announced length.
-            if from.by_ref().take(len).read_to_end(field)? as u64 != len {
-                return Err(INVALID.into());
-            }
-        }
-        each(&key, &value)?;
     }
+
+    // Nothing may follow the end marker.
+    let trailing_bytes = from.read(&mut [0])?;
+    if trailing_bytes > 0 {
+        return Err(INVALID.into());
+    }
+    Ok(())
 }
 
 /// A function that writes a captured state.
 pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> BoxResult<()> + Send>;
 
+/// Replaces the content of `field` by the next key or value, which follows its length.
+fn read_field(from: &mut impl Read, field: &mut Vec<u8>) -> BoxResult<()> {
+    let len = u64::from(u32::from_le_bytes(read_array(from)?));
+
+    // The memory grows with the bytes that arrive, not with the announced length.
+    field.clear();
+    let read = from.by_ref().take(len).read_to_end(field)?;
+    if read as u64 != len {
+        return Err(INVALID.into());
+    }
+    Ok(())
+}
+
 fn read_array<const N: usize>(from: &mut impl Read) -> BoxResult<[u8; N]> {
     let mut bytes = [0; N];
     match from.read_exact(&mut bytes) {
+        Ok(()) => Ok(bytes),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(INVALID.into()),
-        read => Ok(read.map(|()| bytes)?),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -67,7 +67,8 @@ pub(crate) fn encode_command(id: CommandId, command: &[u8]) -> Bytes {
 }
 
 pub(crate) fn decode_command(mut bytes: Bytes) -> Result<(CommandId, Bytes), DecodeError> {
-    Ok((read(&mut bytes)?, bytes))
+    let id = read(&mut bytes)?;
+    Ok((id, bytes))
 }
 
 /// The result of a command of a session.

@@ -16,7 +16,8 @@ use crate::common::lock::lock;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stragglers(Arc<Mutex<Vec<oneshot::Receiver<()>>>>);
 
-/// Belongs to a captured state. If it is dropped before the sender, the shutdown waits for that.
+/// Belongs to a captured state. If this value is dropped while a thread still uses the state, a
+/// shutdown waits for that thread.
 pub(super) struct Tracked(Option<(Stragglers, oneshot::Receiver<()>)>);
 
 impl Stragglers {
@@ -33,8 +34,8 @@ impl Stragglers {
     }
 
     pub(crate) async fn wait(&self) {
-        let all = std::mem::take(&mut *lock(&self.0));
-        for released in all {
+        let snapshots = std::mem::take(&mut *lock(&self.0));
+        for released in snapshots {
             // The channel only closes.
             let _ = released.await;
         }
@@ -45,16 +46,20 @@ impl Tracked {
     /// Also returns the sender, which the threads must keep while they use the state.
     pub(super) fn new() -> (Self, Arc<oneshot::Sender<()>>) {
         let (in_use, released) = oneshot::channel();
-        (Self(CURRENT.with_borrow(Clone::clone).zip(Some(released))), Arc::new(in_use))
+        let current = CURRENT.with_borrow(Clone::clone);
+        let tracked = Self(current.map(|stragglers| (stragglers, released)));
+        (tracked, Arc::new(in_use))
     }
 }
 
 impl Drop for Tracked {
     fn drop(&mut self) {
         let Some((stragglers, released)) = self.0.take() else { return };
-        let mut all = lock(&stragglers.0);
-        all.push(released);
-        all.retain_mut(|released| released.try_recv().is_ok());
+        let mut snapshots = lock(&stragglers.0);
+        snapshots.push(released);
+
+        // Forget the released snapshots, whose channels are closed.
+        snapshots.retain_mut(|released| released.try_recv().is_ok());
     }
 }
 

@@ -37,7 +37,9 @@ impl Threads {
 
     /// Records that the state has at least this size when it is encoded.
     pub(super) fn note_size(&self, bytes: usize) {
-        if let Some(kept) = self.0.upgrade().filter(|_| bytes >= MIN_KEPT_BYTES) {
+        if bytes >= MIN_KEPT_BYTES
+            && let Some(kept) = self.0.upgrade()
+        {
             kept.is_large.store(true, Ordering::Relaxed);
         }
     }
@@ -49,31 +51,43 @@ impl Threads {
         run: impl FnOnce(W) -> T + Send + 'static,
     ) -> Result<oneshot::Receiver<thread::Result<T>>, W> {
         let Some(thread) = self.idle_or_new() else { return Err(work) };
+
         let (sender, result) = oneshot::channel();
         let job: Job = Box::new(move || {
             let result = catch_unwind(AssertUnwindSafe(|| run(work)));
             // The caller may have been cancelled.
             Box::new(move || drop(sender.send(result)))
         });
+
         // If the thread has ended, the receiver reports that.
         let _ = thread.send(job);
         Ok(result)
     }
 
+    /// Takes the idle thread, or starts a new one. Returns `None` if the system cannot create one.
     fn idle_or_new(&self) -> Option<mpsc::Sender<Job>> {
-        if let Some(idle) = self.0.upgrade().and_then(|kept| lock(&kept.idle).take()) {
-            return Some(idle);
+        if let Some(kept) = self.0.upgrade() {
+            let idle = lock(&kept.idle).take();
+            if idle.is_some() {
+                return idle;
+            }
         }
-        let ((sender, jobs), threads) = (mpsc::channel(), self.clone());
-        let thread = thread::Builder::new().name("kontiki-state".to_owned());
-        thread.stack_size(STACK_BYTES).spawn(move || threads.serve(jobs)).ok()?;
+
+        let (sender, jobs) = mpsc::channel();
+        let threads = self.clone();
+        thread::Builder::new()
+            .name("kontiki-state".to_owned())
+            .stack_size(STACK_BYTES)
+            .spawn(move || threads.serve(jobs))
+            .ok()?;
         Some(sender)
     }
 
     fn serve(&self, mut jobs: mpsc::Receiver<Job>) {
         while let Ok(job) = jobs.recv() {
             let respond = job();
-            // Before the result, so that the next step of the snapshot finds this thread idle.
+            // Become idle before responding, so that the next step of the snapshot gets this
+            // thread.
             jobs = self.offer();
             respond();
         }
@@ -82,7 +96,9 @@ impl Threads {
     /// Returns the receiver of the next job, which is closed unless the state keeps this thread.
     fn offer(&self) -> mpsc::Receiver<Job> {
         let (sender, jobs) = mpsc::channel();
-        if let Some(kept) = self.0.upgrade().filter(|kept| kept.is_large.load(Ordering::Relaxed)) {
+        if let Some(kept) = self.0.upgrade()
+            && kept.is_large.load(Ordering::Relaxed)
+        {
             lock(&kept.idle).get_or_insert(sender);
         }
         jobs

@@ -360,11 +360,12 @@ impl<W: Wrapper> StateMachine for Wrapped<W> {
 
     async fn restore(&mut self, meta: &SnapshotMeta, snapshot: ByteReader) -> BoxResult<()> {
         let call = Restore { meta, snapshot: Some(snapshot) };
-        match self.wrapper.restore(&mut *self.inner, call).await? {
-            true => Ok(()),
-            // The node would otherwise apply the commands after the snapshot to the old state.
-            false => Err(NOT_RESTORED.into()),
+        let is_replaced = self.wrapper.restore(&mut *self.inner, call).await?;
+        if !is_replaced {
+            // The node must not apply the commands after the snapshot to the old state.
+            return Err(NOT_RESTORED.into());
         }
+        Ok(())
     }
 }
 
