@@ -20,17 +20,21 @@ pub(super) fn encode<S: State>(
     value: &impl Serialize,
     max_bytes: usize,
 ) -> Result<Bytes, ProposeError> {
-    // After an error or a panic, the next value gets a new buffer.
+    // Take the thread's buffer. After an error or a panic, the next value gets a new one.
     let mut limited = Limited { buffer: BUFFER.take(), max_bytes, rejected_len: None };
     let encoded = format.encode::<S>(value, &mut limited);
     if let Some(bytes) = limited.rejected_len {
         return Err(ProposeError::TooLarge { bytes, max_bytes });
     }
     encoded.map_err(|error| ProposeError::Encoding { reason: error.to_string() })?;
+
+    // A large value keeps the buffer, which saves a copy.
     let mut buffer = limited.buffer;
     if buffer.len() > MAX_COPIED_BYTES {
         return Ok(buffer.into());
     }
+
+    // A small value is copied, and the thread gets its buffer back.
     let bytes = match &buffer[..] {
         // Many commands have no response, which is `()`, or only report a success.
         b"null" => Bytes::from_static(b"null"),

@@ -31,7 +31,11 @@ struct Callers {
     count: usize,
     /// The number of the newest caller.
     newest: u64,
-    /// The callers that the next round wakes.
+    /// The callers that the next round wakes, by their number.
+    ///
+    /// The crate `event-listener` does not fit here. The notifier takes this map as a fixed round
+    /// of callers, and wakes them in paced portions, outside of the lock. With the map, a waiting
+    /// caller also needs no allocation of its own for each change.
     pending: BTreeMap<u64, Waker>,
     has_notifier: bool,
     notifier: Option<Waker>,
@@ -46,7 +50,10 @@ impl Changes {
         callers.changes += 1;
         let notifier = callers.notifier.take();
         drop(callers);
-        notifier.into_iter().for_each(Waker::wake);
+
+        if let Some(notifier) = notifier {
+            notifier.wake();
+        }
     }
 
     /// Returns a watch for the changes from now on, until the node ends.
@@ -60,12 +67,17 @@ impl Changes {
         self: &Arc<Self>,
         environment: impl FnOnce() -> (Arc<dyn Runtime>, E),
     ) -> ChangeWatch {
+        // Register the caller.
         let mut callers = lock(&self.0);
         callers.count += 1;
         callers.newest += 1;
-        let (number, seen) = (callers.newest, callers.changes);
-        let is_first = !std::mem::replace(&mut callers.has_notifier, true);
+        let number = callers.newest;
+        let seen = callers.changes;
+
+        // Decide under the lock which caller starts the notifier, but spawn it without the lock.
+        let is_first = !callers.has_notifier;
         if is_first {
+            callers.has_notifier = true;
             callers.notified = seen;
         }
         drop(callers);
@@ -79,20 +91,23 @@ impl Changes {
             };
             runtime.spawn(Box::pin(notifier.run(end)));
         }
+
         ChangeWatch { changes: Arc::clone(self), number, seen }
     }
 
-    /// Returns the callers to wake when the state has changed, or `None` if there is no caller.
-    fn poll_round(&self, cx: &Context<'_>) -> Poll<Option<BTreeMap<u64, Waker>>> {
+    /// Waits until the state has changed, or until no caller is left.
+    fn poll_round(&self, cx: &Context<'_>) -> Poll<NotifierEvent> {
         let mut callers = lock(&self.0);
         if callers.count == 0 {
             callers.has_notifier = false;
-            return Poll::Ready(None);
+            return Poll::Ready(NotifierEvent::NoCallers);
         }
         if callers.changes > callers.notified {
             callers.notified = callers.changes;
-            return Poll::Ready(Some(std::mem::take(&mut callers.pending)));
+            let round = std::mem::take(&mut callers.pending);
+            return Poll::Ready(NotifierEvent::Changed(round));
         }
+
         callers.notifier = Some(cx.waker().clone());
         Poll::Pending
     }
@@ -116,8 +131,9 @@ impl ChangeWatch {
     /// Like [`changed`](Self::changed). Returns an error only after the last change was reported.
     pub(super) fn poll_changed(&mut self, cx: &Context<'_>) -> Poll<Result<(), End>> {
         let mut callers = lock(&self.changes.0);
-        // A newer change causes another round. If it was reported here, the callers would not pause
-        // while commands are applied.
+
+        // Report a change only after the notifier has begun a round for it. If callers saw each
+        // change at once, they would never pause while commands are applied.
         if callers.notified > self.seen {
             self.seen = callers.changes;
             return Poll::Ready(Ok(()));
@@ -125,6 +141,7 @@ impl ChangeWatch {
         if let Some(end) = &callers.end {
             return Poll::Ready(Err(end.clone()));
         }
+
         let old = callers.pending.insert(self.number, cx.waker().clone());
         drop(callers);
         // Dropped without the lock, because a waker is foreign code.
@@ -136,14 +153,17 @@ impl ChangeWatch {
 impl Drop for ChangeWatch {
     fn drop(&mut self) {
         let mut callers = lock(&self.changes.0);
-        let own = callers.pending.remove(&self.number);
+        let waker = callers.pending.remove(&self.number);
         callers.count -= 1;
         // Without callers, the notifier ends.
         let is_last = callers.count == 0;
-        let notifier = callers.notifier.take_if(|_| is_last);
+        let notifier = if is_last { callers.notifier.take() } else { None };
         drop(callers);
-        drop(own);
-        notifier.into_iter().for_each(Waker::wake);
+        drop(waker);
+
+        if let Some(notifier) = notifier {
+            notifier.wake();
+        }
     }
 }
 
@@ -158,27 +178,41 @@ struct Notifier {
     end: Option<End>,
 }
 
+/// What the notifier waits for.
+enum NotifierEvent {
+    /// The state has changed, and these callers must be woken.
+    Changed(BTreeMap<u64, Waker>),
+    /// There will be no further changes.
+    Ended(End),
+    NoCallers,
+}
+
 impl Notifier {
+    /// Wakes the waiting callers after each change, until no caller is left or `end` completes.
     async fn run(mut self, end: impl Future<Output = End>) {
         let mut end = pin!(end);
         let mut woken = 0;
         loop {
-            let next = poll_fn(|cx| match end.as_mut().poll(cx) {
-                // There may be another change, which `drop` reports.
-                Poll::Ready(end) => Poll::Ready(Err(end)),
-                Poll::Pending => self.changes.poll_round(cx).map(Ok),
+            let event = poll_fn(|cx| match end.as_mut().poll(cx) {
+                Poll::Ready(reason) => Poll::Ready(NotifierEvent::Ended(reason)),
+                Poll::Pending => self.changes.poll_round(cx),
             });
-            match next.await {
-                Ok(Some(round)) => self.round = round,
-                Ok(None) => {
+            match event.await {
+                NotifierEvent::Changed(round) => self.round = round,
+                NotifierEvent::Ended(reason) => {
+                    // `drop` reports the last change, if there is one, and then this reason.
+                    self.end = Some(reason);
+                    return;
+                }
+                NotifierEvent::NoCallers => {
+                    // `drop` must report nothing, because the next caller starts a new notifier.
                     self.end = None;
                     return;
                 }
-                Err(end) => {
-                    self.end = Some(end);
-                    return;
-                }
             }
+
+            // Wake the callers in portions, so that thousands of them leave CPU time for other
+            // tasks.
             while let Some((_, caller)) = self.round.pop_first() {
                 caller.wake();
                 woken += 1;
@@ -199,8 +233,11 @@ impl Drop for Notifier {
         callers.notified = callers.changes;
         let pending = std::mem::take(&mut callers.pending);
         drop(callers);
+
         let round = std::mem::take(&mut self.round);
-        round.into_values().chain(pending.into_values()).for_each(Waker::wake);
+        for caller in round.into_values().chain(pending.into_values()) {
+            caller.wake();
+        }
     }
 }
 

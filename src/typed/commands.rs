@@ -34,7 +34,8 @@ impl<S: State> Node<S> {
         command: &S::Command,
     ) -> Result<Applied<S::Response>, ProposeError> {
         let command = self.encode(command).await?;
-        decode::<S>(self.raft().propose(command).await?)
+        let applied = self.raft().propose(command).await?;
+        decode::<S>(applied)
     }
 
     /// Replicates several commands with one call, and returns the result of each, in the same
@@ -56,6 +57,7 @@ impl<S: State> Node<S> {
                 Err(error) => return error.reject_all(index, commands.len()),
             }
         }
+
         let results = self.raft().propose_many(encoded).await;
         results.into_iter().map(|result| result.and_then(decode::<S>)).collect()
     }

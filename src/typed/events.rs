@@ -42,6 +42,8 @@ impl EventLog {
         let mut retained = lock(&self.retained);
         retained.count += events.len();
         retained.commands.push_back((position, events.into()));
+
+        // Drop whole commands, oldest first, but always keep the newest one.
         while retained.count > max_retained
             && retained.commands.len() > 1
             && let Some((position, events)) = retained.commands.pop_front()
@@ -52,6 +54,7 @@ impl EventLog {
         }
         drop(retained);
         self.has_changed.store(true, Ordering::Relaxed);
+
         // Dropped without the lock, because events are foreign code.
         drop(dropped);
     }
@@ -66,7 +69,8 @@ impl EventLog {
 
     /// Notifies the subscribers, if there is something new.
     pub(super) fn notify(&self) {
-        if self.has_changed.swap(false, Ordering::Relaxed) {
+        let has_changed = self.has_changed.swap(false, Ordering::Relaxed);
+        if has_changed {
             self.changes.notify();
         }
     }

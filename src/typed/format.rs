@@ -58,15 +58,17 @@ impl Format {
 
 /// Decodes a value in the format that it names. Without a name, it is JSON.
 pub(super) fn decode<S: State, T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxError> {
-    let [has_name, message_pack] = MESSAGE_PACK;
-    if from.fill_buf()?.first() != Some(&has_name) {
+    let [format_marker, message_pack_tag] = MESSAGE_PACK;
+    if from.fill_buf()?.first() != Some(&format_marker) {
         return json::decode(from);
     }
     from.consume(1);
-    if from.fill_buf()?.first() != Some(&message_pack) {
+
+    if from.fill_buf()?.first() != Some(&message_pack_tag) {
         return Err("the value is corrupt, or has a format of a later release of kontiki".into());
     }
     from.consume(1);
+
     // Tracking the path to a field doubles the code of a decoder, and that of MessagePack is the
     // largest. Applications that write JSON read MessagePack only while the format changes.
     if const { matches!(S::FORMAT, Format::MessagePack) } {

@@ -21,11 +21,14 @@ pub(super) fn encode<T: Serialize>(value: &T, to: impl Write) -> Result<(), BoxE
     if error.is_io() {
         return Err(error.into());
     }
-    // Only the second attempt pays for the path.
+
+    // Encode the value again to find the path, so that only a failure pays for the tracking.
     let mut track = Track::new();
     let mut encoder = serde_json::Serializer::new(io::sink());
-    let again = value.serialize(serde_path_to_error::Serializer::new(&mut encoder, &mut track));
-    Err(again.map_or_else(|again| explain(&Error::new(track.path(), again)), |()| error.into()))
+    match value.serialize(serde_path_to_error::Serializer::new(&mut encoder, &mut track)) {
+        Err(tracked_error) => Err(explain(&Error::new(track.path(), tracked_error))),
+        Ok(()) => Err(error.into()),
+    }
 }
 
 /// Decodes a value. An error names the path to the field, except for a stream outside of
@@ -33,15 +36,19 @@ pub(super) fn encode<T: Serialize>(value: &T, to: impl Write) -> Result<(), BoxE
 pub(super) fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
     match from {
         Input::Bytes(bytes) => serde_json::from_slice(bytes).map_err(|error| {
-            let again =
-                serde_path_to_error::deserialize::<_, T>(&mut Deserializer::from_slice(bytes));
-            again.map_or_else(|again| explain(&again), |_| error.into())
+            // Decode the value again to find the path, so that only a failure pays for it.
+            let mut decoder = Deserializer::from_slice(bytes);
+            match serde_path_to_error::deserialize::<_, T>(&mut decoder) {
+                Err(tracked_error) => explain(&tracked_error),
+                Ok(_) => error.into(),
+            }
         }),
         Input::Stream(stream) => {
             let mut decoder = Deserializer::from_reader(stream);
             // A state contains values of commands at a deeper level. They must stay readable, so
             // only the stack of the thread limits the depth.
             decoder.disable_recursion_limit();
+
             let value = if has_paths() {
                 serde_path_to_error::deserialize(&mut decoder).map_err(|error| explain(&error))?
             } else {
@@ -61,6 +68,7 @@ pub(super) fn with_paths<T>(f: impl FnOnce() -> T) -> T {
             WITH_PATHS.set(self.0);
         }
     }
+
     let _reset = Reset(WITH_PATHS.replace(true));
     f()
 }
@@ -86,6 +94,7 @@ pub(super) fn has_arbitrary_precision() -> bool {
     enum JsonProbe {
         Number(#[expect(dead_code, reason = "only its decoding matters")] f64),
     }
+
     static FAILS: LazyLock<bool> =
         LazyLock::new(|| serde_json::from_str::<JsonProbe>("1.5").is_err());
     *FAILS

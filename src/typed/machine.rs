@@ -1,6 +1,7 @@
 //! The state machine that applies typed commands.
 
 use std::any::type_name;
+use std::convert::identity;
 use std::fmt;
 use std::io::{BufReader, BufWriter, Read, Write};
 use std::marker::PhantomData;
@@ -36,14 +37,12 @@ use crate::storage::SnapshotMeta;
 pub fn machine<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
     json::warn_about_features();
     let shared = Shared::new(initial);
-    let state = shared.clone();
-    let (format, capturer) = (S::FORMAT, Capturer::default());
     let machine = Machine {
-        state,
-        format,
+        state: shared.clone(),
+        format: S::FORMAT,
         checked: None,
         runtime: None,
-        capturer,
+        capturer: Capturer::default(),
         thread: Arc::default(),
         has_panicked: false,
     };
@@ -77,10 +76,16 @@ impl<S: State> Machine<S> {
         if self.has_panicked {
             return Err("an earlier command panicked".into());
         }
-        if let (Some(unused), Some(runtime)) = (self.checked.take(), &self.runtime) {
+
+        // A checked state is kept only until the next command.
+        if let Some(unused) = self.checked.take()
+            && let Some(runtime) = &self.runtime
+        {
             // Dropping a large state takes long.
             drop(runtime.spawn_blocking(Box::new(move || drop(unused))));
         }
+
+        // Let readers and other tasks run between the portions.
         let mut commands = commands.into_iter();
         loop {
             self.apply_some(&mut commands, &mut respond)?;
@@ -91,29 +96,40 @@ impl<S: State> Machine<S> {
         }
     }
 
-    /// Applies commands until readers should get their turn. `apply` must not run for long on a
-    /// thread of the executor, and readers block their threads.
+    /// Applies commands for about [`MAX_LOCK_TIME`], and leaves the rest in `commands`.
+    ///
+    /// The time is limited because this call occupies a thread of the executor, and because readers
+    /// block their threads while the state is locked.
     fn apply_some(
         &mut self,
         commands: &mut IntoIter<Command>,
         respond: &mut impl FnMut(S::Response),
     ) -> Result<(), BoxError> {
-        let total = commands.len();
         // A single command is not followed by a pause, so it needs no clock.
-        let runtime = self.runtime.as_deref().filter(|_| total > 1);
-        let end = runtime.map(|runtime| runtime.now() + MAX_LOCK_TIME);
-        let has_ended = || runtime.zip(end).is_some_and(|(runtime, end)| runtime.now() >= end);
-        // Reset below, unless a command panics.
+        let total = commands.len();
+        let time_limit = match self.runtime.as_deref() {
+            Some(clock) if total > 1 => Some((clock, clock.now() + MAX_LOCK_TIME)),
+            _ => None,
+        };
+
+        // The flag stays set if a command panics.
         self.has_panicked = true;
         let result = self.state.write(|state| {
             while let Some(command) = commands.next() {
                 command.started();
-                let typed = decode_command::<S>(&command.data, Origin::Stored)?;
-                respond(state.apply(command.log_id, typed));
+                let decoded = decode_command::<S>(&command.data, Origin::Stored)?;
+                let response = state.apply(command.log_id, decoded);
+                respond(response);
                 self.state.progress().command_applied(command.log_id);
-                let count = total - commands.len();
+
                 // Reading the clock after each command would cost more than a small command itself.
-                if (count.is_power_of_two() || count.is_multiple_of(64)) && has_ended() {
+                let applied = total - commands.len();
+                let is_check_due =
+                    applied.is_power_of_two() || applied.is_multiple_of(COMMANDS_PER_CLOCK_READ);
+                if is_check_due
+                    && let Some((clock, deadline)) = time_limit
+                    && clock.now() >= deadline
+                {
                     break;
                 }
             }
@@ -125,9 +141,12 @@ impl<S: State> Machine<S> {
 
     /// Changes the state at a position without a command.
     fn change(&mut self, at: LogId, change: impl FnOnce(&mut S)) -> Result<(), BoxError> {
-        if std::mem::replace(&mut self.has_panicked, true) {
+        if self.has_panicked {
             return Err("an earlier command panicked".into());
         }
+
+        // The flag stays set if `change` panics.
+        self.has_panicked = true;
         self.state.write(|state| {
             change(state);
             self.state.progress().command_applied(at);
@@ -151,19 +170,20 @@ impl<S: State> StateMachine for Machine<S> {
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
-        let (runtime, threads) = (self.runtime.clone(), self.threads());
+        let runtime = self.runtime.clone();
+        let threads = self.threads();
         Some(Arc::new(TypedDecoder::<S> { runtime, threads, state: PhantomData }))
     }
 
     fn keeps_commands(&self) -> bool {
-        // They are decoded.
+        // The state receives decoded commands, never their bytes.
         false
     }
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
         let format = self.format;
-        let respond = |one: S::Response| responses.push(encode_response::<S>(format, &one));
+        let respond = |response| responses.push(encode_response::<S>(format, &response));
         self.apply_all(commands, respond).await?;
         Ok(responses)
     }
@@ -187,7 +207,10 @@ impl<S: State> StateMachine for Machine<S> {
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
-        let (shared, format, threads) = (self.state.clone(), self.format, self.threads());
+        let shared = self.state.clone();
+        let format = self.format;
+        let threads = self.threads();
+
         // Other readers can continue, because only this state machine changes the state.
         let capture = move || -> WriteSnapshot {
             let state = shared.read(S::clone);
@@ -200,41 +223,49 @@ impl<S: State> StateMachine for Machine<S> {
                 Ok(to.flush()?)
             })
         };
+
         let write = self.capturer.run(threads.clone(), Box::new(capture)).await?;
         Ok(Box::new(Captured { write, size: None, runtime: self.runtime.clone(), threads }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
         self.checked = None;
-        let (runtime, threads) = (self.runtime.as_deref(), self.threads());
-        let state = decode_state::<S, S>(runtime, &threads, from, Origin::Stored, |it| it).await?;
+
+        let runtime = self.runtime.as_deref();
+        let threads = self.threads();
+        let state = decode_state::<S, S>(runtime, &threads, from, Origin::Stored, identity).await?;
         self.checked = Some(state);
         Ok(())
     }
 
     async fn restore_checked(&mut self, meta: &SnapshotMeta) -> Result<bool, BoxError> {
         let Some(checked) = self.checked.take() else { return Ok(false) };
-        let (state, at) = (self.state.clone(), meta.log_id);
-        // The thread also drops the old state, because that may take long.
-        let replace = move |_: &mut dyn Read| {
+        let state = self.state.clone();
+        let at = meta.log_id;
+
+        // Replace the state on another thread, because dropping the old one may take long.
+        let install = move |_: &mut dyn Read| {
             replace(&state, checked, at);
             Ok(())
         };
-        let nothing = Box::pin(futures::io::empty());
-        offload::read(self.runtime.as_deref(), &self.threads(), nothing, replace).await?;
+        let no_input = Box::pin(futures::io::empty());
+        offload::read(self.runtime.as_deref(), &self.threads(), no_input, install).await?;
         Ok(true)
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
-        let (state, at) = (self.state.clone(), meta.log_id);
+        let state = self.state.clone();
+        let at = meta.log_id;
+
         let decode = move |from: &mut dyn Read| {
-            let restored = read_state(from, Origin::Stored);
-            let with_position = |error: BoxError| format!("snapshot {at}: {}", Chain(&*error));
-            replace(&state, restored.map_err(with_position)?, at);
+            let restored = read_state(from, Origin::Stored)
+                .map_err(|error| format!("snapshot {at}: {}", Chain(&*error)))?;
+            replace(&state, restored, at);
             Ok(())
         };
         offload::read(self.runtime.as_deref(), &self.threads(), from, decode).await?;
-        // A backup does not change the version of the cluster.
+
+        // The version in a snapshot determines the format. A backup does not change the version.
         if !meta.system.is_empty() {
             let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
             self.format = Format::of::<S>(membership.version());
@@ -254,7 +285,8 @@ struct TypedDecoder<S> {
 impl<S: State> Decoder for TypedDecoder<S> {
     fn check_command(&self, command: &[u8]) -> Result<(), BoxError> {
         if S::FORMAT == Format::MessagePack && message_pack::may_be_too_deep(command) {
-            // Its decoder does not count nested enums for the limit on the depth, but this does.
+            // The decoder of the command does not count nested enums for the limit on the depth,
+            // but `IgnoredAny` does.
             S::decode::<IgnoredAny>(Input::Bytes(command))?;
         }
         decode_command::<S>(command, Origin::ThisProgram).map(drop)
@@ -313,15 +345,24 @@ pub(super) enum Origin {
 
 /// Returns the error for a value that cannot be decoded as `T`, with the probable cause.
 fn undecodable<T>(what: &str, error: &BoxError, origin: Origin) -> BoxError {
-    let (name, error) = (type_name::<T>(), Chain(&**error));
+    let name = type_name::<T>();
+    let error = Chain(&**error);
     let causes = causes(origin, json::has_arbitrary_precision());
     format!("{what} cannot be decoded as {name}: {error}{causes}").into()
 }
 
+/// Returns the probable causes of a decoding error, each after a semicolon.
 pub(super) fn causes(origin: Origin, has_arbitrary_precision: bool) -> String {
-    let feature = has_arbitrary_precision.then_some(json::ARBITRARY_PRECISION);
-    let change = matches!(origin, Origin::Stored).then_some(CHANGED_TYPE);
-    [feature, change].into_iter().flatten().flat_map(|cause| ["; ", cause]).collect()
+    let mut causes = String::new();
+    if has_arbitrary_precision {
+        causes.push_str("; ");
+        causes.push_str(json::ARBITRARY_PRECISION);
+    }
+    if matches!(origin, Origin::Stored) {
+        causes.push_str("; ");
+        causes.push_str(CHANGED_TYPE);
+    }
+    causes
 }
 
 /// Encodes a response. If that fails, returns the reason in a form that [`split_response`] detects:
@@ -355,3 +396,5 @@ const CHANGED_TYPE: &str = "if this type has changed since the value was stored,
 
 /// The time for which commands are applied without a pause.
 const MAX_LOCK_TIME: Duration = Duration::from_millis(1);
+/// The maximum number of commands between two checks of [`MAX_LOCK_TIME`].
+const COMMANDS_PER_CLOCK_READ: usize = 64;

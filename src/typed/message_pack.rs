@@ -24,13 +24,19 @@ pub(super) fn decode<T: DeserializeOwned, const PATHS: bool>(
 ) -> Result<T, BoxError> {
     match from {
         Input::Bytes(bytes) => {
-            let decoder = || Deserializer::from_read_ref(bytes);
-            let attempt = |paths| read::<T, PATHS>(decoder(), MAX_DEPTH, paths);
-            attempt(false).or_else(|error| if PATHS { attempt(true) } else { Err(error) })
+            let attempt =
+                |paths| read::<T, PATHS>(Deserializer::from_read_ref(bytes), MAX_DEPTH, paths);
+            match attempt(Paths::Ignore) {
+                // Decode the value again to find the path, so that only a failure pays for it.
+                Err(_) if PATHS => attempt(Paths::Track),
+                result => result,
+            }
         }
-        // A state contains values of commands at a deeper level.
         Input::Stream(stream) => {
-            read::<T, PATHS>(Deserializer::new(stream), u16::MAX.into(), json::has_paths())
+            // A state contains values of commands at a deeper level.
+            let max_depth = u16::MAX.into();
+            let paths = if json::has_paths() { Paths::Track } else { Paths::Ignore };
+            read::<T, PATHS>(Deserializer::new(stream), max_depth, paths)
         }
     }
 }
@@ -44,19 +50,28 @@ pub(super) fn may_be_too_deep(bytes: &[u8]) -> bool {
     bytes.chunks(128).map(count).sum::<usize>() >= MAX_DEPTH
 }
 
+/// Whether a decoder records the path to the current field, for its errors.
+#[derive(Clone, Copy, PartialEq)]
+enum Paths {
+    Ignore,
+    Track,
+}
+
+/// Decodes one value, and checks that no bytes follow it.
 fn read<'a, T: DeserializeOwned, const PATHS: bool>(
     decoder: Deserializer<impl ReadSlice<'a>>,
     max_depth: usize,
-    has_paths: bool,
+    paths: Paths,
 ) -> Result<T, BoxError> {
     let mut decoder = decoder.with_human_readable();
     decoder.set_max_depth(max_depth);
-    let value = if PATHS && has_paths {
+    let value = if PATHS && paths == Paths::Track {
         serde_path_to_error::deserialize(&mut decoder)?
     } else {
         T::deserialize(&mut decoder)?
     };
-    // The decoder reveals the end of its input only as an error.
+
+    // Try to read another value, because the decoder reveals the end of its input only as an error.
     match bool::deserialize(&mut decoder) {
         Err(Error::InvalidMarkerRead(end)) if end.kind() == ErrorKind::UnexpectedEof => Ok(value),
         Err(Error::InvalidMarkerRead(error)) => Err(error.into()),

@@ -104,7 +104,8 @@ impl<S: State> Node<S> {
     #[doc(alias("apply", "client_write", "SyncPropose"))]
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ProposeError> {
         let command = self.encode(command).await?;
-        Ok(decode::<S>(self.raft.propose(command).await?)?.response)
+        let applied = self.raft.propose(command).await?;
+        Ok(decode::<S>(applied)?.response)
     }
 
     /// Applies the command `id` of a [session](Raft::register_session) once, and returns its
@@ -119,7 +120,8 @@ impl<S: State> Node<S> {
         command: &S::Command,
     ) -> Result<S::Response, ProposeError> {
         let command = self.encode(command).await?;
-        Ok(decode::<S>(self.raft.propose_once(id, command).await?)?.response)
+        let applied = self.raft.propose_once(id, command).await?;
+        Ok(decode::<S>(applied)?.response)
     }
 
     /// Calls `f` with a state that contains every command that was acknowledged before this call (a
@@ -147,7 +149,8 @@ impl<S: State> Node<S> {
         freshness: Freshness,
         f: impl FnOnce(&S) -> T,
     ) -> Result<T, ReadError> {
-        Ok(self.read_fresh(freshness, f).await?.0)
+        let (value, _position) = self.read_fresh(freshness, f).await?;
+        Ok(value)
     }
 
     /// Like [`read`](Self::read), but also returns the position of the state: it contains all
@@ -252,23 +255,28 @@ impl<S: State> Node<S> {
         self.raft.shutdown().await
     }
 
+    /// Waits for `freshness`, and returns the result of `f` with the position of the state.
     async fn read_fresh<T>(
         &self,
         freshness: Freshness,
         f: impl FnOnce(&S) -> T,
     ) -> Result<(T, u64), ReadError> {
         let deadline = self.raft.deadline();
-        // There may be other entries after the last command. Without them, the position could be
-        // older than the snapshot with which another server has started.
         let applied = self.raft.ensure_fresh(freshness).await?;
-        let read = |state: &S| (f(state), self.state.progress().position().max(applied));
-        let read = self.state.read_until(self.raft.runtime(), deadline, read).await;
-        read.ok_or(ReadError::TimedOut)
+
+        let read = |state: &S| {
+            let value = f(state);
+            // Also count the entries after the last command. Without them, the position could be
+            // older than the snapshot with which another server has started.
+            let position = self.state.progress().position().max(applied);
+            (value, position)
+        };
+        self.state.read_until(self.raft.runtime(), deadline, read).await.ok_or(ReadError::TimedOut)
     }
 
     /// Encodes a command, after all servers support it.
     pub(crate) async fn encode(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
-        let needs = S::needs(command);
+        let needed_version = S::needs(command);
         let bytes = match S::FORMAT {
             Format::Json => self.encode_as(Format::Json, command)?,
             _ if self.raft.active_version().includes(Format::NEEDS) => {
@@ -276,22 +284,31 @@ impl<S: State> Node<S> {
             }
             _ => Box::pin(self.encode_before_activation(command)).await?,
         };
-        if needs > 1 {
-            self.raft.ensure_version(needs).await?;
+
+        // Every server supports the first version.
+        if needed_version > 1 {
+            self.raft.ensure_version(needed_version).await?;
         }
         Ok(bytes)
     }
 
     /// Encodes a command while some servers may not read the format of the state.
     async fn encode_before_activation(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
-        let end = &self.state.progress().format_deadline;
-        if !self.raft.becomes_active(Format::NEEDS, end).await? {
-            let is_valid = |json: &Bytes| S::decode::<S::Command>(Input::Bytes(json)).is_ok();
-            if let Some(json) = self.encode_as(Format::Json, command).ok().filter(is_valid) {
-                return Ok(json);
-            }
-            self.raft.ensure_versions(Format::NEEDS).await?;
+        // A new cluster activates the format within a few ticks.
+        let deadline = &self.state.progress().format_deadline;
+        let is_active = self.raft.becomes_active(Format::NEEDS, deadline).await?;
+        if is_active {
+            return self.encode_as(S::FORMAT, command);
         }
+
+        // Fall back to JSON, if the command can be read back from it.
+        if let Ok(json) = self.encode_as(Format::Json, command)
+            && S::decode::<S::Command>(Input::Bytes(&json)).is_ok()
+        {
+            return Ok(json);
+        }
+
+        self.raft.ensure_versions(Format::NEEDS).await?;
         self.encode_as(S::FORMAT, command)
     }
 

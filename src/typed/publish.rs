@@ -80,6 +80,7 @@ pub(super) fn collect<T>(f: impl FnOnce() -> T) -> T {
             drop(PUBLISHED.take());
         }
     }
+
     PUBLISHED.set(Some(PublishedEvents::default()));
     let _end = PublisherEnd;
     f()
@@ -88,8 +89,11 @@ pub(super) fn collect<T>(f: impl FnOnce() -> T) -> T {
 /// Returns the events since the last call, if there are any. Call this inside [`collect`].
 pub(super) fn take() -> Option<PublishedEvents> {
     PUBLISHED.with_borrow_mut(|published| {
-        let published = published.as_mut().filter(|published| !published.events.is_empty());
-        published.map(std::mem::take)
+        let published = published.as_mut()?;
+        if published.events.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(published))
     })
 }
 

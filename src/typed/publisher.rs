@@ -67,8 +67,10 @@ impl<E: Clone + Send + Sync + 'static> Publisher<E> {
     /// replaced. A publisher serves one node at a time.
     #[must_use]
     pub fn wrap(&self, machine: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
-        let (channel, progress) = (Arc::clone(&self.channel), Arc::default());
+        let channel = Arc::clone(&self.channel);
+        let progress = Arc::default();
         lock(&channel).progress = Some(Arc::clone(&progress));
+
         let max_retained = self.max_retained;
         wrapper::machine(Collector { channel, progress, max_retained, has_started: false }, machine)
     }
@@ -131,9 +133,12 @@ impl Collector {
         lock(&self.channel).pending = Some(BTreeMap::new());
         let result = call.await;
         let pending = lock(&self.channel).pending.take();
-        for (position, events) in pending.filter(|_| result.is_ok()).unwrap_or_default() {
-            let published = PublishedEvents { events, max_retained: self.max_retained };
-            self.progress.events.append(position, published);
+
+        if result.is_ok() {
+            for (position, events) in pending.unwrap_or_default() {
+                let published = PublishedEvents { events, max_retained: self.max_retained };
+                self.progress.events.append(position, published);
+            }
         }
         self.progress.events.notify();
         result
@@ -144,7 +149,8 @@ impl Collector {
 impl Wrapper for Collector {
     async fn applied(&mut self, inner: &mut dyn StateMachine) -> BoxResult<LogId> {
         let at = inner.applied().await?;
-        if !std::mem::replace(&mut self.has_started, true) {
+        if !self.has_started {
+            self.has_started = true;
             // A stored state does not apply these commands again, so their events are lost.
             self.progress.events.restart(at.index);
         }

@@ -13,7 +13,9 @@ impl<S: State> Node<S> {
     ///
     /// See [`ProposeError`]. A retry is always safe.
     pub async fn session(&self) -> Result<Session<Self>, ProposeError> {
-        Ok(Session { handle: self.clone(), sequence: self.raft().session().await?.sequence })
+        let handle = self.clone();
+        let sequence = self.raft().session().await?.sequence;
+        Ok(Session { handle, sequence })
     }
 
     /// Continues a session; see [`Raft::resume_session`](crate::Raft::resume_session).

@@ -57,11 +57,17 @@ impl<S> Shared<S> {
         deadline: Instant,
         f: impl FnOnce(&S) -> T,
     ) -> Option<T> {
+        // Only the attempt that gets the lock consumes `f`.
         let mut f = Some(f);
         loop {
-            if let Some(result) = self.try_read(|state| f.take().map(|f| f(state))) {
-                return result;
+            let read = |state: &S| {
+                let f = f.take().expect("the first successful read ends the loop");
+                f(state)
+            };
+            if let Some(value) = self.try_read(read) {
+                return Some(value);
             }
+
             let now = runtime.now();
             if now >= deadline {
                 return None;
@@ -70,19 +76,22 @@ impl<S> Shared<S> {
         }
     }
 
-    /// Like [`read`](Self::read), but returns `None` if a command takes long. A change follows.
+    /// Like [`read`](Self::read), but returns `None` if a command takes long. The end of that
+    /// command is reported as a change.
     pub(super) fn try_read<T>(&self, f: impl FnOnce(&S) -> T) -> Option<T> {
         if self.held_by_this_thread().is_some() {
             return Some(self.read(f));
         }
+
         // The lock is fair, so this succeeds unless a command takes longer. Only the first readers
         // wait for such a command, because thousands would block all threads.
-        let is_slow = &self.1.is_slow;
+        let is_slow = &self.progress().is_slow;
         let timeout = if is_slow.load(Ordering::Relaxed) { Duration::ZERO } else { MAX_BLOCKED };
         let Some(state) = self.0.try_read_for(timeout) else {
             is_slow.store(true, Ordering::Relaxed);
             return None;
         };
+
         let _held = self.hold(Access::Read);
         Some(f(&state))
     }
@@ -95,7 +104,7 @@ impl<S> Shared<S> {
             let _held = self.hold(Access::Write);
             publish::collect(|| f(&mut state))
         };
-        self.1.notify();
+        self.progress().notify();
         result
     }
 
@@ -104,8 +113,11 @@ impl<S> Shared<S> {
     }
 
     fn held_by_this_thread(&self) -> Option<Access> {
-        let own = self.address();
-        HELD.with_borrow(|held| held.iter().find(|(state, _)| *state == own).map(|(_, how)| *how))
+        let address = self.address();
+        HELD.with_borrow(|held| {
+            let (_, access) = held.iter().find(|(state, _)| *state == address)?;
+            Some(*access)
+        })
     }
 
     fn hold(&self, access: Access) -> Held {

@@ -104,6 +104,8 @@ impl<E: Clone + 'static> Subscription<E> {
         poll_fn(|cx| self.poll_published(cx)).await
     }
 
+    /// Polls for the events of the next command. An error ends the subscription, so all later
+    /// calls return `None`.
     fn poll_published(
         &mut self,
         cx: &Context<'_>,
@@ -111,17 +113,19 @@ impl<E: Clone + 'static> Subscription<E> {
         if self.has_ended {
             return Poll::Ready(None);
         }
+
         let error = loop {
             match self.progress.events.next(self.after) {
                 Ok(Some((position, events))) => {
                     self.after = position;
+                    // Skip events of other types, which a part of the state may have published.
                     let events = of_type(&events);
-                    // They may belong to a part of the state that has events of another type.
                     if !events.is_empty() {
                         return Poll::Ready(Some(Ok(Published { position, events })));
                     }
                 }
                 Ok(None) => {
+                    // The subscriber has received all events so far. Wait for more.
                     if let Err(end) = ready!(self.watch.poll_changed(cx)) {
                         break end.into_error();
                     }
@@ -129,6 +133,7 @@ impl<E: Clone + 'static> Subscription<E> {
                 Err(Incomplete) => break SubscriptionError::MissingEvents { after: self.after },
             }
         };
+
         self.has_ended = true;
         Poll::Ready(Some(Err(error)))
     }

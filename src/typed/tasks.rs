@@ -45,12 +45,18 @@ impl<S: Publish> Node<S> {
     /// to catch up.
     pub fn on_event(&self, mut handle: impl FnMut(S::Event) + Send + 'static) {
         let mut after = self.state.progress().position().max(self.raft().node_state().commit);
+
         self.spawn(move |node| async move {
             let mut subscription = node.subscribe(after);
             for count in 1_u64.. {
                 match subscription.next().await {
-                    Some(Ok(published)) => published.events.into_iter().for_each(&mut handle),
+                    Some(Ok(published)) => {
+                        for event in published.events {
+                            handle(event);
+                        }
+                    }
                     Some(Err(SubscriptionError::MissingEvents { after: last })) => {
+                        // Continue with the oldest events that this server retains.
                         after = node.state.progress().events.complete_after();
                         let node_id = node.raft.id();
                         tracing::warn!(node = %node_id, last, after, "a handler has missed events");
@@ -59,6 +65,8 @@ impl<S: Publish> Node<S> {
                     // The server was removed, or stops.
                     _ => return,
                 }
+
+                // A backlog of events must not keep other tasks from running.
                 if count.is_multiple_of(COMMANDS_PER_POLL) {
                     yield_now().await;
                 }

@@ -66,8 +66,9 @@ impl<S: State> Node<S> {
     ) -> Result<T, ReadError> {
         let deadline = self.raft.runtime().now() + timeout.min(LONGEST);
         self.raft.ensure_fresh_until(freshness, deadline).await?;
-        let found = self.raft.until(deadline, self.find(condition)).await;
-        found.unwrap_or(Err(ReadError::ConditionNotMet))
+
+        let result = self.raft.until(deadline, self.find(condition)).await;
+        result.unwrap_or(Err(ReadError::ConditionNotMet))
     }
 
     /// Calls `condition` after each change, until it returns a value.
@@ -75,8 +76,11 @@ impl<S: State> Node<S> {
         // Created before the first look at the state, so that no change is missed.
         let mut changes = self.state.progress().changes.watch(&self.raft);
         loop {
-            if let Some(Some(found)) = self.state.try_read(&mut condition) {
-                return Ok(found);
+            // The read fails while a slow command holds the lock. Its end is the next change.
+            if let Some(outcome) = self.state.try_read(&mut condition)
+                && let Some(value) = outcome
+            {
+                return Ok(value);
             }
             changes.changed().await.map_err(End::into_error::<ReadError>)?;
         }
