@@ -66,8 +66,12 @@ struct SharedInbox {
 }
 
 impl SharedInbox {
+    /// Returns the link if `message` is for the host, and not for the node of the catalog.
     fn link(&self, message: &Message) -> Option<Arc<HostLink>> {
-        matches!(message.body, MessageBody::Host(_)).then(|| self.link.upgrade()).flatten()
+        match message.body {
+            MessageBody::Host(_) => self.link.upgrade(),
+            _ => None,
+        }
     }
 }
 
@@ -102,9 +106,11 @@ impl Inbox for SharedInbox {
         let Some(link) = self.link(&head) else {
             return self.node.receive_stream(head, body).await;
         };
+
         let opened = link.open(&*self.node, head);
         // The stream must not keep the transport open.
         drop(link);
+
         let (receiver, head) = opened.ok_or(StreamRejected::Stopped)?;
         receiver.receive_stream(head, body).await
     }

@@ -32,6 +32,7 @@ impl GroupTransport {
         Ok(Arc::clone(&attachment.replica))
     }
 
+    /// Detaches the replica, if there is one. The result completes when its inbox is released.
     fn end(&self) -> Option<oneshot::Receiver<()>> {
         let attachment = lock(&self.attachment).take()?;
         lock(&self.link.replicas).remove(&attachment.replica);
@@ -58,15 +59,20 @@ impl Transport for GroupTransport {
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError> {
         let replica = self.replica()?;
         let Some(route) = self.link.route(&peer.address)? else {
+            // The receiver is on this server.
             if let Some(receiver) = self.link.receiver(&message) {
                 receiver.inbox.deliver(message);
             }
             return Ok(());
         };
-        if let (Some(to), Some(server)) = (peer.id, route.peer.id) {
+
+        if let Some(to) = peer.id
+            && let Some(server) = route.peer.id
+        {
             replica.note_receiver(to, server, self.link.runtime.now());
         }
-        self.link.transport.send(&route.peer, self.link.envelope(&route, Some(message)))
+        let envelope = self.link.envelope(&route, Some(message));
+        self.link.transport.send(&route.peer, envelope)
     }
 
     async fn send_stream(
@@ -81,10 +87,13 @@ impl Transport for GroupTransport {
                 let head = self.link.envelope(&route, Some(head));
                 return self.link.transport.send_stream(&route.peer, head, body).await;
             }
+
+            // The receiver is on this server.
             let receiver = self.link.receiver(&head);
             let receiver = receiver.ok_or(TransportError::Rejected(StreamRejected::Stopped))?;
             receiver.receive_stream(head, body).await.map_err(TransportError::Rejected)
         };
+
         replica.while_attached(sending).await.unwrap_or(Err(TransportError::Detached))
     }
 

@@ -107,7 +107,9 @@ impl HostLink {
         let catalog = lock(&self.catalog).as_ref().and_then(Weak::upgrade);
         // Without the node of the catalog, nothing can be sent.
         let Some(catalog) = catalog else { return };
-        if lock(&self.servers).set(catalog.local(), members) {
+
+        let has_changed = lock(&self.servers).set(catalog.local(), members);
+        if has_changed {
             self.watcher.wake();
         }
     }
@@ -122,10 +124,13 @@ impl HostLink {
         }
         let route = servers.route(server);
         drop(servers);
-        let unknown = || TransportError::Unreachable {
-            reason: format!("{address} is not a member of the host cluster"),
-        };
-        route.map(Some).ok_or_else(unknown)
+
+        match route {
+            Some(route) => Ok(Some(route)),
+            None => Err(TransportError::Unreachable {
+                reason: format!("{address} is not a member of the host cluster"),
+            }),
+        }
     }
 
     /// Returns a heartbeat, or an envelope for a message of a group.
@@ -156,10 +161,11 @@ impl HostLink {
         envelope: Message,
     ) -> Option<(Arc<AttachedReplica>, Message)> {
         let Some(sender) = self.note_sender(&envelope, &catalog.local()) else {
-            // The node counts it as misdirected, because it does not name the cluster.
+            // Without a cluster id, the node of the catalog counts the envelope as misdirected.
             catalog.deliver(Message { cluster: ClusterId::NIL, ..envelope });
             return None;
         };
+
         let MessageBody::Host(HostMessage { message: Some(message), .. }) = envelope.body else {
             return None;
         };
@@ -185,11 +191,14 @@ impl HostLink {
         lock(&self.servers).note_message(envelope.from, host)
     }
 
-    /// Reports to the groups that the process of a server has ended. Those that it leads wake.
+    /// Reports to the groups that the process of a server has ended. The groups that the ended
+    /// process has led then wake.
     fn report_gone(&self, server: NodeId) {
         let replicas = lock(&self.replicas).all();
         for replica in replicas {
-            replica.receivers_on(server).into_iter().for_each(|peer| replica.inbox.gone(peer));
+            for peer in replica.receivers_on(server) {
+                replica.inbox.gone(peer);
+            }
         }
     }
 
@@ -198,8 +207,9 @@ impl HostLink {
         let now = self.runtime.now();
         let replicas = lock(&self.replicas).all();
         for replica in replicas {
-            let peers = replica.recent_receivers(server, now);
-            peers.into_iter().for_each(|peer| replica.inbox.unreachable(peer));
+            for peer in replica.recent_receivers(server, now) {
+                replica.inbox.unreachable(peer);
+            }
         }
     }
 }

@@ -128,6 +128,7 @@ impl AttachedReplica {
             known.last_sent = now;
             return;
         }
+
         // Replicas that have left the group are forgotten when a new one follows.
         receivers.retain(|receiver| receiver.is_recent(now));
         receivers.push(ReplicaReceiver { id: to, server, last_sent: now });
@@ -137,13 +138,19 @@ impl AttachedReplica {
     /// has slept: it responds to the leader before it sleeps, and contacts it first when it wakes.
     pub(super) fn receivers_on(&self, server: NodeId) -> Vec<NodeId> {
         let receivers = lock(&self.receivers);
-        receivers.iter().filter(|one| one.server == server).map(|one| one.id).collect()
+        receivers
+            .iter()
+            .filter(|receiver| receiver.server == server)
+            .map(|receiver| receiver.id)
+            .collect()
     }
 
     /// Returns the replicas on `server` that may have missed recent messages.
     pub(super) fn recent_receivers(&self, server: NodeId, now: Instant) -> Vec<NodeId> {
         let receivers = lock(&self.receivers);
-        let missed = receivers.iter().filter(|one| one.server == server && one.is_recent(now));
+        let missed = receivers
+            .iter()
+            .filter(|receiver| receiver.server == server && receiver.is_recent(now));
         missed.map(|receiver| receiver.id).collect()
     }
 }

@@ -48,6 +48,12 @@ pub(super) struct Route {
     pub(super) peer: Arc<Peer>,
 }
 
+/// A server that has changed, and its new state.
+pub(super) struct ServerChange {
+    pub(super) server: NodeId,
+    pub(super) is_alive: bool,
+}
+
 impl Servers {
     pub(super) fn new(timings: BeatTimings) -> Self {
         let ticks = timings.timeout.as_nanos().div_ceil(timings.interval.as_nanos());
@@ -66,17 +72,21 @@ impl Servers {
         local: Local,
         members: impl Iterator<Item = &'a Member>,
     ) -> bool {
-        let mut before = std::mem::take(&mut self.others);
+        // Known members keep their state. The servers that remain in `previous` were removed.
+        let mut previous = std::mem::take(&mut self.others);
         let mut added = Vec::new();
         for member in members.filter(|member| member.id != local.node) {
-            let server = before.remove(&member.id).unwrap_or_else(|| {
+            if let Some(server) = previous.remove(&member.id) {
+                self.others.insert(member.id, server.with_address_of(member));
+            } else {
+                self.others.insert(member.id, LinkedServer::new(member));
                 added.push(member.id);
-                LinkedServer::new(member)
-            });
-            self.others.insert(member.id, server.at(member));
+            }
         }
-        let has_changed = !added.is_empty() || !before.is_empty();
-        self.changed.extend(added.into_iter().chain(before.into_keys()));
+
+        let has_changed = !added.is_empty() || !previous.is_empty();
+        self.changed.extend(added);
+        self.changed.extend(previous.into_keys());
         self.local = Some(local);
         has_changed
     }
@@ -86,9 +96,11 @@ impl Servers {
     pub(super) fn note_message(&mut self, from: NodeId, message: &HostMessage) -> Option<Arc<str>> {
         let server = self.others.get_mut(&from)?;
         let has_returned = server.silent_ticks > self.max_silent_ticks;
-        if server.note_reported(message) || has_returned {
+        let reports_change = server.note_reported(message);
+        if reports_change || has_returned {
             self.changed.insert(from);
         }
+
         server.silent_ticks = 0;
         Some(Arc::clone(&server.name))
     }
@@ -101,14 +113,15 @@ impl Servers {
             }
             server.silent_ticks = server.silent_ticks.saturating_add(1);
         }
+
         self.others.keys().filter_map(|id| self.route(*id)).collect()
     }
 
     /// Returns the servers that have changed since the last call, and whether each one is alive. A
     /// server that is not a member any more counts as failed, because its messages are rejected.
-    pub(super) fn take_changes(&mut self) -> Vec<(NodeId, bool)> {
+    pub(super) fn take_changes(&mut self) -> Vec<ServerChange> {
         let changed = std::mem::take(&mut self.changed).into_iter();
-        changed.map(|id| (id, self.is_alive(id))).collect()
+        changed.map(|id| ServerChange { server: id, is_alive: self.is_alive(id) }).collect()
     }
 
     pub(super) fn is_local(&self, id: NodeId) -> bool {
@@ -117,7 +130,8 @@ impl Servers {
 
     /// Returns the route to another server, if it is a member.
     pub(super) fn route(&self, to: NodeId) -> Option<Route> {
-        let (local, server) = self.local.as_ref().zip(self.others.get(&to))?;
+        let local = self.local.as_ref()?;
+        let server = self.others.get(&to)?;
         Some(Route { local: local.clone(), peer: Arc::clone(&server.peer) })
     }
 
@@ -138,7 +152,7 @@ impl LinkedServer {
     }
 
     /// Returns the server with the current address of the member.
-    fn at(mut self, member: &Member) -> Self {
+    fn with_address_of(mut self, member: &Member) -> Self {
         if self.peer.address != member.address {
             self.peer = Arc::new(Peer { id: Some(member.id), address: member.address.clone() });
         }
@@ -150,15 +164,18 @@ impl LinkedServer {
     fn note_reported(&mut self, message: &HostMessage) -> bool {
         let HostMessage { start, stops, .. } = *message;
         if self.earlier_start == Some(start) {
+            // This is a late message of the previous process.
             return false;
         }
+
         let new = Reported { start, stops };
         let before = *self.reported.get_or_insert(new);
         let has_restarted = before.start != start;
         if has_restarted {
             self.earlier_start = Some(before.start);
         }
-        // A message may overtake another one.
+
+        // Only a higher count is new, because messages may be reordered.
         let has_changed = has_restarted || before.stops < stops;
         if has_changed {
             self.reported = Some(new);

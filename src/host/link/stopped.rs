@@ -10,10 +10,14 @@ use crate::transport::{Local, Message};
 /// A replica that has stopped, and whose group may not know it yet.
 pub(super) struct Stopped {
     local: Local,
-    /// The server and the id of each other member.
-    others: Vec<(NodeId, NodeId)>,
-    /// The number of heartbeats with which they are still woken.
+    others: Vec<OtherMember>,
+    /// The number of heartbeats with which the other members are still woken.
     remaining: u32,
+}
+
+struct OtherMember {
+    id: NodeId,
+    server: NodeId,
 }
 
 impl HostLink {
@@ -24,8 +28,11 @@ impl HostLink {
         local: Local,
         members: impl Iterator<Item = &'a Member>,
     ) {
-        let others = members.filter(|member| member.id != local.node);
-        let others = others.filter_map(|one| Some((server_at(&one.address).ok()?, one.id)));
+        let others = members.filter(|member| member.id != local.node).filter_map(|member| {
+            let server = server_at(&member.address).ok()?;
+            Some(OtherMember { id: member.id, server })
+        });
+
         let stopped = Stopped { others: others.collect(), local, remaining: ATTEMPTS };
         lock(&self.stopped).insert(stopped.local.node, stopped);
     }
@@ -35,11 +42,15 @@ impl HostLink {
     pub(super) fn wake_stopped_groups(&self) {
         let mut probes = Vec::new();
         lock(&self.stopped).retain(|_, Stopped { local, others, remaining }| {
-            let probe = |to| Message::probe(local.cluster, local.group, local.node, to, "".into());
-            probes.extend(others.iter().map(|(server, id)| (*server, probe(*id))));
+            for member in others {
+                let probe =
+                    Message::probe(local.cluster, local.group, local.node, member.id, "".into());
+                probes.push((member.server, probe));
+            }
             *remaining -= 1;
             *remaining > 0
         });
+
         for (server, probe) in probes {
             let Some(route) = lock(&self.servers).route(server) else { continue };
             // A server that stays unreachable wakes all groups when it returns.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use super::HostLink;
+use super::servers::ServerChange;
 use crate::common::id::NodeId;
 use crate::common::lock::lock;
 use crate::runtime::BoxFuture;
@@ -24,6 +25,7 @@ impl HostLink {
     ) -> BoxFuture<'static> {
         let link = Arc::downgrade(self);
         let mut timer = self.runtime.timer(self.runtime.now());
+
         Box::pin(poll_fn(move |cx| {
             let Some(link) = link.upgrade() else { return Poll::Ready(()) };
             loop {
@@ -32,26 +34,34 @@ impl HostLink {
                 if timer.as_mut().poll(cx).is_pending() {
                     return Poll::Pending;
                 }
+
                 link.send_heartbeats();
                 link.wake_stopped_groups();
-                // From now on: after a pause, this task must not count several ticks at once.
+
+                // The interval begins now, so that a process that was suspended does not count
+                // several ticks at once.
                 timer.as_mut().reset(link.runtime.now() + link.interval);
             }
         }))
     }
 
+    /// Publishes which servers are alive, and then calls `changed` for each changed server.
     fn report_changes(&self, changed: &impl Fn(NodeId)) {
         let changes = lock(&self.servers).take_changes();
-        for (server, is_alive) in &changes {
+        for ServerChange { server, is_alive } in &changes {
             let name = server.to_string();
-            match (self.share.is_alive(&name), is_alive) {
-                (true, false) => tracing::warn!(%server, "a server has failed, or was removed"),
-                (false, true) => tracing::info!(%server, "a failed server has returned"),
-                _ => {}
+            let was_alive = self.share.is_alive(&name);
+            if was_alive && !is_alive {
+                tracing::warn!(%server, "a server has failed, or was removed");
+            } else if !was_alive && *is_alive {
+                tracing::info!(%server, "a failed server has returned");
             }
             self.share.set_alive(&name, *is_alive);
         }
-        changes.into_iter().for_each(|(server, _)| changed(server));
+
+        for change in changes {
+            changed(change.server);
+        }
     }
 
     fn send_heartbeats(&self) {

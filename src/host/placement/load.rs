@@ -12,7 +12,7 @@ pub(super) struct Load {
     servers: BTreeMap<u64, ServerLoad>,
     /// The servers by their number of replicas, and then in random order. With a fixed order, the
     /// same servers would share many groups, and take over all of them when one of them fails.
-    order: BTreeSet<(usize, u64, NodeId)>,
+    order: BTreeSet<Rank>,
     rng: fastrand::Rng,
 }
 
@@ -24,35 +24,56 @@ struct ServerLoad {
     leaders: usize,
 }
 
+/// The sort key of a server in [`Load::order`].
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Rank {
+    replicas: usize,
+    random: u64,
+    server: NodeId,
+}
+
+/// A replica, as far as it matters for the load of its server.
+pub(super) struct ReplicaRole {
+    pub(super) server: NodeId,
+    pub(super) should_lead: bool,
+}
+
 impl Load {
-    /// `replicas` contains the server of each replica, and whether it should lead its group. `seed`
-    /// determines the order of servers with the same number of replicas.
+    /// Counts the replicas and preferred leaders of each server. `seed` determines the order of
+    /// servers with the same number of replicas.
     pub(super) fn new(
         servers: &[NodeId],
-        replicas: impl Iterator<Item = (NodeId, bool)>,
+        replicas: impl Iterator<Item = ReplicaRole>,
         seed: u64,
     ) -> Self {
-        let server = |id: &NodeId| (id.raft_id(), ServerLoad { id: *id, replicas: 0, leaders: 0 });
-        let mut servers: BTreeMap<u64, ServerLoad> = servers.iter().map(server).collect_tree();
-        for (server, should_lead) in replicas {
-            if let Some(server) = servers.get_mut(&server.raft_id()) {
-                server.replicas += 1;
-                server.leaders += usize::from(should_lead);
+        let mut loads: BTreeMap<u64, ServerLoad> = servers
+            .iter()
+            .map(|&id| (id.raft_id(), ServerLoad { id, replicas: 0, leaders: 0 }))
+            .collect_tree();
+        for replica in replicas {
+            let Some(load) = loads.get_mut(&replica.server.raft_id()) else { continue };
+            load.replicas += 1;
+            if replica.should_lead {
+                load.leaders += 1;
             }
         }
+
         let mut rng = fastrand::Rng::with_seed(seed);
-        let order = servers.values().map(|server| (server.replicas, rng.u64(..), server.id));
-        Self { order: order.collect_tree(), servers, rng }
+        let mut order = BTreeSet::new();
+        for load in loads.values() {
+            order.insert(Rank { replicas: load.replicas, random: rng.u64(..), server: load.id });
+        }
+        Self { servers: loads, order, rng }
     }
 
     /// Returns one of the servers with the fewest replicas, and counts a new one there.
     pub(super) fn take_server(&mut self, excluded: &[NodeId]) -> Option<NodeId> {
-        let mut servers = self.order.iter();
-        let found = *servers.find(|(_, _, server)| !excluded.contains(server))?;
-        self.order.remove(&found);
-        let (replicas, _, server) = found;
-        self.order.insert((replicas + 1, self.rng.u64(..), server));
-        Some(server)
+        let rank = *self.order.iter().find(|rank| !excluded.contains(&rank.server))?;
+
+        let new_rank = Rank { replicas: rank.replicas + 1, random: self.rng.u64(..), ..rank };
+        self.order.remove(&rank);
+        self.order.insert(new_rank);
+        Some(rank.server)
     }
 
     /// Puts the server first that should lead the fewest groups.
@@ -66,8 +87,10 @@ impl Load {
 
     /// Returns whether no server should lead two groups more than another one.
     pub(super) fn has_even_leaders(&self) -> bool {
-        let leaders = || self.servers.values().map(|server| server.leaders);
-        leaders().max() <= leaders().min().map(|fewest| fewest + 1)
+        let leaders = self.servers.values().map(|server| server.leaders);
+        let fewest = leaders.clone().min().unwrap_or(0);
+        let most = leaders.max().unwrap_or(0);
+        most <= fewest + 1
     }
 
     pub(super) fn has_server(&self, server: NodeId) -> bool {

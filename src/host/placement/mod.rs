@@ -14,7 +14,7 @@ mod load;
 #[cfg(test)]
 mod tests;
 
-use self::load::Load;
+use self::load::{Load, ReplicaRole};
 use super::catalog::{Catalog, CatalogCommand, GroupPlan, PlannedReplica};
 use crate::common::id::NodeId;
 
@@ -35,11 +35,13 @@ pub(crate) fn choose<'a>(
 ) -> Vec<NodeId> {
     let pending = pending.into_iter();
     let seed = catalog.revision.wrapping_add(pending.len() as u64);
-    // These are enough to use all servers equally. With thousands of groups, it would take seconds
-    // to count all others for each new one.
+
+    // Count only the latest pending groups, which are enough to use all servers equally. With
+    // thousands of groups, it would take seconds to count all others for each new one.
     let latest = pending.rev().take(servers.len().max(MIN_PENDING));
-    let pending = latest.flat_map(|servers| roles(servers.iter().copied()));
-    let mut load = Load::new(servers, existing_roles(catalog).chain(pending), seed);
+    let pending_roles = latest.flat_map(|servers| roles(servers.iter().copied()));
+    let mut load = Load::new(servers, existing_roles(catalog).chain(pending_roles), seed);
+
     let mut chosen = Vec::new();
     while chosen.len() < size
         && let Some(server) = load.take_server(&chosen)
@@ -69,13 +71,25 @@ pub(crate) fn plan(
         // The members are not known yet.
         return Vec::new();
     }
+
+    // Repairs come first.
     let mut load = Load::new(servers, existing_roles(catalog), catalog.revision);
-    let forgotten = forget_replicas(catalog, &load);
-    let repaired = catalog.groups.iter().filter_map(|(number, group)| {
-        let replicas = repair(group, &mut load, failed, new_id)?;
-        Some(place(*number, group, replicas))
-    });
-    let commands: Vec<CatalogCommand> = forgotten.into_iter().chain(repaired).take(max).collect();
+    let mut commands = Vec::new();
+    if max > 0
+        && let Some(command) = forget_replicas(catalog, &load)
+    {
+        commands.push(command);
+    }
+    for (number, group) in &catalog.groups {
+        if commands.len() == max {
+            break;
+        }
+        if let Some(replicas) = repair(group, &mut load, failed, new_id) {
+            commands.push(place(*number, group, replicas));
+        }
+    }
+
+    // Balance the leaders only when nothing is left to repair.
     if !commands.is_empty() || load.has_even_leaders() {
         return commands;
     }
@@ -97,17 +111,25 @@ fn repair(
     failed: &[NodeId],
     new_id: &mut dyn FnMut() -> NodeId,
 ) -> Option<Vec<PlannedReplica>> {
-    let is_present = |replica: &&PlannedReplica| load.has_server(replica.server);
-    let present = group.replicas.iter().filter(is_present).count();
-    let has_lost_some = present < group.replicas.len();
-    let can_grow = group.is_settled && present < group.size;
-    let has_data = || group.members().any(|replica| is_present(&replica));
-    if !(has_lost_some || can_grow) || !has_data() {
+    // A group needs new replicas if the cluster has removed one of its servers, or if it is too
+    // small.
+    let remaining = group.replicas.iter().filter(|replica| load.has_server(replica.server));
+    let remaining_count = remaining.clone().count();
+    let has_lost_some = remaining_count < group.replicas.len();
+    let can_grow = group.is_settled && remaining_count < group.size;
+    if !has_lost_some && !can_grow {
         return None;
     }
-    let mut replicas: Vec<PlannedReplica> =
-        group.replicas.iter().filter(is_present).copied().collect();
-    // A server can have only one replica of a group, also while that one is leaving.
+
+    // A group stays on removed servers if only these have its data.
+    let has_data = group.members().any(|replica| load.has_server(replica.server));
+    if !has_data {
+        return None;
+    }
+
+    // Add replicas on the servers with the lowest load. A server can have only one replica of a
+    // group, even while that replica is leaving.
+    let mut replicas: Vec<PlannedReplica> = remaining.copied().collect();
     let members = group.members().map(|replica| replica.server);
     let mut excluded: Vec<NodeId> = members.chain(failed.iter().copied()).collect();
     while replicas.len() < group.size
@@ -116,7 +138,11 @@ fn repair(
         replicas.push(PlannedReplica { id: new_id(), server });
         excluded.push(server);
     }
-    (!replicas.is_empty() && replicas != group.replicas).then_some(replicas)
+
+    if replicas.is_empty() || replicas == group.replicas {
+        return None;
+    }
+    Some(replicas)
 }
 
 fn place(number: u64, group: &GroupPlan, replicas: Vec<PlannedReplica>) -> CatalogCommand {
@@ -124,13 +150,13 @@ fn place(number: u64, group: &GroupPlan, replicas: Vec<PlannedReplica>) -> Catal
 }
 
 /// Returns the server of each replica, and whether it should lead its group.
-fn existing_roles(catalog: &Catalog) -> impl Iterator<Item = (NodeId, bool)> {
+fn existing_roles(catalog: &Catalog) -> impl Iterator<Item = ReplicaRole> {
     let groups = catalog.groups.values();
     groups.flat_map(|group| roles(group.replicas.iter().map(|replica| replica.server)))
 }
 
-fn roles(servers: impl Iterator<Item = NodeId>) -> impl Iterator<Item = (NodeId, bool)> {
-    servers.enumerate().map(|(at, server)| (server, at == 0))
+fn roles(servers: impl Iterator<Item = NodeId>) -> impl Iterator<Item = ReplicaRole> {
+    servers.enumerate().map(|(index, server)| ReplicaRole { server, should_lead: index == 0 })
 }
 
 /// The number of pending groups that are counted in any case.
