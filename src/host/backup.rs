@@ -48,11 +48,14 @@ impl Host {
     pub async fn backup(&self, directory: impl AsRef<Path>) -> Result<GroupResults, BackupError> {
         // Other servers may just have created groups.
         self.raft().catch_up().await?;
+
         let files = self.raft().runtime().directory(directory.as_ref()).map_err(Arc::new)?;
         self.lock_backups(&*files).await?;
+
+        // The cleanup runs only if the caller drops this future.
         let mut cleanup = Cleanup::new(&*self.shared().runtime, Arc::clone(&files));
         let results = self.save_all(files).await;
-        cleanup.0 = None;
+        cleanup.disarm();
         results
     }
 
@@ -67,12 +70,14 @@ impl Host {
     /// Returns an error if the list of groups cannot be read. A problem with one group does not
     /// stop the others.
     pub async fn restore(&self, directory: impl AsRef<Path>) -> Result<GroupResults, RestoreError> {
-        let files = self.raft().runtime().directory(directory.as_ref());
-        let from = GroupBackups::open(files.map_err(ArchiveError::from)?).await;
-        let from = &from.map_err(ArchiveError::from)?;
-        let groups = from.groups().await.map_err(ArchiveError::from)?;
-        let restore = |id, kind| async move { (id, self.restore_group(id, kind, from).await) };
-        Ok(GroupResults::of(groups.iter().map(|(id, kind)| restore(*id, kind)).collect()).await)
+        let runtime = self.raft().runtime();
+        let files = runtime.directory(directory.as_ref()).map_err(ArchiveError::from)?;
+        let backups = &GroupBackups::open(files).await.map_err(ArchiveError::from)?;
+        let groups = backups.groups().await.map_err(ArchiveError::from)?;
+
+        let restore = |id, kind| async move { (id, self.restore_group(id, kind, backups).await) };
+        let jobs = groups.iter().map(|(id, kind)| restore(*id, kind)).collect();
+        Ok(GroupResults::of(jobs).await)
     }
 
     /// Locks a directory. Retries for an election timeout, because the [`Cleanup`] of a dropped
@@ -81,21 +86,27 @@ impl Host {
         let deadline = self.raft().runtime().now() + self.raft().election_timeout();
         loop {
             let locked = lock_directory(files, "opening the directory for the backup").await;
-            let is_busy = matches!(locked, Err(StorageError::Busy { .. }));
-            if !is_busy || !self.raft().pause_before_check(deadline).await {
+            if !matches!(locked, Err(StorageError::Busy { .. })) {
+                return locked;
+            }
+
+            let may_retry = self.raft().pause_before_check(deadline).await;
+            if !may_retry {
                 return locked;
             }
         }
     }
 
+    /// Writes the list of all groups, and then a backup of each group.
     async fn save_all(&self, files: Arc<dyn Files>) -> Result<GroupResults, BackupError> {
-        let to = GroupBackups::open(files).await.map_err(Arc::new)?;
+        let backups = &GroupBackups::open(files).await.map_err(Arc::new)?;
         let groups = self.groups();
-        let listed = groups.iter().map(|group| (group.id, group.kind.clone())).collect();
-        to.write_list(self.raft().id(), listed).await.map_err(Arc::new)?;
-        let to = &to;
-        let save = |id| async move { (id, self.save(id, to).await) };
-        Ok(GroupResults::of(groups.iter().map(|group| save(group.id)).collect()).await)
+        let list = groups.iter().map(|group| (group.id, group.kind.clone())).collect();
+        backups.write_list(self.raft().id(), list).await.map_err(Arc::new)?;
+
+        let save = |id| async move { (id, self.save(id, backups).await) };
+        let jobs = groups.iter().map(|group| save(group.id)).collect();
+        Ok(GroupResults::of(jobs).await)
     }
 
     /// Saves a group, unless the directory already contains it.
@@ -119,45 +130,57 @@ impl Host {
         if !from.contains(id) {
             return Err("the directory contains no backup of this group".into());
         }
+
         match self.create(id, kind).await {
-            Err(GroupError::Exists { .. }) => {}
-            created => created.map_err(BoxError::from)?,
+            Ok(()) | Err(GroupError::Exists { .. }) => {}
+            Err(error) => return Err(BoxError::from(error).into()),
         }
-        let planned: Vec<NodeId> = match self.group(id) {
+
+        // Only a server with a replica can restore the group.
+        let planned_servers: Vec<NodeId> = match self.group(id) {
             Err(GroupError::Elsewhere { servers, .. }) => {
                 servers.iter().map(|server| server.id).collect()
             }
             _ => return self.replace_state(id, from).await,
         };
-        // Only a server with a replica can restore the group. It moves here for that time.
-        let mut here = planned.clone();
-        here.pop();
-        here.push(self.raft().id());
-        self.place(id, &here).await.map_err(BoxError::from)?;
+
+        // This server has no replica, so one replica moves here during the restore.
+        let mut temporary_servers = planned_servers.clone();
+        temporary_servers.pop();
+        temporary_servers.push(self.raft().id());
+        self.place(id, &temporary_servers).await.map_err(BoxError::from)?;
+
+        // The replica moves back even if the restore fails.
         let restored = self.replace_state(id, from).await;
-        self.place(id, &planned).await.map_err(BoxError::from)?;
+        self.place(id, &planned_servers).await.map_err(BoxError::from)?;
         restored
     }
 
+    /// Restores a group that has a replica on this server. Retries after a change of the leader.
     async fn replace_state(&self, id: GroupId, from: &GroupBackups) -> Result<(), Error> {
         let group = self.group(id).map_err(BoxError::from)?;
-        let mut retries = 0..MAX_RETRIES;
+
+        let mut retries = 0;
         loop {
-            match group.restore(from.read(id).await?).await {
-                Err(error) if is_interrupted(&error) && retries.next().is_some() => {}
-                restored => return Ok(restored.map(drop)?),
+            let backup = from.read(id).await?;
+            match group.restore(backup).await {
+                Ok(_) => return Ok(()),
+                Err(error) if is_interrupted(&error) && retries < MAX_RETRIES => retries += 1,
+                Err(error) => return Err(error.into()),
             }
         }
     }
 }
 
 impl GroupResults {
-    /// Does the work of all groups, a few at a time.
-    async fn of(all: Vec<impl Future<Output = (GroupId, Result<(), Error>)>>) -> Self {
-        let results = stream::iter(all).buffer_unordered(MAX_CONCURRENT);
+    /// Runs one job for each group, a few at a time, and collects the results.
+    async fn of(jobs: Vec<impl Future<Output = (GroupId, Result<(), Error>)>>) -> Self {
+        let results = stream::iter(jobs).buffer_unordered(MAX_CONCURRENT);
         let mut results: Vec<_> = results.collect().await;
         results.sort_by_key(|(id, _)| *id);
-        let (mut done, mut missing) = (Vec::new(), Vec::new());
+
+        let mut done = Vec::new();
+        let mut missing = Vec::new();
         for (id, result) in results {
             match result {
                 Ok(()) => done.push(id),
@@ -186,6 +209,11 @@ impl Cleanup {
         }));
         Self(Some((sender, files)))
     }
+
+    /// Ends the task without removing any file.
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
 }
 
 impl Drop for Cleanup {
@@ -196,7 +224,7 @@ impl Drop for Cleanup {
     }
 }
 
-/// Returns whether another leader has interrupted a restoration. In a new group, the preferred
+/// Returns whether another leader has interrupted a restore. In a new group, the preferred
 /// leader may take over at this time.
 fn is_interrupted(error: &RestoreError) -> bool {
     use ProposeError::{Superseded, Unknown};

@@ -55,6 +55,28 @@ enum DataLocation {
     Memory,
 }
 
+impl DataLocation {
+    /// Checks the mount, and opens the stores of all replicas.
+    async fn open(
+        self,
+        runtime: &Arc<dyn Runtime>,
+        mount: &MountChecks,
+        config: FileStoreConfig,
+    ) -> Result<(Stores, ServerEnv), StartError> {
+        match self {
+            Self::Directory(path) => {
+                let server = inspect_data_dir(runtime, &path, mount).await?;
+                let stores = Stores::in_directory(runtime, &path, config).await?;
+                Ok((stores, server))
+            }
+            Self::Memory => {
+                mount.check_unused()?;
+                Ok((Stores::Memory(Mutex::default()), ServerEnv::default()))
+            }
+        }
+    }
+}
+
 impl HostBuilder {
     pub(super) fn new(runtime: impl Runtime + Net) -> Self {
         let runtime = Arc::new(runtime);
@@ -205,41 +227,47 @@ impl HostBuilder {
         Box::pin(self.start_host())
     }
 
+    /// Opens the stores, starts the node of the catalog, and spawns the tasks that run the groups.
     async fn start_host(self) -> Result<Host, StartError> {
         self.catalog.config().check_for_host()?;
         let missing = |field| ConfigError { field, rule: "must be set" };
         let transport = self.transport.ok_or_else(|| missing("transport"))?;
-        let (stores, server) = match self.location.ok_or_else(|| missing("data_dir"))? {
-            DataLocation::Directory(path) => {
-                let server = inspect_data_dir(&self.runtime, &path, &self.mount).await?;
-                (Stores::in_directory(&self.runtime, &path, self.store_config).await?, server)
-            }
-            DataLocation::Memory => {
-                self.mount.check_unused()?;
-                (Stores::Memory(Mutex::default()), ServerEnv::default())
-            }
-        };
+        let location = self.location.ok_or_else(|| missing("data_dir"))?;
+
+        // Prepare the stores, settings and limits that all groups share.
+        let (stores, server) = location.open(&self.runtime, &self.mount, self.store_config).await?;
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
         let limits = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
         if let Some(directory) = &server.data_dir {
             limits.data_dir.get_or_init(|| Arc::clone(directory));
         }
+
+        // Start the node of the catalog. The node creates the link when it binds its transport, and
+        // the host exists only after the node, so both are passed through empty slots.
         let (log, snapshots) = stores.open(LogKey::CATALOG).await?;
-        let link = Arc::new(OnceLock::new());
-        let linked = Linked {
+        let link_slot = Arc::new(OnceLock::new());
+        let host_slot = Arc::new(OnceLock::new());
+        let shared_transport = SharedTransport {
             transport,
             limits: Arc::clone(&limits),
             election_timeout: config.election_timeout,
-            link: Arc::clone(&link),
+            link: Arc::clone(&link_slot),
         };
-        let catalog = self.catalog.log_store(log).snapshot_store(snapshots).transport(linked);
-        let groups = Arc::new(OnceLock::new());
-        let server = ServerEnv { groups: Some(Arc::clone(&groups)), ..server };
-        let catalog = catalog.server_env(server).configure(slow_down).start().await?;
+        let catalog = self
+            .catalog
+            .log_store(log)
+            .snapshot_store(snapshots)
+            .transport(shared_transport)
+            .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server })
+            .configure(slow_down)
+            .start()
+            .await?;
         #[cfg(feature = "metrics")]
         limits.set_name(catalog.raft().name());
-        let link = Arc::clone(link.get().expect("the node has opened its transport"));
+
+        // Assemble the host, and let the node of the catalog query its groups.
+        let link = Arc::clone(link_slot.get().expect("the node has opened its transport"));
         let parts = HostParts {
             runtime: self.runtime,
             catalog,
@@ -251,7 +279,8 @@ impl HostBuilder {
             on_deleted: self.on_deleted,
         };
         let shared = Arc::new(SharedHost::new(parts));
-        groups.get_or_init(|| Arc::downgrade(&shared) as Weak<dyn Groups>);
+        host_slot.get_or_init(|| Arc::downgrade(&shared) as Weak<dyn Groups>);
+
         spawn_tasks(&shared, &link);
         Ok(Host { handle: Arc::new(HostHandle { shared }) })
     }
@@ -262,7 +291,10 @@ impl HostBuilder {
 }
 
 fn spawn_tasks(shared: &Arc<SharedHost>, link: &Arc<HostLink>) {
-    let (runtime, groups) = (&shared.runtime, Arc::downgrade(shared));
+    let runtime = &shared.runtime;
+
+    // Sleeping groups do not notice by themselves that a server has failed or returned.
+    let groups = Arc::downgrade(shared);
     runtime.spawn(link.watch(move |_| {
         if let Some(groups) = groups.upgrade() {
             groups.wake_groups();
@@ -270,6 +302,7 @@ fn spawn_tasks(shared: &Arc<SharedHost>, link: &Arc<HostLink>) {
             groups.work.set();
         }
     }));
+
     #[cfg(feature = "metrics")]
     runtime.spawn(Box::pin(super::gauges::publish(Arc::downgrade(shared))));
     runtime.spawn(Box::pin(reconcile::run(EndGuard(Arc::clone(shared)))));
@@ -278,25 +311,35 @@ fn spawn_tasks(shared: &Arc<SharedHost>, link: &Arc<HostLink>) {
 /// Halves the rate of the ticks and heartbeats of the catalog, which is most of the work of a host
 /// without traffic.
 fn slow_down(config: &mut Config) {
-    let (tick, heartbeat_interval) = (2 * config.tick, 2 * config.heartbeat_interval);
-    if config.election_timeout >= 4 * heartbeat_interval && config.request_timeout >= tick {
-        (config.tick, config.heartbeat_interval) = (tick, heartbeat_interval);
+    let tick = 2 * config.tick;
+    let heartbeat_interval = 2 * config.heartbeat_interval;
+
+    let fits_timeouts =
+        config.election_timeout >= 4 * heartbeat_interval && config.request_timeout >= tick;
+    if fits_timeouts {
+        config.tick = tick;
+        config.heartbeat_interval = heartbeat_interval;
     }
 }
 
+/// Checks the kinds, and indexes them by their names.
 fn by_name(kinds: Vec<Kind>) -> Result<BTreeMap<String, Kind>, ConfigError> {
-    kinds.iter().try_for_each(Kind::check)?;
-    let count = kinds.len();
-    let kinds: BTreeMap<_, _> =
-        kinds.into_iter().map(|kind| (kind.name.clone(), kind)).collect_tree();
-    match kinds.len() == count && count > 0 {
-        true => Ok(kinds),
-        false => Err(ConfigError { field: "kind", rule: "must be set, each with another name" }),
+    for kind in &kinds {
+        kind.check()?;
     }
+
+    let count = kinds.len();
+    let by_name: BTreeMap<_, _> =
+        kinds.into_iter().map(|kind| (kind.name.clone(), kind)).collect_tree();
+    let has_duplicates = by_name.len() < count;
+    if count == 0 || has_duplicates {
+        return Err(ConfigError { field: "kind", rule: "must be set, each with another name" });
+    }
+    Ok(by_name)
 }
 
-/// Opens the transport of the program, and lets all groups share it.
-struct Linked {
+/// Opens the transport of the application, and lets all groups share it.
+struct SharedTransport {
     transport: Box<dyn Bind>,
     limits: Arc<HostShare>,
     election_timeout: Duration,
@@ -304,16 +347,18 @@ struct Linked {
 }
 
 #[async_trait]
-impl Bind for Linked {
+impl Bind for SharedTransport {
     async fn bind(
         self: Box<Self>,
         runtime: Arc<dyn Runtime>,
         net: Arc<dyn Net>,
     ) -> Result<Bound, BindError> {
         let bound = self.transport.bind(Arc::clone(&runtime), net).await?;
+
         let timeout = self.election_timeout;
         let timings = BeatTimings { interval: timeout / 5, timeout };
         let link = HostLink::new(bound.transport, runtime, self.limits, timings);
+
         let transport = link.for_catalog();
         let _ = self.link.set(link);
         Ok(Bound { transport, ..bound })

@@ -119,6 +119,7 @@ impl State for Catalog {
     type Command = CatalogCommand;
     type Response = Result<(), CatalogRejection>;
 
+    /// Applies a command. A rejected command changes nothing, not even the revision.
     fn apply(&mut self, at: LogId, command: CatalogCommand) -> Self::Response {
         match command {
             CatalogCommand::Create { group, kind, token, replicas, size, version } => {
@@ -147,14 +148,10 @@ impl State for Catalog {
                 self.discarded.extend(removed.members());
             }
             CatalogCommand::Settled { group, token, placed_at } => {
-                let mut settled = self.find(group, &token)?;
-                if settled.placed_at == placed_at {
-                    (settled.is_formed, settled.is_settled) = (true, true);
-                    self.discarded.append(&mut settled.leaving);
-                    self.groups.insert(group, Arc::new(settled));
-                }
+                self.settle(group, &token, placed_at)?;
             }
         }
+
         self.revision = at.index;
         Ok(())
     }
@@ -175,8 +172,10 @@ impl Catalog {
         // announce it with a change of its own.
         let version =
             Version { kontiki: group.version.unwrap_or(Version::BATCHES), application: 1 };
-        let members = group.founders.iter().enumerate().map(|(at, founder)| Member {
-            priority: i32::from(at == 0),
+
+        // The first founder is the preferred leader.
+        let members = group.founders.iter().enumerate().map(|(index, founder)| Member {
+            priority: i32::from(index == 0),
             version,
             ..Member::voter(founder.id, founder.server.to_string())
         });
@@ -193,6 +192,7 @@ impl Catalog {
 
     fn create(&mut self, number: u64, new: GroupPlan) -> Result<(), CatalogRejection> {
         if let Some(known) = self.groups.get(&number) {
+            // The same token means that the command was repeated.
             return if known.token == new.token { Ok(()) } else { Err(CatalogRejection::Exists) };
         }
         if number == 0 {
@@ -201,11 +201,28 @@ impl Catalog {
         self.replace(number, new)
     }
 
+    /// Marks a group as settled, and discards its leaving replicas. Ignores a report that is not
+    /// about the current placement.
+    fn settle(&mut self, number: u64, token: &str, placed_at: u64) -> Result<(), CatalogRejection> {
+        let mut group = self.find(number, token)?;
+        if group.placed_at != placed_at {
+            return Ok(());
+        }
+
+        group.is_formed = true;
+        group.is_settled = true;
+        self.discarded.append(&mut group.leaving);
+        self.groups.insert(number, Arc::new(group));
+        Ok(())
+    }
+
     /// Inserts a group, or a new version of it, if it is valid.
     fn replace(&mut self, number: u64, new: GroupPlan) -> Result<(), CatalogRejection> {
         new.check()?;
         let known = self.groups.get(&number).map(|group| &group.replicas[..]);
-        self.check_ids(&missing(&new.replicas, known.unwrap_or_default()))?;
+        let added = missing(&new.replicas, known.unwrap_or_default());
+        self.check_ids(&added)?;
+
         self.groups.insert(number, Arc::new(new));
         Ok(())
     }
@@ -219,12 +236,15 @@ impl Catalog {
         if new.is_empty() {
             return Ok(());
         }
+
         let raft_id = |replica: &PlannedReplica| replica.id.raft_id();
         let ids: BTreeSet<u64> = new.iter().map(raft_id).collect_tree();
         let members = self.groups.values().flat_map(|group| group.members());
         let known = members.chain(&self.discarded).map(raft_id);
         let is_used = known.chain(self.deleted.iter().copied()).any(|id| ids.contains(&id));
-        if is_used || ids.len() < new.len() {
+        let has_duplicates = ids.len() < new.len();
+
+        if is_used || has_duplicates {
             return invalid("the id of a new replica was already used".to_owned());
         }
         Ok(())
@@ -235,14 +255,17 @@ impl Catalog {
         let deleted: BTreeSet<NodeId> = deleted.into_iter().collect_tree();
         let forgotten = self.discarded.extract_if(.., |replica| deleted.contains(&replica.id));
         self.deleted.extend(forgotten.map(|replica| replica.id.raft_id()));
+
         let excess = self.deleted.len().saturating_sub(MAX_DELETED);
         self.deleted.drain(..excess);
     }
 
     /// Returns a copy of a group.
     fn find(&self, number: u64, token: &str) -> Result<GroupPlan, CatalogRejection> {
-        let found = self.groups.get(&number).filter(|group| group.token == token);
-        found.map(|group| GroupPlan::clone(group)).ok_or(CatalogRejection::NotFound)
+        match self.groups.get(&number) {
+            Some(group) if group.token == token => Ok(GroupPlan::clone(group)),
+            _ => Err(CatalogRejection::NotFound),
+        }
     }
 }
 
@@ -252,19 +275,33 @@ impl GroupPlan {
         self.replicas.iter().chain(&self.leaving)
     }
 
-    /// Returns this group with other replicas.
-    fn placed(mut self, wanted: Vec<PlannedReplica>, size: usize, at: u64) -> Self {
+    /// Returns the replica on `server`, even if that replica is leaving.
+    pub(crate) fn member_on(&self, server: NodeId) -> Option<&PlannedReplica> {
+        self.members().find(|replica| replica.server == server)
+    }
+
+    /// Returns the replica on `server`, unless that replica is leaving.
+    pub(crate) fn replica_on(&self, server: NodeId) -> Option<&PlannedReplica> {
+        self.replicas.iter().find(|replica| replica.server == server)
+    }
+
+    /// Returns this group with the replicas that the command at `position` requests.
+    fn placed(mut self, wanted: Vec<PlannedReplica>, size: usize, position: u64) -> Self {
+        // A server that already has a replica keeps it, with its present id.
         let old = mem::replace(&mut self.replicas, wanted);
         for replica in &mut self.replicas {
             if let Some(known) = old.iter().find(|known| known.server == replica.server) {
                 *replica = *known;
             }
         }
+
+        // A group stays settled if only the order of its replicas changes.
         let left = missing(&old, &self.replicas);
         if !left.is_empty() || !missing(&self.replicas, &old).is_empty() {
             self.is_settled = false;
-            self.placed_at = at;
+            self.placed_at = position;
         }
+
         self.leaving.extend(left);
         self.size = size;
         self
@@ -272,23 +309,30 @@ impl GroupPlan {
 
     /// Checks the properties that do not depend on other groups.
     fn check(&self) -> Result<(), CatalogRejection> {
-        let (count, size) = (self.replicas.len(), self.size);
+        let count = self.replicas.len();
+        let size = self.size;
         if count == 0 || count > size || size > MAX_REPLICAS {
             let limits = format!("a group has 1 to {MAX_REPLICAS} replicas");
             return invalid(format!("{limits}, but {count} of {size} were requested"));
         }
+
         let bytes = self.kind.len().max(self.token.len());
         if bytes > MAX_TEXT_BYTES {
             return invalid(format!("a name is {bytes} bytes long, the limit is {MAX_TEXT_BYTES}"));
         }
+
         // The address of a member is the id of its server, and two members cannot have the same.
         let mut servers = BTreeSet::new();
-        match self.members().find(|replica| !servers.insert(replica.server)) {
-            None => Ok(()),
-            Some(PlannedReplica { server, .. }) => invalid(format!(
-                "server {server} cannot have two replicas of a group, and one may still be leaving"
-            )),
+        for PlannedReplica { server, .. } in self.members() {
+            let is_first = servers.insert(*server);
+            if !is_first {
+                return invalid(format!(
+                    "server {server} cannot have two replicas of a group, and one may still be \
+                     leaving"
+                ));
+            }
         }
+        Ok(())
     }
 }
 
@@ -301,6 +345,8 @@ fn invalid(reason: String) -> Result<(), CatalogRejection> {
     Err(CatalogRejection::Invalid(reason))
 }
 
+/// The number of replicas from which on a group keeps its quorum without one of them.
+pub(super) const MIN_FAULT_TOLERANT_SIZE: usize = 3;
 /// The maximum number of replicas of a group. While a group moves, its membership contains the old
 /// and the new ones, and must fit into a message.
 const MAX_REPLICAS: usize = 100;

@@ -6,12 +6,16 @@ use std::time::Duration;
 use metrics::gauge;
 
 use super::shared::{HostState, SharedHost};
-use crate::results::status::Health;
+use crate::results::status::{Health, Status};
 
 /// Publishes the gauges of a host until it stops.
 pub(super) async fn publish(shared: Weak<SharedHost>) {
-    while let Some(host) = shared.upgrade().filter(|host| !host.is_stopping()) {
+    while let Some(host) = shared.upgrade()
+        && !host.is_stopping()
+    {
         host.publish_gauges();
+
+        // This task must not keep the host alive while it waits.
         let timer = host.runtime.timer(host.runtime.now() + INTERVAL);
         drop(host);
         timer.await;
@@ -20,38 +24,63 @@ pub(super) async fn publish(shared: Weak<SharedHost>) {
 
 impl SharedHost {
     fn publish_gauges(&self) {
-        let [mut all, mut asleep, mut failed, mut led, mut unavailable, mut without_snapshot] =
-            [0_u32; 6];
-        let mut corrupt = 0;
+        let mut counts = GroupCounts::default();
         for replica in self.replicas().values() {
-            all += 1;
+            counts.total += 1;
             match &replica.state {
                 HostState::Deleted | HostState::Deleting | HostState::Opening => {}
-                HostState::Failed(_) => failed += 1,
-                HostState::Running(running) => running.raft.with_status(|status| {
-                    let is_open = matches!(
-                        status.health(),
-                        Health::CatchingUp | Health::Joining(_) | Health::Ready
-                    );
-                    asleep += u32::from(status.is_asleep);
-                    corrupt += u32::from(status.has_corrupt_files);
-                    led += u32::from(status.leader == Some(status.id));
-                    unavailable += u32::from(!status.is_asleep && !is_open);
-                    without_snapshot += u32::from(status.snapshot_error.is_some());
-                }),
+                HostState::Failed(_) => counts.failed += 1,
+                HostState::Running(running) => {
+                    running.raft.with_status(|status| counts.add_running(status));
+                }
             }
         }
+
         let node = self.limits.name();
         for (name, count) in [
-            ("raft.groups", all),
-            ("raft.groups.asleep", asleep),
-            ("raft.groups.corrupt", corrupt),
-            ("raft.groups.failed", failed),
-            ("raft.groups.led", led),
-            ("raft.groups.unavailable", unavailable),
-            ("raft.groups.withoutSnapshot", without_snapshot),
+            ("raft.groups", counts.total),
+            ("raft.groups.asleep", counts.asleep),
+            ("raft.groups.corrupt", counts.corrupt),
+            ("raft.groups.failed", counts.failed),
+            ("raft.groups.led", counts.led),
+            ("raft.groups.unavailable", counts.unavailable),
+            ("raft.groups.withoutSnapshot", counts.without_snapshot),
         ] {
             gauge!(name, "node" => node.to_owned()).set(f64::from(count));
+        }
+    }
+}
+
+/// The numbers of replicas on this server, by state.
+#[derive(Default)]
+struct GroupCounts {
+    total: u32,
+    asleep: u32,
+    corrupt: u32,
+    failed: u32,
+    led: u32,
+    unavailable: u32,
+    without_snapshot: u32,
+}
+
+impl GroupCounts {
+    fn add_running(&mut self, status: &Status) {
+        let is_available =
+            matches!(status.health(), Health::CatchingUp | Health::Joining(_) | Health::Ready);
+        if status.is_asleep {
+            self.asleep += 1;
+        } else if !is_available {
+            self.unavailable += 1;
+        }
+
+        if status.has_corrupt_files {
+            self.corrupt += 1;
+        }
+        if status.leader == Some(status.id) {
+            self.led += 1;
+        }
+        if status.snapshot_error.is_some() {
+            self.without_snapshot += 1;
         }
     }
 }

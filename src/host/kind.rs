@@ -24,7 +24,7 @@ pub struct Kind {
     changes: Vec<ConfigChange>,
     /// The type of the handles of these groups.
     handle: TypeId,
-    /// Each with the type of the handle that it expects.
+    /// The callbacks for a started replica, each with the type of the handle that it expects.
     on_start: Vec<(TypeId, OnStart)>,
     pub(super) wrap: Box<dyn Fn(Parts) -> Parts + Send + Sync>,
 }
@@ -55,8 +55,12 @@ impl Kind {
             let into_handle: IntoHandle = Box::new(|raft| Box::new(Node::new(raft, state)));
             Opened { state_machine, state: shared, into_handle }
         };
-        let (version, handle) = (S::VERSION, TypeId::of::<Node<S>>());
-        Self { version, handle, ..Self::with(name.into(), Box::new(open)) }
+
+        Self {
+            version: S::VERSION,
+            handle: TypeId::of::<Node<S>>(),
+            ..Self::with(name.into(), Box::new(open))
+        }
     }
 
     /// Creates a kind with any [`StateMachine`]. `open` gets the group and the id of the replica.
@@ -77,9 +81,16 @@ impl Kind {
     }
 
     fn with(name: String, open: Open) -> Self {
-        let wrap = Box::new(|parts| parts);
-        let (changes, handle, on_start) = (Vec::new(), TypeId::of::<Raft>(), Vec::new());
-        Self { name, open, version: 1, size: DEFAULT_SIZE, changes, handle, on_start, wrap }
+        Self {
+            name,
+            open,
+            version: 1,
+            size: DEFAULT_SIZE,
+            changes: Vec::new(),
+            handle: TypeId::of::<Raft>(),
+            on_start: Vec::new(),
+            wrap: Box::new(|parts| parts),
+        }
     }
 
     /// Sets the number of replicas of each new group. Default: 3. With fewer servers, a group has
@@ -146,7 +157,9 @@ impl Kind {
     }
 
     pub(super) fn started(&self, group: GroupId, handle: &dyn Any) {
-        self.on_start.iter().for_each(|(_, started)| started(group, handle));
+        for (_, started) in &self.on_start {
+            started(group, handle);
+        }
     }
 
     /// Returns the settings of a group of this kind.
@@ -156,7 +169,9 @@ impl Kind {
             max_log_cache_bytes: host.max_log_cache_bytes / CACHE_PART,
             ..host.clone()
         };
-        self.changes.iter().for_each(|change| change(&mut config));
+        for change in &self.changes {
+            change(&mut config);
+        }
         config
     }
 }

@@ -21,6 +21,8 @@ impl Groups for SharedHost {
         self.all_groups(|group| group.is_settled && group.replicas.iter().all(is_member))
     }
 
+    /// Returns whether every group keeps its quorum if `server` is removed.
+    ///
     /// A removed id never returns, even if its disk does. A group that needs its replica on that
     /// server would lose its quorum forever.
     ///
@@ -29,35 +31,48 @@ impl Groups for SharedHost {
     /// replica votes until the move has ended. So a server with any replica of an unsettled group
     /// is not removed.
     fn can_lose(&self, server: NodeId, replicas_work: &dyn Fn(NodeId) -> bool) -> bool {
-        let mut members = self.member_ids();
-        // A server that responds may have a replica that is corrupt, and will never vote again.
-        members.retain(|one| match *one == self.id() {
-            true => self.replicas_work_beside(server),
-            false => replicas_work(*one),
+        // Find the other servers that can vote. It is not enough that a server responds: it may
+        // have a replica that is corrupt, and will never vote again.
+        let mut healthy = self.member_ids();
+        healthy.retain(|&member| {
+            if member == self.id() {
+                self.replicas_work_beside(server)
+            } else {
+                replicas_work(member)
+            }
         });
-        let failed = self.failed_servers(&members);
-        let works = |one: &NodeId| *one != server && members.contains(one) && !failed.contains(one);
+        let failed = self.failed_servers(&healthy);
+        healthy.retain(|member| *member != server && !failed.contains(member));
+
         self.all_groups(|group| {
-            let servers = group.replicas.iter().map(|replica| replica.server);
-            let is_affected = group.members().any(|replica| replica.server == server);
-            let has_quorum = servers.filter(works).count() > group.replicas.len() / 2;
-            !is_affected || group.is_settled && has_quorum
+            if group.member_on(server).is_none() {
+                return true;
+            }
+
+            let voters = group.replicas.iter().filter(|replica| healthy.contains(&replica.server));
+            let has_quorum = voters.count() > group.replicas.len() / 2;
+            group.is_settled && has_quorum
         })
     }
 
     fn replicas_work_beside(&self, server: NodeId) -> bool {
-        // Before the catalog, which is at least as new.
+        // Read the flag first, so that the catalog is at least as new as the flag says.
         let is_current = self.is_current.load(Ordering::Acquire);
-        let is_on = |group: &GroupPlan, id| group.replicas.iter().any(|one| one.server == id);
-        let shared: Vec<GroupId> = self.catalog.read_stale(|all| {
-            let both =
-                all.groups.iter().filter(|(_, it)| is_on(it, server) && is_on(it, self.id()));
-            both.map(|(number, _)| GroupId(*number)).collect()
+        let common_groups: Vec<GroupId> = self.catalog.read_stale(|catalog| {
+            catalog
+                .groups
+                .iter()
+                .filter(|(_, group)| group.replica_on(server).is_some())
+                .filter(|(_, group)| group.replica_on(self.id()).is_some())
+                .map(|(number, _)| GroupId(*number))
+                .collect()
         });
-        let works = |group| {
-            self.running(group).is_ok_and(|one| one.raft.with_state(|node| node.leader.is_some()))
+
+        let has_leader = |group| {
+            let Ok(running) = self.running(group) else { return false };
+            running.raft.with_state(|node| node.leader.is_some())
         };
-        is_current && shared.into_iter().all(works)
+        is_current && common_groups.into_iter().all(has_leader)
     }
 
     fn are_fully_replicated(&self) -> bool {
@@ -74,6 +89,8 @@ impl Groups for SharedHost {
         self.check_for(query, server, groups);
     }
 
+    /// Lets the application delete its data of the replicas that `join_again` has moved aside.
+    ///
     /// The normal cleanup never finds these replicas, because they belonged to the old id of this
     /// server. All groups are fully replicated by now, so nothing needs their data.
     fn delete_old_replicas(
@@ -84,10 +101,13 @@ impl Groups for SharedHost {
             if !directory.has_old_data().await? {
                 return Ok(());
             }
+
             let files = directory.files(Path::new(REPLACED).join(LOG))?;
-            let (old, current) = (SharedLog::read_keys(files).await?, self.stores.keys());
-            // If an operator has copied the current log into `replaced`, the databases of
-            // running replicas would otherwise be deleted.
+            let old = SharedLog::read_keys(files).await?;
+            let current = self.stores.keys();
+
+            // Skip the current replicas. If an operator has copied the current log into `replaced`,
+            // the databases of running replicas would otherwise be deleted.
             let unused = old.into_iter().filter(|key| !current.contains(key));
             for replica in unused.filter_map(|key| key.replica()) {
                 let deleted = self.delete_state(replica).await;
@@ -112,6 +132,8 @@ impl SharedHost {
     /// up after a start, because an old catalog may lack the group that forbids the step.
     fn all_groups(&self, condition: impl Fn(&GroupPlan) -> bool) -> bool {
         self.is_current.load(Ordering::Acquire)
-            && self.catalog.read_stale(|all| all.groups.values().all(|group| condition(group)))
+            && self
+                .catalog
+                .read_stale(|catalog| catalog.groups.values().all(|group| condition(group)))
     }
 }

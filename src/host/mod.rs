@@ -137,10 +137,12 @@ impl Host {
     pub async fn ready(&self, timeout: Duration) -> Result<(), WaitError> {
         let deadline = self.shared().runtime.now() + timeout.min(LONGEST);
         self.raft().ready(timeout).await?;
-        match self.shared().all_opened(deadline).await {
-            true => Ok(()),
-            false => Err(WaitError { health: Health::Joining(Some(JoinError::CatchingUp)) }),
+
+        let is_open = self.shared().all_opened(deadline).await;
+        if !is_open {
+            return Err(WaitError { health: Health::Joining(Some(JoinError::CatchingUp)) });
         }
+        Ok(())
     }
 
     /// Returns the handle of a group with a typed state.
@@ -192,17 +194,22 @@ impl Host {
     /// Returns the reason if the host has stopped because of a failure.
     pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
         select(pin!(signal), pin!(self.stopped())).await;
+
         let raft = self.raft();
-        raft.until(raft.runtime().now() + raft.drain_timeout(), self.drain()).await;
+        let deadline = raft.runtime().now() + raft.drain_timeout();
+        raft.until(deadline, self.drain()).await;
         self.shutdown().await
     }
 
     /// Rejects further commands in all groups, and waits until none is pending.
     pub(crate) async fn drain(&self) {
-        let drains: Vec<_> = {
-            let replicas = self.shared().replicas();
-            replicas.values().filter_map(|replica| Some(replica.running()?.raft.drain())).collect()
-        };
+        let mut drains = Vec::new();
+        for replica in self.shared().replicas().values() {
+            if let Some(running) = replica.running() {
+                drains.push(running.raft.drain());
+            }
+        }
+
         for drained in drains {
             drained.await;
         }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use super::Host;
-use super::catalog::{Catalog, CatalogCommand, CatalogRejection, PlannedReplica};
+use super::catalog::{
+    CatalogCommand, CatalogRejection, GroupPlan, MIN_FAULT_TOLERANT_SIZE, PlannedReplica,
+};
 use super::placement;
 use super::shared::SharedHost;
 use super::waiting::Goal;
@@ -32,21 +34,28 @@ impl Host {
     #[doc(alias("StartReplica"))]
     pub async fn create(&self, group: GroupId, kind: &str) -> Result<(), GroupError> {
         let shared = self.shared();
-        let (size, mut members) = (size(shared, kind)?, shared.member_ids());
-        let failed = shared.failed_servers(&members);
-        if members.len() >= size + failed.len() {
-            members.retain(|server| !failed.contains(server));
+        let size = size(shared, kind)?;
+
+        // Avoid failed servers, if enough others remain.
+        let mut candidates = shared.member_ids();
+        let failed = shared.failed_servers(&candidates);
+        if candidates.len() >= size + failed.len() {
+            candidates.retain(|server| !failed.contains(server));
         }
-        let creation =
-            Creation { shared, number: shared.creations.fetch_add(1, Ordering::Relaxed) };
+
+        // Select the servers. The selection stays registered until `creation` is dropped, so that
+        // concurrent calls prefer other servers.
+        let number = shared.creations.fetch_add(1, Ordering::Relaxed);
+        let creation = Creation { shared, number };
         let servers = {
             let mut creating = lock(&shared.creating);
-            let pending = || creating.values();
-            let choose = |catalog: &Catalog| placement::choose(catalog, pending(), &members, size);
-            let servers = shared.catalog.read_stale(choose);
-            creating.insert(creation.number, servers.clone());
+            let servers = shared.catalog.read_stale(|catalog| {
+                placement::choose(catalog, creating.values(), &candidates, size)
+            });
+            creating.insert(number, servers.clone());
             servers
         };
+
         let created = shared.create(group, kind, servers, size).await;
         drop(creation);
         created
@@ -65,8 +74,11 @@ impl Host {
         kind: &str,
         servers: &[NodeId],
     ) -> Result<(), GroupError> {
+        // Reject an unknown kind.
         size(self.shared(), kind)?;
-        // Servers repeat their creations at each start, and expect `Exists`.
+
+        // Check only a new group: servers repeat their creations at each start, and expect
+        // `Exists`.
         if self.shared().find(group).is_none() {
             self.shared().check_small_group(servers)?;
         }
@@ -89,46 +101,45 @@ impl Host {
         let shared = self.shared();
         shared.check_servers(servers)?;
         shared.check_small_group(servers)?;
+
         for _ in 0..MAX_PLACEMENTS {
-            if self.place_once(group, servers).await? {
+            let has_moved = self.place_once(group, servers).await?;
+            if has_moved {
                 return Ok(());
             }
         }
         Err(GroupError::Pending { group })
     }
 
-    /// Returns `false` if a leader of the catalog with release 0.1.3 or older has undone the move.
+    /// Proposes a move, and waits until the group is settled. Returns `false` if a leader of the
+    /// catalog with release 0.1.3 or older has undone the move.
     ///
-    /// It selects the preferred leaders with the same command, which names all replicas. If it has
-    /// planned that command just before this one, a group that only grows loses its new replicas.
-    /// For any other move, the catalog rejects the late command, which names a leaving replica.
+    /// Such a leader selects the preferred leaders with a `Place` command, which names all
+    /// replicas. If it has planned that command just before this move, a group that only grows
+    /// loses its new replicas. For any other move, the catalog rejects the late command, which
+    /// names a leaving replica.
     async fn place_once(&self, group: GroupId, servers: &[NodeId]) -> Result<bool, GroupError> {
+        // Catch up first, because the local catalog may lack the group.
         let shared = self.shared();
-        // The local catalog may lack the group.
         shared.catalog.raft().ensure_linearizable().await?;
-        let known = shared.find(group).ok_or(GroupError::NotFound { group })?;
-        let replica = |server: &NodeId| {
-            let stays = known.replicas.iter().find(|replica| replica.server == *server);
-            stays
-                .copied()
-                .unwrap_or_else(|| PlannedReplica { id: shared.new_id(), server: *server })
-        };
-        let command = CatalogCommand::Place {
-            group: group.0,
-            token: known.token.clone(),
-            replicas: servers.iter().map(replica).collect(),
-            size: if servers.len() == known.replicas.len() { known.size } else { servers.len() },
-        };
+        let old_plan = shared.find(group).ok_or(GroupError::NotFound { group })?;
+
+        let command = shared.place_command(group, &old_plan, servers);
         shared.propose(group, command).await?;
-        let began = shared.runtime.now();
+        let proposed_at = shared.runtime.now();
         shared.reached(group, Goal::Settled).await?;
-        // A later return to the old servers is the decision of another caller.
-        let is_recent = shared.runtime.now() < began + shared.config.request_timeout;
-        let is_undone = shared.find(group).is_some_and(|now| {
-            let has_old_members = now.replicas.iter().all(|one| known.replicas.contains(one));
-            has_old_members && (now.size, now.replicas.len()) == (known.size, known.replicas.len())
+
+        // Only a prompt return to the old servers counts as undone. A later one is the decision of
+        // another caller.
+        let is_recent = shared.runtime.now() < proposed_at + shared.config.request_timeout;
+        let is_as_before = shared.find(group).is_some_and(|plan| {
+            plan.size == old_plan.size
+                && plan.replicas.len() == old_plan.replicas.len()
+                && plan.replicas.iter().all(|replica| old_plan.replicas.contains(replica))
         });
-        Ok(!(is_recent && is_undone && known.size < servers.len()))
+        let should_have_grown = old_plan.size < servers.len();
+        let is_undone = should_have_grown && is_as_before && is_recent;
+        Ok(!is_undone)
     }
 
     /// Removes a group, and deletes its data on all servers. A server that is off does so when it
@@ -141,12 +152,13 @@ impl Host {
         let shared = self.shared();
         shared.catalog.raft().ensure_linearizable().await?;
         let known = shared.find(group).ok_or(GroupError::NotFound { group })?;
+
         let token = known.token.clone();
         shared.propose(group, CatalogCommand::Remove { group: group.0, token }).await
     }
 }
 
-/// A group that is being created. Others should get other servers.
+/// Removes the entry of a call from [`SharedHost::creating`] when the call ends.
 struct Creation<'a> {
     shared: &'a SharedHost,
     number: u64,
@@ -159,6 +171,7 @@ impl Drop for Creation<'_> {
 }
 
 impl SharedHost {
+    /// Adds a group with replicas on `servers` to the catalog, and waits until it has a leader.
     async fn create(
         &self,
         group: GroupId,
@@ -167,23 +180,27 @@ impl SharedHost {
         size: usize,
     ) -> Result<(), GroupError> {
         self.check_servers(&servers)?;
-        let replicas =
-            servers.into_iter().map(|server| PlannedReplica { id: self.new_id(), server });
+
+        // The random token distinguishes this group from an earlier one with the same number.
         let token = format!("{:016x}{:016x}", self.runtime.random(), self.runtime.random());
-        let command = CatalogCommand::Create {
-            group: group.0,
-            kind: kind.to_owned(),
-            token,
-            replicas: replicas.collect(),
-            size,
-            // Older servers would drop the field, and compute another id for the group.
-            version: Some(self.catalog.raft().active_version().kontiki)
-                .filter(|active| *active >= Version::TIME),
-        };
+        let replicas = servers
+            .into_iter()
+            .map(|server| PlannedReplica { id: self.new_id(), server })
+            .collect();
+
+        // Record the version only if all servers know this field. Older servers would drop the
+        // field, and compute another id for the group.
+        let active_version = self.catalog.raft().active_version().kontiki;
+        let version = (active_version >= Version::TIME).then_some(active_version);
+
+        let kind = kind.to_owned();
+        let command =
+            CatalogCommand::Create { group: group.0, kind, token, replicas, size, version };
         match self.propose(group, command).await {
             Ok(()) => self.reached(group, Goal::Formed).await,
             Err(error @ GroupError::Exists { .. }) => {
-                // The other call may have just begun, or the group may be removed again.
+                // Wait here too, because another call may have created the group just now. The
+                // result does not matter: the group may also be removed again.
                 let _ = self.reached(group, Goal::Formed).await;
                 Err(error)
             }
@@ -191,11 +208,34 @@ impl SharedHost {
         }
     }
 
+    /// Returns the command that moves a group to `servers`. Existing replicas keep their ids.
+    fn place_command(
+        &self,
+        group: GroupId,
+        plan: &GroupPlan,
+        servers: &[NodeId],
+    ) -> CatalogCommand {
+        let mut replicas = Vec::with_capacity(servers.len());
+        for &server in servers {
+            let id = match plan.replica_on(server) {
+                Some(replica) => replica.id,
+                None => self.new_id(),
+            };
+            replicas.push(PlannedReplica { id, server });
+        }
+
+        // The desired size changes only together with the number of replicas.
+        let size = if servers.len() == plan.replicas.len() { plan.size } else { servers.len() };
+        CatalogCommand::Place { group: group.0, token: plan.token.clone(), replicas, size }
+    }
+
+    /// Checks that `servers` are one or more different members of the cluster.
     fn check_servers(&self, servers: &[NodeId]) -> Result<(), GroupError> {
         let members = self.member_ids();
         if let Some(server) = servers.iter().find(|server| !members.contains(server)) {
             return Err(GroupError::UnknownServer { server: *server });
         }
+
         let distinct: BTreeSet<&NodeId> = servers.iter().collect_tree();
         if servers.is_empty() || distinct.len() < servers.len() {
             let reason = "a group needs one or more different servers".to_owned();
@@ -206,8 +246,12 @@ impl SharedHost {
 
     /// Rejects a silent member for a group that needs each of its replicas for a quorum.
     fn check_small_group(&self, servers: &[NodeId]) -> Result<(), GroupError> {
-        let mut silent = self.failed_servers(&self.member_ids()).into_iter();
-        let Some(server) = silent.find(|one| servers.len() < 3 && servers.contains(one)) else {
+        if servers.len() >= MIN_FAULT_TOLERANT_SIZE {
+            return Ok(());
+        }
+
+        let silent = self.failed_servers(&self.member_ids());
+        let Some(&server) = silent.iter().find(|server| servers.contains(server)) else {
             return Ok(());
         };
         let reason = format!(

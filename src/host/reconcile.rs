@@ -28,23 +28,13 @@ pub(super) async fn run(guard: EndGuard) {
     let watch = watch_catalog(Arc::clone(shared));
     shared.runtime.spawn(Box::pin(watch));
     shared.runtime.spawn(Box::pin(Arc::clone(shared).confirm_catalog()));
+
     let mut planned = None;
     while !shared.is_stopping() && !shared.has_failed() {
         let began = shared.runtime.now();
-        // Before the catalog, which is at least as new.
-        let is_current = shared.is_current.load(Ordering::Acquire);
-        let applied = shared.catalog.raft().with_state(|node| node.applied);
-        let catalog = shared.catalog.read_stale(Catalog::clone);
-        shared.update_servers(&catalog);
-        shared.open_replicas(&catalog, is_current);
-        shared.delete_replicas(&catalog);
-        shared.report_deleted(&catalog);
-        shared.update_priorities(&catalog);
-        shared.hold_version(is_current);
-        shared.settle_groups(&catalog);
-        shared.plan(&catalog, applied, &mut planned);
-        shared.answer_waiting();
-        // With many groups, changes can follow each other faster than they are compared.
+        shared.reconcile(&mut planned);
+
+        // Limit the CPU time: with many groups, changes can arrive faster than they are compared.
         let now = shared.runtime.now();
         let pause = PAUSE_FACTOR * now.saturating_duration_since(began);
         if !pause.is_zero() {
@@ -52,41 +42,47 @@ pub(super) async fn run(guard: EndGuard) {
         }
         shared.work.wait_and_clear().await;
     }
+
     shared.begin_stop();
     stop(shared).await;
 }
 
 /// Wakes the reconciliation after each change of the catalog or of its members.
 async fn watch_catalog(shared: Arc<SharedHost>) {
-    let node = async {
+    let watch_node = async {
         let mut watch = shared.catalog.raft().watch();
         while shared.catalog.raft().with_state(|node| node.stop_reason.is_none()) {
             watch.changed_or_applied(u64::MAX).await;
             shared.work.set();
         }
     };
-    let state = async {
+
+    let watch_revision = async {
         let mut seen = 0;
         loop {
-            // A restored backup can have an older revision.
-            let newer = |catalog: &Catalog| (catalog.revision != seen).then_some(catalog.revision);
-            let now = Freshness::AtIndex(0);
-            match shared.catalog.wait_until_with(now, LONGEST, newer).await {
+            // Any other revision is a change, because a restored backup can have an older one.
+            let changed =
+                |catalog: &Catalog| (catalog.revision != seen).then_some(catalog.revision);
+            let local_state = Freshness::AtIndex(0);
+            match shared.catalog.wait_until_with(local_state, LONGEST, changed).await {
                 Ok(revision) => seen = revision,
                 Err(_) => return,
             }
             shared.work.set();
         }
     };
-    join(node, state).await;
+
+    join(watch_node, watch_revision).await;
 }
 
 /// Stops all nodes, and releases the directory.
 async fn stop(shared: &Arc<SharedHost>) {
-    // Replicas that are being opened or deleted use the stores.
+    // Wait for the replicas that are being opened or deleted, because they use the stores.
     while shared.replicas().values().any(|replica| replica.state.is_busy()) {
         shared.work.wait_and_clear().await;
     }
+
+    // Stop the groups first. Their messages travel through the transport of the catalog.
     let running: Vec<Raft> = shared
         .replicas()
         .values()
@@ -97,19 +93,31 @@ async fn stop(shared: &Arc<SharedHost>) {
         let _ = raft.shutdown().await;
     });
     stopping.await;
+
+    // Stop the catalog, whose stop reason becomes the reason of the host.
     let raft = shared.catalog.raft().clone();
     let _ = raft.clone().shutdown().await;
     let reason = match (raft.stopped().await, shared.stores.failure()) {
-        // The node of the catalog has not written anything since the failure.
+        // The shared log has failed, but the catalog has not noticed: it has written nothing since.
         (StopReason::Shutdown, Some(failure)) => StopReason::Storage(failure),
         (reason, _) => reason,
     };
+
     shared.stores.close().await;
     shared.close_link();
     shared.end(reason);
 }
 
 impl HostState {
+    pub(super) fn is_opening(&self) -> bool {
+        matches!(self, Self::Opening)
+    }
+
+    /// Returns whether the deletion of the replica has begun or ended.
+    fn is_in_deletion(&self) -> bool {
+        matches!(self, Self::Deleted | Self::Deleting)
+    }
+
     /// Returns whether a task uses the stores of the replica.
     fn is_busy(&self) -> bool {
         matches!(self, Self::Deleting | Self::Opening)
@@ -126,10 +134,32 @@ impl OpenReplica {
 }
 
 impl SharedHost {
-    /// Returns whether the host cannot continue, because all groups use what has failed.
+    /// Compares the catalog with the replicas once, and starts the work that is due.
+    fn reconcile(self: &Arc<Self>, planned: &mut Option<Planned>) {
+        // Read the catalog last, so that it is at least as new as the other two values say.
+        let is_current = self.is_current.load(Ordering::Acquire);
+        let applied = self.catalog.raft().with_state(|node| node.applied);
+        let catalog = self.catalog.read_stale(Catalog::clone);
+
+        // Every server adjusts its own replicas.
+        self.update_servers(&catalog);
+        self.open_replicas(&catalog, is_current);
+        self.delete_replicas(&catalog);
+        self.report_deleted(&catalog);
+        self.update_priorities(&catalog);
+        self.hold_version(is_current);
+
+        // The leaders of groups change their members, and the leader of the catalog plans moves.
+        self.settle_groups(&catalog);
+        self.plan(&catalog, applied, planned);
+
+        self.answer_waiting();
+    }
+
+    /// Returns whether the host cannot continue, because the catalog or the shared log has failed.
     fn has_failed(&self) -> bool {
-        let catalog_has = self.catalog.raft().with_state(|node| node.stop_reason.is_some());
-        catalog_has || self.stores.failure().is_some()
+        let has_catalog_stopped = self.catalog.raft().with_state(|node| node.stop_reason.is_some());
+        has_catalog_stopped || self.stores.failure().is_some()
     }
 
     /// Waits until the catalog is up to date for the first time. At the start, its state is an
@@ -144,84 +174,108 @@ impl SharedHost {
         self.set_current();
     }
 
-    /// Opens the replicas that this server should have.
+    /// Begins to open the replicas that this server should have, but does not run. `is_current`
+    /// says whether the catalog has caught up since the start.
     fn open_replicas(self: &Arc<Self>, catalog: &Catalog, is_current: bool) {
-        let (own, now) = (self.id(), self.runtime.now());
-        // A deleted replica must not return. It has forgotten its votes, and could even form the
-        // group again, without its data.
-        let stored = (!is_current).then(|| self.stores.keys());
-        let may_open = |id| stored.as_ref().is_none_or(|keys| keys.contains(&LogKey::from(id)));
-        let mut replicas = self.replicas();
-        let is_opening = |replica: &&OpenReplica| matches!(replica.state, HostState::Opening);
-        let mut opening = replicas.values().filter(is_opening).count();
-        for (number, group) in &catalog.groups {
-            let own = group.members().filter(|replica| replica.server == own);
-            for replica in own.filter(|replica| may_open(replica.id)) {
-                let attempts = match replicas.get(&replica.id).map(|known| &known.state) {
-                    None => 0,
-                    Some(HostState::Failed(failure)) if failure.retry_at <= now => failure.attempts,
-                    Some(_) => continue,
-                };
-                if opening >= MAX_OPENING {
-                    // The end of one of them wakes this task.
-                    return;
-                }
-                opening += 1;
-                let group_id = GroupId(*number);
-                let state = HostState::Opening;
-                replicas.insert(replica.id, OpenReplica { group: group_id, state });
-                let shared = Arc::clone(self);
-                let task = shared.run_replica(group_id, Arc::clone(group), *replica, attempts);
-                self.runtime.spawn(Box::pin(task));
-            }
-        }
-    }
+        let this_server = self.id();
+        let now = self.runtime.now();
 
-    /// Deletes the replicas that have left their groups.
-    fn delete_replicas(self: &Arc<Self>, catalog: &Catalog) {
-        let own = self.id();
-        for replica in catalog.discarded.iter().filter(|replica| replica.server == own) {
-            let mut replicas = self.replicas();
-            let state = replicas.get(&replica.id).map(|known| &known.state);
-            if state.is_some_and(|state| state.is_busy() || matches!(state, HostState::Deleted)) {
+        // An outdated catalog may list replicas that this server has deleted, so only replicas with
+        // data are opened until it has caught up. A deleted replica has forgotten its votes, and
+        // could even form the group again, without its data.
+        let stored = if is_current { BTreeSet::new() } else { self.stores.keys() };
+        let may_open = |id| is_current || stored.contains(&LogKey::from(id));
+
+        let mut replicas = self.replicas();
+        let mut opening = replicas.values().filter(|replica| replica.state.is_opening()).count();
+        for (number, plan) in &catalog.groups {
+            let Some(replica) = plan.member_on(this_server) else { continue };
+            if !may_open(replica.id) {
                 continue;
             }
-            let is_deleting =
-                |one: &&OpenReplica| matches!(one.state, HostState::Deleted | HostState::Deleting);
-            let deleting = replicas.values().filter(is_deleting);
-            if deleting.count() >= MAX_OPENING {
+
+            // Open a new replica at once, and a failed one when its backoff has ended.
+            let attempts = match replicas.get(&replica.id).map(|known| &known.state) {
+                None => 0,
+                Some(HostState::Failed(failure)) if failure.retry_at <= now => failure.attempts,
+                Some(_) => continue,
+            };
+            if opening >= MAX_OPENING {
+                // This function runs again when one of these replicas has opened or failed.
                 return;
             }
-            // A replica that was never opened here may still have data of an earlier start.
-            let deleting = OpenReplica { group: GroupId::default(), state: HostState::Deleting };
-            let before = replicas.insert(replica.id, deleting);
-            drop(replicas);
-            let raft = before.and_then(|before| Some(before.running()?.raft.clone()));
-            self.runtime.spawn(Box::pin(Arc::clone(self).delete(replica.id, raft)));
+
+            opening += 1;
+            let group = GroupId(*number);
+            replicas.insert(replica.id, OpenReplica { group, state: HostState::Opening });
+            let task = Arc::clone(self).run_replica(group, Arc::clone(plan), *replica, attempts);
+            self.runtime.spawn(Box::pin(task));
         }
     }
 
-    /// Reports deleted replicas to the catalog, all of them with one command. This server remembers
-    /// them until the catalog has removed them. Otherwise, it would delete them again.
+    /// Begins to delete the replicas of this server that have left their groups.
+    fn delete_replicas(self: &Arc<Self>, catalog: &Catalog) {
+        let this_server = self.id();
+        for replica in catalog.discarded.iter().filter(|replica| replica.server == this_server) {
+            let mut replicas = self.replicas();
+            if let Some(known) = replicas.get(&replica.id)
+                && (known.state.is_opening() || known.state.is_in_deletion())
+            {
+                continue;
+            }
+
+            let deletions = replicas.values().filter(|known| known.state.is_in_deletion()).count();
+            if deletions >= MAX_OPENING {
+                return;
+            }
+
+            // Also delete a replica that was never opened: it may have data of an earlier start.
+            let deleting = OpenReplica { group: GroupId::default(), state: HostState::Deleting };
+            let previous = replicas.insert(replica.id, deleting);
+            drop(replicas);
+
+            let raft = match previous.map(|known| known.state) {
+                Some(HostState::Running(running)) => Some(running.raft),
+                _ => None,
+            };
+            let task = Arc::clone(self).delete(replica.id, raft);
+            self.runtime.spawn(Box::pin(task));
+        }
+    }
+
+    /// Reports deleted replicas to the catalog, all of them with one command.
     fn report_deleted(self: &Arc<Self>, catalog: &Catalog) {
+        // Remember a deleted replica for as long as the catalog lists it as discarded. This server
+        // would otherwise delete it again.
         let discarded: BTreeSet<NodeId> =
             catalog.discarded.iter().map(|replica| replica.id).collect_tree();
-        let mut deleted = Vec::new();
-        self.replicas().retain(|id, replica| {
-            let is_deleted = matches!(replica.state, HostState::Deleted);
-            let is_known = discarded.contains(id);
-            deleted.extend((is_deleted && is_known).then_some(*id));
-            !is_deleted || is_known
+        let mut unreported = Vec::new();
+        self.replicas().retain(|id, replica| match replica.state {
+            HostState::Deleted if discarded.contains(id) => {
+                unreported.push(*id);
+                true
+            }
+            HostState::Deleted => false,
+            _ => true,
         });
-        if deleted.is_empty() || self.is_reporting.swap(true, Ordering::AcqRel) {
+        if unreported.is_empty() {
             return;
         }
+
+        // Send one report at a time.
+        let was_reporting = self.is_reporting.swap(true, Ordering::AcqRel);
+        if was_reporting {
+            return;
+        }
+
         let shared = Arc::clone(self);
         self.runtime.spawn(Box::pin(async move {
-            let reported =
-                shared.catalog.propose(&CatalogCommand::Deleted { replicas: deleted }).await;
+            let command = CatalogCommand::Deleted { replicas: unreported };
+            let result = shared.catalog.propose(&command).await;
             shared.is_reporting.store(false, Ordering::Release);
-            shared.work_after(if reported.is_ok() { Duration::ZERO } else { REPORT_PAUSE });
+
+            let pause = if result.is_ok() { Duration::ZERO } else { REPORT_PAUSE };
+            shared.work_after(pause);
         }));
     }
 
@@ -237,25 +291,30 @@ impl SharedHost {
                 changed.push((running.raft.clone(), wanted));
             }
         }
+
         for (raft, priority) in changed {
             let change = |settings: &mut crate::Settings| settings.priority = priority;
             raft.configure(change).expect("every priority is valid");
         }
     }
 
-    /// Holds the versions of all groups while that of the cluster is held, or while this server
-    /// does not know whether it is. Also while a server has an older release of kontiki: it must be
-    /// able to receive every group, and the others to return to its release.
+    /// Pins the versions of all groups while the version of the cluster is pinned, or while this
+    /// server does not know whether it is.
+    ///
+    /// The versions are also pinned while a server has an older release of kontiki. That server
+    /// must be able to receive every group, and the others to roll back to its release.
     fn hold_version(&self, is_current: bool) {
         let is_older = |server: &crate::Member| {
             !server.version.is_unknown()
                 && server.version.kontiki < self.config.version().without_witness().kontiki
         };
-        let is_held = |node: &NodeState| {
+        let requires_hold = |node: &NodeState| {
             node.membership.is_version_held() || node.membership.members().any(is_older)
         };
-        let is_held = !is_current || self.catalog.raft().with_state(is_held);
-        if self.limits.hold_version(is_held) && !is_held {
+        let is_held = !is_current || self.catalog.raft().with_state(requires_hold);
+
+        let has_changed = self.limits.hold_version(is_held);
+        if has_changed && !is_held {
             self.wake_groups();
         }
     }
@@ -263,71 +322,91 @@ impl SharedHost {
     /// Changes the members of the groups that this server leads, if the catalog requires others.
     fn settle_groups(self: &Arc<Self>, catalog: &Catalog) {
         for replica in self.replicas().values() {
-            let (number, Some(running)) = (replica.group, replica.running()) else { continue };
-            if let Some(group) = catalog.groups.get(&number.0) {
-                self.begin_settling(number, group, &running.raft);
+            if let Some(running) = replica.running()
+                && let Some(group) = catalog.groups.get(&replica.group.0)
+            {
+                self.begin_settling(replica.group, group, &running.raft);
             }
         }
     }
 
     /// Lets the leader of the catalog replace the replicas of removed servers, and spread the
-    /// leaders of the groups. `planned` is the state for which nothing remains to be done.
-    /// `catalog` contains all commands up to the position `applied`.
+    /// leaders of the groups.
+    ///
+    /// `catalog` contains all commands up to the position `applied`. `planned` remembers the last
+    /// inputs for which nothing remained to be done.
     fn plan(self: &Arc<Self>, catalog: &Catalog, applied: u64, planned: &mut Option<Planned>) {
-        let (can_serve, members) =
+        let (can_serve, membership_index) =
             self.catalog.raft().with_state(|node| (node.can_serve, node.membership.index()));
         let servers = self.member_ids();
         let failed = self.failed_servers(&servers);
-        let now = Planned { revision: catalog.revision, members, failed };
-        let is_planned = planned.as_ref() == Some(&now);
-        if !can_serve || is_planned || self.is_executing.load(Ordering::Acquire) {
+        let inputs = Planned { revision: catalog.revision, membership_index, failed };
+
+        // Only the leader plans, only after a change, and only one plan at a time.
+        let is_unchanged = planned.as_ref() == Some(&inputs);
+        if !can_serve || is_unchanged || self.is_executing.load(Ordering::Acquire) {
             return;
         }
+
         let new_id = &mut || self.new_id();
-        let commands = placement::plan(catalog, &servers, &now.failed, MAX_PLANNED, new_id);
+        let commands = placement::plan(catalog, &servers, &inputs.failed, MAX_PLANNED, new_id);
         if commands.is_empty() {
-            *planned = Some(now);
+            *planned = Some(inputs);
             self.outdated_plans.store(0, Ordering::Relaxed);
             return;
         }
+
+        // A plan is normally dropped if the catalog changes first. Constant changes may therefore
+        // delay leader balancing, but they must not delay repairs forever.
         self.is_executing.store(true, Ordering::Release);
-        // A catalog that changes without a pause may delay leader balancing, but not repairs.
-        let is_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
+        let is_repair_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
             && commands.iter().any(|command| !catalog.only_changes_leader(command));
-        let after = (!is_overdue).then_some(applied);
-        self.runtime.spawn(Box::pin(Arc::clone(self).execute(commands, after)));
+        let execution = if is_repair_overdue {
+            Execution::Unconditional
+        } else {
+            Execution::IfLogEndsAt(applied)
+        };
+        let task = Arc::clone(self).execute(commands, execution);
+        self.runtime.spawn(Box::pin(task));
     }
 
-    /// Executes a plan, unless the log continues `after` the position for which it was made. The
-    /// next plan contains what has failed.
-    async fn execute(self: Arc<Self>, commands: Vec<CatalogCommand>, after: Option<u64>) {
-        let pause = match after {
-            Some(last) if self.append_after(last, &commands).await.is_some() => {
-                self.outdated_plans.store(0, Ordering::Relaxed);
-                None
+    /// Proposes the commands of a plan. After a failure, it pauses, and leaves the retry to the
+    /// next plan.
+    async fn execute(self: Arc<Self>, commands: Vec<CatalogCommand>, execution: Execution) {
+        match execution {
+            Execution::IfLogEndsAt(last) => {
+                let is_done = self.append_after(last, &commands).await;
+                if is_done {
+                    self.outdated_plans.store(0, Ordering::Relaxed);
+                } else {
+                    self.outdated_plans.fetch_add(1, Ordering::Relaxed);
+                    self.runtime.timer(self.runtime.now() + self.config.heartbeat_interval).await;
+                }
             }
-            Some(_) => {
-                self.outdated_plans.fetch_add(1, Ordering::Relaxed);
-                Some(self.config.heartbeat_interval)
+            Execution::Unconditional => {
+                let proposals = commands.iter().map(|command| self.catalog.propose(command));
+                let results = join_all(proposals).await;
+                if results.iter().any(Result::is_err) {
+                    self.runtime.timer(self.runtime.now() + self.config.election_timeout).await;
+                }
             }
-            None => {
-                let proposed = join_all(commands.iter().map(|one| self.catalog.propose(one))).await;
-                proposed.iter().any(Result::is_err).then_some(self.config.election_timeout)
-            }
-        };
-        if let Some(pause) = pause {
-            self.runtime.timer(self.runtime.now() + pause).await;
         }
+
         self.is_executing.store(false, Ordering::Release);
         self.work.set();
     }
 
     /// Appends commands directly after the position `last`, or not at all. A planned command names
     /// all replicas of its group, so it would undo a `Host::place` that came in between.
-    async fn append_after(&self, last: u64, commands: &[CatalogCommand]) -> Option<()> {
-        let encoded = try_join_all(commands.iter().map(|one| self.catalog.encode(one))).await;
-        let end = self.catalog.raft().append_after(last, encoded.ok()?).await?;
-        self.catalog.raft().ensure_fresh(Freshness::AtIndex(end)).await.ok().map(drop)
+    ///
+    /// Returns whether the commands were appended, and this server has applied their positions.
+    async fn append_after(&self, last: u64, commands: &[CatalogCommand]) -> bool {
+        let encodings = commands.iter().map(|command| self.catalog.encode(command));
+        let Ok(encoded) = try_join_all(encodings).await else { return false };
+
+        let raft = self.catalog.raft();
+        let Some(end) = raft.append_after(last, encoded).await else { return false };
+        raft.ensure_fresh(Freshness::AtIndex(end)).await.is_ok()
     }
 
     /// Returns the servers that can have replicas.
@@ -347,8 +426,17 @@ impl SharedHost {
 
     /// Returns the id of a new replica.
     pub(super) fn new_id(&self) -> NodeId {
-        NodeId::from_random(self.runtime.random() | 1 << 63, self.runtime.random())
+        let high = self.runtime.random() | (1 << 63);
+        let low = self.runtime.random();
+        NodeId::from_random(high, low)
     }
+}
+
+/// The condition under which the commands of a plan are appended to the log of the catalog.
+enum Execution {
+    /// The log must still end at the position for which the plan was made.
+    IfLogEndsAt(u64),
+    Unconditional,
 }
 
 /// The state that a plan depends on.
@@ -356,7 +444,7 @@ impl SharedHost {
 struct Planned {
     revision: u64,
     /// The position of the last change of the servers.
-    members: u64,
+    membership_index: u64,
     failed: Vec<NodeId>,
 }
 

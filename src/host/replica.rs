@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog::{self, Catalog, GroupPlan};
+use super::kind::Kind;
 use super::shared::{Failure, HostState, OpenReplica, Running, SharedHost};
+use super::stores;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::oneshot;
@@ -25,7 +27,8 @@ use crate::storage::{Identity, StorageError};
 use crate::transport::Local;
 
 impl SharedHost {
-    /// Opens a replica, and waits until its node has stopped.
+    /// Opens a replica, and waits until its node has stopped. Schedules a retry after a failure.
+    /// `attempts` is the number of earlier failures, which determines the backoff.
     pub(super) async fn run_replica(
         self: Arc<Self>,
         number: GroupId,
@@ -33,45 +36,55 @@ impl SharedHost {
         replica: catalog::PlannedReplica,
         attempts: u32,
     ) {
-        // The box is freed when the replica is open. This task exists as long as the replica.
-        let opened = Box::pin(caught(self.open(number, &group, &replica))).await;
-        let running = match opened.unwrap_or_else(|panic| Err(format!("it panicked: {panic}"))) {
+        // This task lives as long as the replica. The box frees the memory of `open` earlier.
+        let outcome = Box::pin(caught(self.open(number, &group, &replica))).await;
+        let opened = outcome.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
+        let running = match opened {
             Ok(running) => running,
             Err(reason) => {
                 tracing::warn!(group = %number, %reason, "a replica cannot be opened");
-                return self.failed(replica.id, reason, attempts);
+                self.record_failure(replica.id, reason, attempts);
+                return;
             }
         };
-        let (raft, opened_at) = (running.raft.clone(), self.runtime.now());
+
+        // Make the replica available until its node stops.
+        let raft = running.raft.clone();
+        let opened_at = self.runtime.now();
         self.set_state(replica.id, HostState::Running(running));
         let reason = self.watch_replica(number, &raft).await;
-        let is_running = |found: &OpenReplica| matches!(found.state, HostState::Running(_));
-        if self.is_stopping() || !self.replicas().get(&replica.id).is_some_and(is_running) {
-            // It was stopped to end the host, or to be deleted.
+
+        // It is no failure if the host has stopped the node, to shut down or to delete the replica.
+        if self.is_stopping() || !self.is_marked_running(replica.id) {
             return;
         }
-        // The other servers do not notice this while the group sleeps.
+
+        // Wake the other members, which would not notice the failure while the group sleeps.
         if let Some(link) = self.link() {
             let node = raft.node_state();
             let local = Local { cluster: node.cluster, group: number, node: replica.id };
             link.replica_stopped(local, node.membership.all_members());
         }
+
+        // The backoff begins anew if the replica has run for long.
         let has_lasted = self.runtime.now() >= opened_at + MAX_PAUSE;
         let attempts = if has_lasted { 0 } else { attempts };
-        self.failed(replica.id, Chain(&reason).to_string(), attempts);
+        self.record_failure(replica.id, Chain(&reason).to_string(), attempts);
     }
 
     /// Records that a replica does not run, and opens it again later. A failure of the disk or of
-    /// the state machine may be temporary, and the group needs a majority.
-    fn failed(self: &Arc<Self>, replica: NodeId, reason: String, attempts: u32) {
-        let pause = MIN_PAUSE * 2_u32.saturating_pow(attempts);
-        let pause = pause.min(MAX_PAUSE);
-        let (attempts, retry_at) = (attempts.saturating_add(1), self.runtime.now() + pause);
-        self.set_state(replica, HostState::Failed(Failure { reason, attempts, retry_at }));
+    /// the state machine may be temporary, and the group needs a quorum.
+    fn record_failure(self: &Arc<Self>, replica: NodeId, reason: String, attempts: u32) {
+        let backoff = MIN_PAUSE * 2_u32.saturating_pow(attempts);
+        let pause = backoff.min(MAX_PAUSE);
+        let retry_at = self.runtime.now() + pause;
+
+        let failure = Failure { reason, attempts: attempts.saturating_add(1), retry_at };
+        self.set_state(replica, HostState::Failed(failure));
         self.work_after(pause);
     }
 
-    /// Looks at each change of a node's status, until the node has stopped.
+    /// Checks after each change of a node whether its group must be settled, until the node stops.
     async fn watch_replica(self: &Arc<Self>, number: GroupId, raft: &Raft) -> crate::StopReason {
         let mut watch = raft.watch();
         loop {
@@ -85,46 +98,39 @@ impl SharedHost {
         }
     }
 
+    fn is_marked_running(&self, replica: NodeId) -> bool {
+        self.replicas().get(&replica).and_then(OpenReplica::running).is_some()
+    }
+
     fn set_state(&self, replica: NodeId, state: HostState) {
-        if let Some(found) = self.replicas().get_mut(&replica) {
-            found.state = state;
+        if let Some(known) = self.replicas().get_mut(&replica) {
+            known.state = state;
         }
         self.work.set();
     }
 
+    /// Opens the stores of a replica, starts its node, and forms the group if it is new. An error
+    /// is the text for the status of the replica.
     async fn open(
         &self,
         number: GroupId,
         group: &GroupPlan,
         replica: &catalog::PlannedReplica,
     ) -> Result<Running, String> {
-        let kind = self.kinds.get(&group.kind);
-        let kind = kind.ok_or_else(|| format!("this program has no kind {:?}", group.kind))?;
-        let text = |error: &StartError| Chain(error).to_string();
-        let members = Catalog::first_members(group);
-        let is_founder = group.founders.iter().any(|founder| founder.id == replica.id);
-        if !is_founder {
-            let cluster = cluster_of(&Membership::first(members.clone()), &group.token);
-            let identity = Identity { cluster, node: replica.id, group: number };
-            self.stores.identify(identity).await.map_err(|error| text(&error.into()))?;
-        }
-        let stores = self.stores.open(LogKey::from(replica.id)).await;
-        let (log, snapshots) = stores.map_err(|error| text(&error.into()))?;
-        let opened = (kind.open)(number, replica.id);
-        let priority = priority(group, replica.id);
-        let config = Config {
-            id: Some(replica.id),
-            // A server can change its address without a change of all its groups.
-            address: self.id().to_string(),
-            name: String::new(),
-            metadata: Default::default(),
-            role: Role::Voter,
-            cluster: Vec::new(),
-            priority,
-            ..kind.config(&self.config)
+        let Some(kind) = self.kinds.get(&group.kind) else {
+            return Err(format!("this program has no kind {:?}", group.kind));
         };
+
+        // Open the stores and the state machine.
+        let stores = self.open_stores(number, group, replica.id).await;
+        let (log, snapshots) = stores.map_err(|error| Chain(&error).to_string())?;
+        let opened = (kind.open)(number, replica.id);
+
+        // Start the node, with the transport and the limits that all groups share.
+        let priority = priority(group, replica.id);
+        let config = self.replica_config(kind, replica.id, priority);
         let link = self.link().ok_or("the host has stopped")?;
-        let parts = Parts {
+        let parts = (kind.wrap)(Parts {
             config,
             group: number,
             runtime: Arc::clone(&self.runtime),
@@ -132,21 +138,55 @@ impl SharedHost {
             log,
             snapshots,
             state_machine: opened.state_machine,
-        };
-        let started = Raft::start_in_host((kind.wrap)(parts), Arc::clone(&self.limits)).await;
-        let raft = started.map_err(|error| text(&error))?;
-        if raft.with_state(|node| node.cluster == ClusterId::NIL) {
-            match raft.bootstrap(members, &group.token).await {
-                Ok(_) | Err(BootstrapError::AlreadyInitialized) => {}
-                Err(error) => {
-                    // The next attempt needs the stores.
-                    let _ = raft.shutdown().await;
-                    return Err(Chain(&error).to_string());
-                }
-            }
+        });
+        let started = Raft::start_in_host(parts, Arc::clone(&self.limits)).await;
+        let raft = started.map_err(|error| Chain(&error).to_string())?;
+
+        if let Err(error) = bootstrap_if_new(&raft, group).await {
+            // Release the stores for the next attempt.
+            let _ = raft.shutdown().await;
+            return Err(Chain(&error).to_string());
         }
-        kind.started(number, &*(opened.into_handle)(raft.clone()));
+
+        // Run the `on_start` callbacks of the application.
+        let handle = (opened.into_handle)(raft.clone());
+        kind.started(number, &*handle);
         Ok(Running { raft, state: opened.state, priority })
+    }
+
+    /// Opens the log and the snapshots of a replica.
+    async fn open_stores(
+        &self,
+        number: GroupId,
+        group: &GroupPlan,
+        replica: NodeId,
+    ) -> Result<stores::Opened, StartError> {
+        // A replica that is added later receives the state from the others. It gets the cluster id
+        // of the founders now, so that it does not bootstrap the group.
+        let is_founder = group.founders.iter().any(|founder| founder.id == replica);
+        if !is_founder {
+            let founders = Membership::first(Catalog::first_members(group));
+            let cluster = cluster_of(&founders, &group.token);
+            self.stores.identify(Identity { cluster, node: replica, group: number }).await?;
+        }
+
+        Ok(self.stores.open(LogKey::from(replica)).await?)
+    }
+
+    /// Returns the settings of a kind, with the fields that the host determines for each replica.
+    fn replica_config(&self, kind: &Kind, replica: NodeId, priority: i32) -> Config {
+        Config {
+            id: Some(replica),
+            // The id stands for the address, so a server can move without a change of all its
+            // groups.
+            address: self.id().to_string(),
+            name: String::new(),
+            metadata: Default::default(),
+            role: Role::Voter,
+            cluster: Vec::new(),
+            priority,
+            ..kind.config(&self.config)
+        }
     }
 
     /// Deletes the data of a replica that has left its group. `raft` is its node, if it runs.
@@ -154,8 +194,10 @@ impl SharedHost {
         if let Some(raft) = raft {
             let _ = raft.shutdown().await;
         }
+
         match self.erase(replica).await {
-            // The host can stop from now on. After its next start, it does this again.
+            // The host may stop before it reports this. It then repeats the deletion after its next
+            // start.
             Ok(()) => self.set_state(replica, HostState::Deleted),
             Err(error) => {
                 tracing::warn!(%replica, %error, "old data cannot be deleted yet");
@@ -165,11 +207,13 @@ impl SharedHost {
         }
     }
 
-    /// Deletes the data of the program and then that of the library.
+    /// Deletes the data of the application, and then the snapshots and the log.
     async fn erase(&self, replica: NodeId) -> Result<(), String> {
-        if self.is_kept(replica).await.map_err(|error| Chain(&error).to_string())? {
+        let is_kept = self.is_kept(replica).await.map_err(|error| Chain(&error).to_string())?;
+        if is_kept {
             return Err(RecoveryError::Kept.to_string());
         }
+
         self.delete_state(replica).await?;
         self.stores.remove(replica).await.map_err(|error| Chain(&error).to_string())
     }
@@ -188,14 +232,28 @@ impl SharedHost {
 
     /// Lets the application delete what the state machine of a replica has stored itself.
     pub(super) async fn delete_state(&self, replica: NodeId) -> Result<(), String> {
-        let (on_deleted, (sender, result)) = (Arc::clone(&self.on_deleted), oneshot::channel());
+        let on_deleted = Arc::clone(&self.on_deleted);
+        let (sender, result) = oneshot::channel();
         let delete = move || {
             let deleted = catch_unwind(AssertUnwindSafe(|| on_deleted(replica)));
             sender.send(deleted.map_err(|panic| panic_text(&*panic)));
         };
         self.runtime.spawn_blocking(Box::new(delete)).await;
+
         // The thread may have ended with the runtime.
         result.await.unwrap_or_else(|_| Err("it was interrupted".to_owned()))
+    }
+}
+
+/// Forms a group of its founders, unless the node already belongs to a cluster.
+async fn bootstrap_if_new(raft: &Raft, group: &GroupPlan) -> Result<(), BootstrapError> {
+    if raft.with_state(|node| node.cluster != ClusterId::NIL) {
+        return Ok(());
+    }
+
+    match raft.bootstrap(Catalog::first_members(group), &group.token).await {
+        Ok(_) | Err(BootstrapError::AlreadyInitialized) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

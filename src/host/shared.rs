@@ -174,21 +174,22 @@ impl SharedHost {
 
     /// Returns the running replica of a group.
     pub(super) fn running(&self, group: GroupId) -> Result<Running, GroupError> {
-        // Before the catalog, which is at least as new.
+        // Read the flag first, so that the catalog is at least as new as the flag says.
         let is_current = self.is_current.load(Ordering::Acquire);
-        let found = self.find(group).ok_or_else(|| {
-            let reason = "the server has not read the current list of groups yet".to_owned();
-            match is_current {
-                true => GroupError::NotFound { group },
-                false => GroupError::NotOpen { group, reason },
+        let Some(plan) = self.find(group) else {
+            if is_current {
+                return Err(GroupError::NotFound { group });
             }
-        })?;
-        let own = found.members().find(|replica| replica.server == self.id());
-        let Some(own) = own else {
-            let servers = found.members().map(|replica| self.server(replica.server));
-            return Err(GroupError::Elsewhere { group, servers: servers.collect() });
+            let reason = "the server has not read the current list of groups yet".to_owned();
+            return Err(GroupError::NotOpen { group, reason });
         };
-        let reason = match self.replicas().get(&own.id).map(|replica| &replica.state) {
+
+        let Some(local) = plan.member_on(self.id()) else {
+            let servers = plan.members().map(|replica| self.server(replica.server)).collect();
+            return Err(GroupError::Elsewhere { group, servers });
+        };
+
+        let reason = match self.replicas().get(&local.id).map(|replica| &replica.state) {
             Some(HostState::Running(running)) => return Ok(running.clone()),
             Some(HostState::Failed(failure)) => failure.reason.clone(),
             Some(HostState::Deleted | HostState::Deleting) => {
@@ -201,7 +202,8 @@ impl SharedHost {
 
     /// Records that the catalog has been up to date.
     pub(super) fn set_current(&self) {
-        if !self.is_current.swap(true, Ordering::AcqRel) {
+        let was_current = self.is_current.swap(true, Ordering::AcqRel);
+        if !was_current {
             self.work.set();
         }
     }
@@ -211,11 +213,13 @@ impl SharedHost {
     pub(super) fn update_servers(&self, catalog: &Catalog) {
         let membership = self.catalog.raft().node_state().membership;
         let mut servers = lock(&self.servers);
+
         let groups = catalog.groups.values();
         let used: BTreeSet<NodeId> =
             groups.flat_map(|group| group.members().map(|replica| replica.server)).collect_tree();
         servers.retain(|id, _| used.contains(id));
         servers.extend(membership.all_members().map(|member| (member.id, member.clone())));
+
         if let Some(link) = self.link() {
             link.set_servers(servers.values());
         }
@@ -238,7 +242,9 @@ impl SharedHost {
     /// Wakes the task that compares the catalog with the replicas after a pause.
     pub(super) fn work_after(self: &Arc<Self>, pause: Duration) {
         let timer = self.runtime.timer(self.runtime.now() + pause);
-        let (shared, ended) = (Arc::downgrade(self), self.ended.clone());
+        let shared = Arc::downgrade(self);
+        let ended = self.ended.clone();
+
         self.runtime.spawn(Box::pin(async move {
             // The pause may last for minutes, and no task stays after the host has stopped.
             future::select(timer, ended).await;

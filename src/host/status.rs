@@ -51,31 +51,16 @@ impl SharedHost {
     /// Returns all groups of the catalog.
     pub(super) fn statuses(&self) -> Vec<GroupStatus> {
         let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
-        // After the groups, so that a removed server does not seem to belong to a settled group.
+        // Read the members after the groups, so that a removed server does not seem to belong to a
+        // settled group.
         let members: BTreeSet<NodeId> = self.member_ids().into_iter().collect_tree();
         groups.iter().map(|(id, group)| self.status(GroupId(*id), group, &members)).collect()
     }
 
     fn status(&self, id: GroupId, group: &GroupPlan, members: &BTreeSet<NodeId>) -> GroupStatus {
         let is_member = |replica: &PlannedReplica| members.contains(&replica.server);
-        let own = group.members().find(|replica| replica.server == self.id());
-        let (mut leader, replicas) = (None, self.replicas());
-        let state = own.map(|own| replicas.get(&own.id).map(|replica| &replica.state));
-        let replica = match state {
-            None => ReplicaState::Elsewhere,
-            Some(Some(HostState::Running(running))) => running.raft.with_status(|status| {
-                let known = status.leader.and_then(|id| group.members().find(|one| one.id == id));
-                leader = known.map(|replica| replica.server);
-                match status.is_asleep {
-                    true => ReplicaState::Sleeping,
-                    false => ReplicaState::Running(status.health()),
-                }
-            }),
-            Some(Some(HostState::Failed(failure))) => ReplicaState::Failed(failure.reason.clone()),
-            Some(Some(HostState::Deleted | HostState::Deleting | HostState::Opening) | None) => {
-                ReplicaState::Opening
-            }
-        };
+        let (replica, leader) = self.local_replica(group);
+
         GroupStatus {
             id,
             kind: group.kind.clone(),
@@ -84,6 +69,31 @@ impl SharedHost {
             leader,
             is_settled: group.is_settled && group.replicas.iter().all(is_member),
             replica,
+        }
+    }
+
+    /// Returns the state of this server's replica, and the server that it knows as the leader.
+    fn local_replica(&self, group: &GroupPlan) -> (ReplicaState, Option<NodeId>) {
+        let Some(local) = group.member_on(self.id()) else {
+            return (ReplicaState::Elsewhere, None);
+        };
+
+        match self.replicas().get(&local.id).map(|replica| &replica.state) {
+            Some(HostState::Running(running)) => running.raft.with_status(|status| {
+                let state = if status.is_asleep {
+                    ReplicaState::Sleeping
+                } else {
+                    ReplicaState::Running(status.health())
+                };
+                let leader = group.members().find(|replica| Some(replica.id) == status.leader);
+                (state, leader.map(|replica| replica.server))
+            }),
+            Some(HostState::Failed(failure)) => {
+                (ReplicaState::Failed(failure.reason.clone()), None)
+            }
+            Some(HostState::Deleted | HostState::Deleting | HostState::Opening) | None => {
+                (ReplicaState::Opening, None)
+            }
         }
     }
 }

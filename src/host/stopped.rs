@@ -89,7 +89,10 @@ impl StoppedHost {
             // Opening the directory would change it.
             return Err(RecoveryError::Uninitialized);
         }
-        Self::new(files(data_dir, LOG)?, files(data_dir, SNAPSHOTS)?, runtime).await
+
+        let log = files(data_dir, LOG)?;
+        let snapshots = files(data_dir, SNAPSHOTS)?;
+        Self::new(log, snapshots, runtime).await
     }
 
     /// Like [`open`](Self::open), with the directories `log` and `snapshots` of the data directory,
@@ -106,6 +109,7 @@ impl StoppedHost {
         let snapshots = SharedFiles::open(snapshots).await?;
         let log = SharedLog::open(log, FileStoreConfig::default(), runtime).await?;
         let stores = StoppedStores { log, snapshots };
+
         match StoredCluster::read(&stores).await {
             Ok(cluster) => Ok(Self { stores, cluster, bump: Bump::default() }),
             Err(error) => {
@@ -132,16 +136,17 @@ impl StoppedHost {
     ///
     /// See [`RecoveryError`].
     pub async fn groups(&self) -> Result<Vec<StoppedGroup>, RecoveryError> {
-        let mut all = Vec::new();
+        let mut groups = Vec::new();
         for (number, group) in &self.cluster.groups {
-            all.push(StoppedGroup {
+            let last = self.replica(group).await?.map(|replica| replica.last());
+            groups.push(StoppedGroup {
                 id: GroupId(*number),
                 kind: group.kind.clone(),
                 servers: group.replicas.iter().map(|replica| replica.server).collect(),
-                last: self.replica(group).await?.map(|replica| replica.last()),
+                last,
             });
         }
-        Ok(all)
+        Ok(groups)
     }
 
     /// Returns the data of a group on this server. [`StoppedServer::recover`] then recovers only
@@ -153,11 +158,8 @@ impl StoppedHost {
     /// Returns [`RecoveryError::NoGroup`] if this server has no data of the group. See
     /// [`RecoveryError`] for the other errors.
     pub async fn group(&self, group: GroupId) -> Result<StoppedServer, RecoveryError> {
-        let replica = match self.cluster.groups.get(&group.0) {
-            Some(group) => self.replica(group).await?,
-            None => None,
-        };
-        replica.ok_or(RecoveryError::NoGroup { group })
+        let plan = self.cluster.groups.get(&group.0).ok_or(RecoveryError::NoGroup { group })?;
+        self.replica(plan).await?.ok_or(RecoveryError::NoGroup { group })
     }
 
     /// Lets [`recover`](Self::recover) skip positions and terms in each group that it recovers.
@@ -168,8 +170,11 @@ impl StoppedHost {
     pub async fn bump(&mut self, bump: Bump) -> Result<(), RecoveryError> {
         self.server().await?.bump(bump)?;
         for group in self.cluster.groups.values() {
-            self.replica(group).await?.map(|mut replica| replica.bump(bump)).transpose()?;
+            if let Some(mut replica) = self.replica(group).await? {
+                replica.bump(bump)?;
+            }
         }
+
         self.bump = bump;
         Ok(())
     }
@@ -188,15 +193,16 @@ impl StoppedHost {
     ///
     /// See [`RecoveryError`].
     pub async fn recover(&mut self, cluster: ClusterId) -> Result<(), RecoveryError> {
+        // Recover the catalog first. After an interrupted call, this server may already be alone.
         let mut server = self.server().await?;
         server.bump(self.bump)?;
-        // After an interrupted call, this server is already alone.
-        if server.others().next().is_some()
-            || server.data_loss().is_some()
-            || self.bump != Bump::default()
-        {
+        let has_others = server.others().next().is_some();
+        let has_bump = self.bump != Bump::default();
+        if has_others || server.data_loss().is_some() || has_bump {
             server.recover(cluster).await?;
         }
+
+        // This server is now alone. Recover each group that has no quorum without the others.
         self.cluster.servers = Arc::new(BTreeSet::from([self.cluster.id.to_string()]));
         for group in self.cluster.groups.values() {
             let Some(mut replica) = self.replica(group).await? else { continue };
@@ -217,16 +223,18 @@ impl StoppedHost {
     /// Returns the data of a group, if this server has received its state.
     async fn replica(&self, group: &GroupPlan) -> Result<Option<StoppedServer>, RecoveryError> {
         let StoredCluster { id, servers, .. } = &self.cluster;
-        let Some(own) = group.members().find(|replica| replica.server == *id) else {
+        let Some(local) = group.member_on(*id) else {
             return Ok(None);
         };
-        let mut replica = match self.stores.open(LogKey::from(own.id)).await {
-            // It was never started.
+
+        let mut replica = match self.stores.open(LogKey::from(local.id)).await {
+            // The replica was never started.
             Err(RecoveryError::Uninitialized) => return Ok(None),
             opened => opened?,
         };
         replica.servers = Some(Arc::clone(servers));
-        let is_member = replica.membership().member(own.id).is_some();
+
+        let is_member = replica.membership().member(local.id).is_some();
         Ok(is_member.then_some(replica))
     }
 }
@@ -257,6 +265,7 @@ impl StoredCluster {
         let mut server = stores.open(LogKey::CATALOG).await?;
         let (mut machine, catalog) = typed::machine(Catalog::default());
         server.load(&mut *machine).await?;
+
         let members = server.committed_membership().await?;
         let servers = members.all_members().map(|member| member.id.to_string()).collect_tree();
         let groups = catalog.read(|catalog| catalog.groups.clone());

@@ -38,11 +38,11 @@ impl Stores {
         path: &Path,
         config: FileStoreConfig,
     ) -> Result<Self, StartError> {
-        let end = runtime.now() + STOP_TIMEOUT;
+        let deadline = runtime.now() + STOP_TIMEOUT;
         loop {
             match Self::open_files(runtime, path, config).await {
                 Ok(stores) => return Ok(stores),
-                Err(StorageError::Busy { .. }) if runtime.now() < end => {}
+                Err(StorageError::Busy { .. }) if runtime.now() < deadline => {}
                 Err(source) => {
                     return Err(StartError::DataDir { path: path.into(), source }.with_advice());
                 }
@@ -60,6 +60,7 @@ impl Stores {
             let opened = runtime.directory(&path.join(name));
             opened.map_err(StorageError::io("opening the data directory"))
         };
+
         let log = SharedLog::open(files(LOG)?, config, Arc::clone(runtime)).await?;
         let snapshots = SharedFiles::open(files(SNAPSHOTS)?).await?;
         Ok(Self::Files { log, snapshots })
@@ -73,8 +74,8 @@ impl Stores {
                 log.add_snapshots(&snapshots);
                 Ok((log.log(key), Arc::new(snapshots)))
             }
-            Self::Memory(all) => {
-                let (log, snapshots) = lock(all).entry(key).or_default().clone();
+            Self::Memory(stores) => {
+                let (log, snapshots) = lock(stores).entry(key).or_default().clone();
                 Ok((Box::new(log), snapshots))
             }
         }
@@ -84,7 +85,7 @@ impl Stores {
     pub(super) fn keys(&self) -> BTreeSet<LogKey> {
         match self {
             Self::Files { log, .. } => log.keys().into_iter().collect_tree(),
-            Self::Memory(all) => lock(all).keys().copied().collect_tree(),
+            Self::Memory(stores) => lock(stores).keys().copied().collect_tree(),
         }
     }
 
@@ -104,6 +105,7 @@ impl Stores {
         if log.recover().await?.identity.is_some() {
             return Ok(());
         }
+
         let batch = WriteBatch { identity: Some(identity), sync: true, ..WriteBatch::default() };
         log.write(batch).await
     }
@@ -124,8 +126,8 @@ impl Stores {
                 snapshots.remove(key).await?;
                 log.remove(key).await
             }
-            Self::Memory(all) => {
-                lock(all).remove(&key);
+            Self::Memory(stores) => {
+                lock(stores).remove(&key);
                 Ok(())
             }
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::catalog::GroupPlan;
-use super::shared::{HostState, OpenReplica, SharedHost};
+use super::shared::SharedHost;
 use crate::common::id::GroupId;
 use crate::common::lock::lock;
 use crate::common::oneshot;
@@ -23,6 +23,15 @@ pub(super) enum Goal {
     Settled,
 }
 
+impl Goal {
+    fn is_reached_by(self, group: &GroupPlan) -> bool {
+        match self {
+            Self::Formed => group.is_formed,
+            Self::Settled => group.is_settled,
+        }
+    }
+}
+
 /// The callers, by the number of their group. The comparison of the catalog with the replicas
 /// answers them, because thousands of groups can be created at the same time, and each caller would
 /// otherwise look at each change.
@@ -33,8 +42,13 @@ pub(super) struct Waiting(Mutex<BTreeMap<u64, Vec<GroupCaller>>>);
 struct GroupCaller {
     goal: Goal,
     deadline: Instant,
-    /// Receives whether the group exists.
-    sender: oneshot::Sender<bool>,
+    sender: oneshot::Sender<WaitOutcome>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum WaitOutcome {
+    GoalReached,
+    GroupRemoved,
 }
 
 impl SharedHost {
@@ -42,16 +56,19 @@ impl SharedHost {
     pub(super) async fn reached(&self, group: GroupId, goal: Goal) -> Result<(), GroupError> {
         let raft = self.catalog.raft();
         let deadline = self.runtime.now() + TIMEOUT;
-        // Before, this server may not know the group.
+
+        // Catch up first, because the local catalog may lack the group.
         raft.ensure_fresh_until(Freshness::Current, deadline).await?;
         self.set_current();
+
         let (sender, receiver) = oneshot::channel();
         let caller = GroupCaller { goal, deadline, sender };
         lock(&self.waiting.0).entry(group.0).or_default().push(caller);
         self.work.set();
+
         match raft.until(deadline, receiver).await {
-            Some(Ok(true)) => Ok(()),
-            Some(Ok(false)) => Err(GroupError::NotFound { group }),
+            Some(Ok(WaitOutcome::GoalReached)) => Ok(()),
+            Some(Ok(WaitOutcome::GroupRemoved)) => Err(GroupError::NotFound { group }),
             Some(Err(_)) if self.is_stopping() => Err(ReadError::from(StopReason::Shutdown).into()),
             Some(Err(_)) | None => Err(GroupError::Pending { group }),
         }
@@ -65,19 +82,24 @@ impl SharedHost {
         if waiting.is_empty() {
             return;
         }
-        // After the callers, who know that their groups have changed.
+
+        // Read the catalog after locking the callers, so that it contains the changes they have
+        // seen.
         let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
         waiting.retain(|number, callers| {
-            let group = groups.get(number);
-            let is_open = group.is_none_or(|group| !self.is_opening(group));
-            let is_done = |caller: &mut GroupCaller| match (group, caller.goal) {
-                (None, _) => true,
-                (Some(group), Goal::Formed) => is_open && group.is_formed,
-                (Some(group), Goal::Settled) => is_open && group.is_settled,
+            let Some(group) = groups.get(number) else {
+                for caller in callers.drain(..) {
+                    caller.sender.send(WaitOutcome::GroupRemoved);
+                }
+                return false;
             };
-            for caller in callers.extract_if(.., |caller| is_done(caller)) {
-                caller.sender.send(group.is_some());
+
+            if !self.is_opening(group) {
+                for caller in callers.extract_if(.., |caller| caller.goal.is_reached_by(group)) {
+                    caller.sender.send(WaitOutcome::GoalReached);
+                }
             }
+
             callers.retain(|caller| now < caller.deadline);
             !callers.is_empty()
         });
@@ -99,11 +121,14 @@ impl SharedHost {
     pub(super) async fn all_opened(&self, deadline: Instant) -> bool {
         loop {
             let raft = self.catalog.raft();
-            let is_current = self.is_current.load(Ordering::Acquire)
-                || raft.ensure_fresh_until(Freshness::Current, deadline).await.is_ok();
+            let mut is_current = self.is_current.load(Ordering::Acquire);
+            if !is_current {
+                is_current = raft.ensure_fresh_until(Freshness::Current, deadline).await.is_ok();
+            }
             if is_current {
                 self.set_current();
             }
+
             let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
             let now = self.runtime.now();
             if self.is_stopping() || now >= deadline {
@@ -112,6 +137,7 @@ impl SharedHost {
             if is_current && !groups.values().any(|group| self.is_opening(group)) {
                 return true;
             }
+
             self.runtime.timer(now + self.config.tick).await;
         }
     }
@@ -130,9 +156,8 @@ impl SharedHost {
 
     /// Returns whether this server has a replica of a group, but has not tried to open it yet.
     fn is_opening(&self, group: &GroupPlan) -> bool {
-        let own = group.replicas.iter().find(|replica| replica.server == self.id());
-        let is_opening = |known: &OpenReplica| matches!(known.state, HostState::Opening);
-        own.is_some_and(|own| self.replicas().get(&own.id).is_none_or(is_opening))
+        let Some(local) = group.replica_on(self.id()) else { return false };
+        self.replicas().get(&local.id).is_none_or(|replica| replica.state.is_opening())
     }
 }
 

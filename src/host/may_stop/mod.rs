@@ -8,6 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 mod other;
 
+use super::catalog::MIN_FAULT_TOLERANT_SIZE;
 use super::shared::SharedHost;
 use super::{GroupStatus, Host, ReplicaState};
 use crate::common::id::{GroupId, NodeId};
@@ -42,80 +43,136 @@ impl Host {
         let deadline = self.raft().runtime().now() + wait.min(LONGEST);
         let mut suspect = None;
         loop {
-            let result = match server == self.raft().id() {
-                true => self.check_stop(suspect).await,
-                false => self.shared().check_other_server(server).await,
+            let result = if server == self.raft().id() {
+                self.check_stop(suspect).await
+            } else {
+                self.shared().check_other_server(server).await
             };
             let Err(error) = result else { return Ok(()) };
-            if error.is_permanent() || !self.raft().pause_before_check(deadline).await {
+            if error.is_permanent() {
                 return Err(error);
             }
-            suspect = Some(match error {
-                MayStopError::Group { group, .. } => group,
-                _ => GroupId::default(),
-            });
+
+            let may_retry = self.raft().pause_before_check(deadline).await;
+            if !may_retry {
+                return Err(error);
+            }
+
+            // The next attempt begins with the group that has failed this one.
+            suspect = match error {
+                MayStopError::Group { group, .. } => Some(group),
+                // The catalog has the default id.
+                _ => Some(GroupId::default()),
+            };
         }
     }
 
-    /// Makes one attempt. `suspect` has failed the last one, and is checked first, so that the
-    /// other groups can sleep meanwhile. They are all checked again, because their results are old.
+    /// Checks once whether the catalog and all groups keep their quorums without this server.
+    /// `suspect` is the group that has failed the previous attempt.
     async fn check_stop(&self, suspect: Option<GroupId>) -> Result<(), MayStopError> {
-        // Before the groups. After a start, their list is an old one, which may be empty.
+        // After a start, the list of groups is outdated, and may be empty. Read the flag first, so
+        // that the list is at least as new as the flag says.
         let knows_groups = self.shared().is_current.load(Ordering::Acquire);
         let groups = self.groups();
-        let running: Vec<(&GroupStatus, Raft)> =
-            groups.iter().filter_map(|one| Some((one, self.group(one.id).ok()?))).collect();
-        // A permanent reason must not hide behind one for which the caller would wait.
-        let local =
-            running.iter().map(|(one, raft)| self.in_group(one, raft.check_redundancy(raft.id())));
-        let errors = [self.raft().check_redundancy(self.raft().id())].into_iter().chain(local);
-        if let Some(error) = errors.filter_map(Result::err).min_by_key(|one| !one.is_permanent()) {
-            return Err(error);
+        let mut running = Vec::new();
+        for group in &groups {
+            if let Ok(raft) = self.group(group.id) {
+                running.push((group, raft));
+            }
         }
-        // It may be about to give its group a quorum. A replica that has failed gives it nothing.
-        if let Some(one) = groups.iter().find(|one| one.replica == ReplicaState::Opening) {
-            return self.in_group(one, Err(MayStopError::Opening));
+
+        self.check_redundancy(&running)?;
+
+        // Unlike a failed replica, one that is opening may be about to give its group a quorum.
+        if let Some(group) = groups.iter().find(|group| group.replica == ReplicaState::Opening) {
+            return Err(self.group_error(group, MayStopError::Opening));
         }
-        let check = |at: usize| {
-            let (group, raft) = &running[at];
-            async move { self.in_group(group, raft.check_stop(raft.id()).await) }
-        };
-        if let Some(at) = running.iter().position(|(one, _)| Some(one.id) == suspect) {
-            check(at).await?;
-        } else if suspect.is_some() {
-            self.raft().check_stop(self.raft().id()).await?;
-        }
-        stream::iter(0..running.len()).map(Ok).try_for_each_concurrent(MAX_CHECKS, check).await?;
-        // Last, so that it notices a server that has failed while the groups were checked.
-        self.raft().check_stop(self.raft().id()).await?;
+
+        self.check_quorums(&running, suspect).await?;
+
+        // The result counts only if the list of groups was complete, and still is.
         if !knows_groups && self.raft().is_in_cluster() {
             return Err(MayStopError::Opening);
         }
-        // A replica that was placed here during the attempt may already vote.
-        let known: BTreeSet<GroupId> =
-            groups.iter().filter(|one| has_replica(one)).map(|one| one.id).collect_tree();
-        match self.groups().iter().find(|one| has_replica(one) && !known.contains(&one.id)) {
-            Some(one) => self.in_group(one, Err(MayStopError::Opening)),
+        self.check_no_new_replica(&groups)
+    }
+
+    /// Checks that the catalog and each group have enough members to lose this server.
+    fn check_redundancy(&self, running: &[(&GroupStatus, Raft)]) -> Result<(), MayStopError> {
+        let mut errors = Vec::new();
+        if let Err(error) = self.raft().check_redundancy(self.raft().id()) {
+            errors.push(error);
+        }
+        for (group, raft) in running {
+            if let Err(error) = raft.check_redundancy(raft.id()) {
+                errors.push(self.group_error(group, error));
+            }
+        }
+
+        // Prefer a permanent error, so that the caller does not wait for a temporary one to end.
+        match errors.into_iter().min_by_key(|error| !error.is_permanent()) {
+            Some(error) => Err(error),
             None => Ok(()),
         }
     }
 
-    /// Adds the group to its error.
-    fn in_group(
+    /// Checks that a quorum of the other members is healthy, in each group and in the catalog.
+    async fn check_quorums(
         &self,
-        group: &GroupStatus,
-        result: Result<(), MayStopError>,
+        running: &[(&GroupStatus, Raft)],
+        suspect: Option<GroupId>,
     ) -> Result<(), MayStopError> {
-        let will_tolerate = group.servers.len() >= 3 || !group.servers.contains(&self.raft().id());
-        let error = match result {
-            Ok(()) => return Ok(()),
+        let catalog = self.raft();
+        let check_group = |index: usize| {
+            let (group, raft) = &running[index];
+            async move {
+                raft.check_stop(raft.id()).await.map_err(|error| self.group_error(group, error))
+            }
+        };
+
+        // Begin with the group that has failed the previous attempt, so that the other groups can
+        // sleep for as long as it keeps failing.
+        if let Some(suspect) = suspect {
+            match running.iter().position(|(group, _)| group.id == suspect) {
+                Some(index) => check_group(index).await?,
+                None => catalog.check_stop(catalog.id()).await?,
+            }
+        }
+
+        // Check all groups, because the results of earlier attempts are outdated.
+        let indexes = stream::iter(0..running.len()).map(Ok);
+        indexes.try_for_each_concurrent(MAX_CHECKS, check_group).await?;
+
+        // Check the catalog last, to notice a server that has failed in the meantime.
+        catalog.check_stop(catalog.id()).await
+    }
+
+    /// Fails if a replica was placed on this server since the list `checked` was read. Such a
+    /// replica may already vote.
+    fn check_no_new_replica(&self, checked: &[GroupStatus]) -> Result<(), MayStopError> {
+        let known: BTreeSet<GroupId> =
+            checked.iter().filter(|group| has_replica(group)).map(|group| group.id).collect_tree();
+
+        for group in &self.groups() {
+            if has_replica(group) && !known.contains(&group.id) {
+                return Err(self.group_error(group, MayStopError::Opening));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the group to its error.
+    fn group_error(&self, group: &GroupStatus, error: MayStopError) -> MayStopError {
+        let plan_tolerates_stop = group.servers.len() >= MIN_FAULT_TOLERANT_SIZE
+            || !group.servers.contains(&self.raft().id());
+        let error = match error {
             // The catalog has a new placement, which the leader of the group has not begun yet.
-            Err(MayStopError::NoRedundancy { .. }) if will_tolerate => {
+            MayStopError::NoRedundancy { .. } if plan_tolerates_stop => {
                 MayStopError::ChangeInProgress
             }
-            Err(error) => error,
+            error => error,
         };
-        Err(self.shared().needed_by(group.id, error))
+        self.shared().needed_by(group.id, error)
     }
 }
 
@@ -133,6 +190,7 @@ impl SharedHost {
             MayStopError::NotWorking { server, .. } => std::slice::from_mut(server),
             _ => &mut [],
         };
+
         for server in servers {
             if let Ok(id) = server.parse::<NodeId>() {
                 *server = self.server(id).label().to_owned();

@@ -12,92 +12,149 @@ use super::MAX_CHECKS;
 use crate::common::codec::encode;
 use crate::common::id::{GroupId, NodeId};
 use crate::driver::Call;
+use crate::host::catalog::MIN_FAULT_TOLERANT_SIZE;
 use crate::host::shared::SharedHost;
 use crate::results::may_stop::MayStopError;
-use crate::transport::health::{Finding, SurveyRequest};
+use crate::transport::health::SurveyRequest;
 use crate::transport::probe::{CheckMessage, Probe, QueryMessage};
 
 /// The response of another server: nothing, or a group that needs the server, with the reason.
 type Refusal = Vec<(GroupId, String)>;
 
+/// A group with a replica on the server that is to stop.
+#[derive(PartialEq)]
+struct AffectedGroup {
+    id: GroupId,
+    other_servers: Vec<NodeId>,
+}
+
+/// Groups that one server checks at the same time.
+struct Assignment {
+    checker: NodeId,
+    groups: Vec<GroupId>,
+}
+
 impl SharedHost {
-    /// Makes one attempt.
+    /// Checks once whether the catalog and all groups keep their quorums without `server`.
     pub(super) async fn check_other_server(&self, server: NodeId) -> Result<(), MayStopError> {
-        let raft = self.catalog.raft();
-        raft.check_redundancy(server)?;
-        let groups = self.groups_on(server).await?;
-        let deadline = self.runtime.now() + raft.election_timeout();
-        let survey = raft.survey(&SurveyRequest::default(), deadline).await;
-        let survey = survey.ok_or(MayStopError::NoLeader)?;
-        let fitness = |group: GroupId, id: NodeId| {
-            let is_own = id == self.id();
-            let can_check = |it: &Finding| it.health.responds && !it.is_old;
-            match is_own {
-                true => (self.running(group).is_ok(), is_own),
-                false => (survey.member(id.to_raft()).is_some_and(can_check), is_own),
-            }
-        };
-        let mut assigned: Vec<(NodeId, Vec<GroupId>)> = Vec::new();
-        for (group, others) in &groups {
-            let best = others.iter().max_by_key(|id| fitness(*group, **id));
-            let Some(&checker) = best.filter(|_| others.len() >= 2) else {
-                let error = MayStopError::NoRedundancy { voters: others.len() + 1 };
-                return Err(self.needed_by(*group, error));
-            };
-            match assigned.iter_mut().find(|(id, all)| *id == checker && all.len() < MAX_CHECKS) {
-                Some((_, all)) => all.push(*group),
-                None => assigned.push((checker, vec![*group])),
-            }
-        }
-        for (checker, groups) in assigned {
-            let result = match checker == self.id() {
-                true => self.check_groups(server, &groups).await,
-                false => self.delegate(checker, server, &groups).await,
+        let catalog = self.catalog.raft();
+        catalog.check_redundancy(server)?;
+
+        // Only a server with a replica of a group can check that group.
+        let affected = self.groups_on(server).await?;
+        let assignments = self.assign_checkers(&affected).await?;
+        for Assignment { checker, groups } in assignments {
+            let result = if checker == self.id() {
+                self.check_groups(server, &groups).await
+            } else {
+                self.delegate(checker, server, &groups).await
             };
             result.map_err(|(group, error)| self.needed_by(group, error))?;
         }
-        raft.check_stop(server).await?;
-        // A replica that was placed there during the attempt may already vote.
-        let is_same = self.groups_on(server).await? == groups;
-        if is_same { Ok(()) } else { Err(MayStopError::ChangeInProgress) }
+        catalog.check_stop(server).await?;
+
+        // A replica that was placed on the server during this attempt may already vote.
+        let affected_now = self.groups_on(server).await?;
+        if affected_now != affected {
+            return Err(MayStopError::ChangeInProgress);
+        }
+        Ok(())
     }
 
-    /// Checks groups for another server. While it does so, it ignores further requests, which their
-    /// senders repeat.
+    /// Begins to check whether `groups` can do without `server`, and sends the result to
+    /// `requester` as the response to its query `number`.
     pub(in crate::host) fn check_for(
         self: Arc<Self>,
         (requester, number): (NodeId, u64),
         server: NodeId,
         groups: Vec<GroupId>,
     ) {
-        if groups.len() > MAX_CHECKS || self.is_checking.swap(true, Ordering::AcqRel) {
+        if groups.len() > MAX_CHECKS {
             return;
         }
+
+        // Run one check at a time. The senders of ignored requests retry.
+        let was_checking = self.is_checking.swap(true, Ordering::AcqRel);
+        if was_checking {
+            return;
+        }
+
         let host = Arc::clone(&self);
         self.catalog.raft().spawn(move |raft| async move {
-            let error = host.check_groups(server, &groups).await.err().into_iter();
-            let refusal: Refusal =
-                error.map(|(group, error)| (group, host.with_names(error).to_string())).collect();
+            let refusal: Refusal = match host.check_groups(server, &groups).await {
+                Ok(()) => Vec::new(),
+                Err((group, error)) => vec![(group, host.with_names(error).to_string())],
+            };
             host.is_checking.store(false, Ordering::Release);
+
             let response =
                 Probe::Query(QueryMessage::Response { number, content: encode(&refusal) });
             let _ = raft.shared().calls.push(Call::Probe(requester, Box::new(response)));
         });
     }
 
-    /// Returns the groups that now have a replica on `server`, each with its other servers.
-    async fn groups_on(&self, server: NodeId) -> Result<Vec<(GroupId, Vec<NodeId>)>, MayStopError> {
+    /// Returns the groups that now have a replica on `server`.
+    async fn groups_on(&self, server: NodeId) -> Result<Vec<AffectedGroup>, MayStopError> {
         self.catalog.raft().ensure_linearizable().await.map_err(|_| MayStopError::NoLeader)?;
-        Ok(self.catalog.read_stale(|catalog| {
-            let groups = catalog.groups.iter().filter_map(|(number, group)| {
-                let servers = || group.members().map(|replica| replica.server);
-                let others = || servers().filter(|id| *id != server).collect();
-                servers().any(|id| id == server).then(|| (GroupId(*number), others()))
-            });
-            groups.collect()
-        }))
+
+        self.catalog.read_stale(|catalog| {
+            let mut affected = Vec::new();
+            for (number, group) in &catalog.groups {
+                if group.member_on(server).is_some() {
+                    let servers = group.members().map(|replica| replica.server);
+                    let other_servers = servers.filter(|id| *id != server).collect();
+                    affected.push(AffectedGroup { id: GroupId(*number), other_servers });
+                }
+            }
+            Ok(affected)
+        })
     }
 
+    /// Selects the server that checks each group. Fails if a group is too small to lose a replica.
+    async fn assign_checkers(
+        &self,
+        groups: &[AffectedGroup],
+    ) -> Result<Vec<Assignment>, MayStopError> {
+        // Find out which servers respond, and have a release that is new enough.
+        let catalog = self.catalog.raft();
+        let deadline = self.runtime.now() + catalog.election_timeout();
+        let Some(survey) = catalog.survey(&SurveyRequest::default(), deadline).await else {
+            return Err(MayStopError::NoLeader);
+        };
+        let can_check = |server: NodeId, group: GroupId| {
+            if server == self.id() {
+                return self.running(group).is_ok();
+            }
+            let finding = survey.member(server.to_raft());
+            finding.is_some_and(|finding| finding.health.responds && !finding.is_old)
+        };
+
+        let mut assignments: Vec<Assignment> = Vec::new();
+        for group in groups {
+            let voters = group.other_servers.len() + 1;
+            if voters < MIN_FAULT_TOLERANT_SIZE {
+                return Err(self.needed_by(group.id, MayStopError::NoRedundancy { voters }));
+            }
+
+            // Prefer a server that can check the group, and among those this server.
+            let candidates = group.other_servers.iter().copied();
+            let checker = candidates
+                .max_by_key(|&server| (can_check(server, group.id), server == self.id()))
+                .expect("a fault-tolerant group has other servers");
+
+            // A server accepts at most `MAX_CHECKS` groups in one request.
+            let with_room = assignments.iter_mut().find(|assignment| {
+                assignment.checker == checker && assignment.groups.len() < MAX_CHECKS
+            });
+            match with_room {
+                Some(assignment) => assignment.groups.push(group.id),
+                None => assignments.push(Assignment { checker, groups: vec![group.id] }),
+            }
+        }
+        Ok(assignments)
+    }
+
+    /// Checks with the replicas of this server whether `groups` can do without `server`.
     async fn check_groups(
         &self,
         server: NodeId,
@@ -113,6 +170,7 @@ impl SharedHost {
         try_join_all(groups.iter().copied().map(check)).await.map(drop)
     }
 
+    /// Lets `checker` check whether `groups` can do without `server`.
     async fn delegate(
         &self,
         checker: NodeId,
@@ -125,7 +183,9 @@ impl SharedHost {
             Call::Probe(checker, Box::new(Probe::Check(message)))
         };
         let deadline = self.runtime.now() + DELEGATION_TIMEOUTS * raft.election_timeout();
-        let (group, reason) = match raft.query::<Refusal>(&request, deadline).await.as_deref() {
+        let refusal = raft.query::<Refusal>(&request, deadline).await;
+
+        let (group, reason) = match refusal.as_deref() {
             Some([]) => return Ok(()),
             Some([(group, text), ..]) => (*group, format!("reports: {text}")),
             None => (groups[0], "does not check it; its release may be too old".to_owned()),
