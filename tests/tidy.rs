@@ -280,9 +280,10 @@ fn circle(files: &[(PathBuf, String)]) -> Vec<String> {
 }
 
 #[test]
-fn imports_in_the_driver_the_stores_and_sqlite_have_no_circle() {
-    let files = sources(&["src/driver", "src/storage/file", "src/storage/shared"], ".rs");
-    let files = files.into_iter();
+fn imports_in_the_driver_the_commands_the_stores_and_sqlite_have_no_circle() {
+    let directories =
+        ["src/driver", "src/handle/commands", "src/storage/file", "src/storage/shared"];
+    let files = sources(&directories, ".rs").into_iter();
     fail_with(circle(&files.filter(|(path, _)| !is_test(path)).collect::<Vec<_>>()));
     // The root only re-exports.
     let files =

@@ -8,16 +8,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::sessions::Detached;
+use super::detached::Detached;
+use super::results::{Results, count_applied};
 use crate::common::oneshot::Receiver;
 use crate::config::{COMMAND_OVERHEAD_BYTES, Config};
 use crate::driver::{Call, ProposeCaller, Responder};
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
-
-/// The result of each command of a call, in the same order.
-pub(super) type Results = Vec<Result<Applied, ProposeError>>;
 
 impl Raft {
     /// Replicates several commands with one call, and returns the result of each, in the same
@@ -149,19 +147,6 @@ impl Raft {
         self.send(Call::ProposeMany(batch), overloaded)?;
         Ok(responses)
     }
-}
-
-/// Returns how many of the first commands were applied.
-pub(super) fn count_applied(results: &[Result<Applied, ProposeError>]) -> usize {
-    let is_applied = |result: &&Result<Applied, ProposeError>| {
-        matches!(result, Ok(_) | Err(ProposeError::AlreadyApplied))
-    };
-    results.iter().take_while(is_applied).count()
-}
-
-/// Returns the result of an atomic batch with one command.
-pub(super) fn only(results: Results) -> Result<Applied, ProposeError> {
-    results.into_iter().next().expect("each command has a result")
 }
 
 /// The limits of an atomic batch. It must fit in one proposal, and in the limit on pending bytes.

@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::atomic_batch::Results;
-use super::may_support;
-use super::sessions::Detached;
+use super::detached::Detached;
+use super::results::Results;
+use super::versions::may_support;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
 use crate::driver::NodeState;

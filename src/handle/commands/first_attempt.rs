@@ -9,8 +9,9 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use super::atomic_batch::only;
-use super::sessions::{Detached, Numbered, OwnSession};
+use super::detached::Detached;
+use super::results::only;
+use super::sessions::{Numbered, OwnSession};
 use crate::common::oneshot::Receiver;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};

@@ -1,28 +1,26 @@
 //! Commands. `propose`, `propose_many` and `propose_once` all begin in `prepare.rs`.
 
 use std::slice;
-use std::time::Instant;
 
 use bytes::Bytes;
 
 mod atomic_batch;
 mod client_session;
+mod detached;
 mod envelopes;
 mod first_attempt;
 mod prepare;
+mod results;
+mod send;
 mod sessions;
+mod versions;
 
 pub(super) use self::atomic_batch::AtomicBatchLimits;
-use self::atomic_batch::only;
 pub use self::client_session::Session;
 pub(super) use self::envelopes::Envelopes;
+use self::results::only;
 pub(super) use self::sessions::OwnSession;
 use super::Raft;
-use crate::common::oneshot::Receiver;
-use crate::common::version::Version;
-use crate::config::COMMAND_OVERHEAD_BYTES;
-use crate::driver::{Call, ProposeCaller, Responder};
-use crate::membership::Membership;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::sessions::COMMAND_HEAD_BYTES;
 use crate::storage::EntryKind;
@@ -87,85 +85,4 @@ impl Raft {
         let max_bytes = self.shared().max_command_bytes;
         if bytes > max_bytes { Err(ProposeError::TooLarge { bytes, max_bytes }) } else { Ok(()) }
     }
-
-    /// Passes a command or an internal entry to the node, and returns the receiver of the response.
-    /// If the runtime shuts down, it gets no response, and the outcome is unknown.
-    ///
-    /// Set `may_take_long` if the state machine may need long for this entry, or for one before it.
-    /// The request timeout then limits only the time until the commit.
-    pub(super) fn send_entry(
-        &self,
-        kind: EntryKind,
-        command: Bytes,
-        may_take_long: bool,
-    ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
-        self.send_entry_until(kind, command, may_take_long, None)
-    }
-
-    /// Like [`send_entry`](Self::send_entry), with a deadline instead of the request timeout.
-    pub(super) fn send_entry_until(
-        &self,
-        kind: EntryKind,
-        command: Bytes,
-        may_take_long: bool,
-        deadline: Option<Instant>,
-    ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
-        self.check_size(command.len())?;
-        let permit = self.shared().budget.take(command.len() + COMMAND_OVERHEAD_BYTES);
-        let permit = permit.map_err(|limit| ProposeError::Overloaded { limit })?;
-        let (responder, response) = Responder::local();
-        let caller = ProposeCaller {
-            responder,
-            deadline,
-            permit,
-            kind,
-            may_take_long,
-            continues_atomic_batch: false,
-            has_entry_index: false,
-        };
-        self.send(Call::Propose(command, caller), |limit| ProposeError::Overloaded { limit })?;
-        Ok(response)
-    }
-
-    /// Returns an error unless all members can apply commands of this version of the application.
-    ///
-    /// Call it before [`propose`](Self::propose) if the command needs a version higher than 1. A
-    /// typed [`Node`](crate::Node) does so itself.
-    ///
-    /// In a new cluster, the call waits until the servers have announced their versions.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NotYet`] if a member runs a release with an older
-    /// [`Config::application_version`](crate::Config::application_version), or if the version is
-    /// [pinned](crate::Change::HoldVersion).
-    pub async fn ensure_version(&self, application: u32) -> Result<(), ProposeError> {
-        self.ensure_versions(Version { kontiki: 0, application }).await
-    }
-
-    /// Like [`ensure_version`](Self::ensure_version), but also for kontiki's own data.
-    pub(crate) async fn ensure_versions(&self, needs: Version) -> Result<(), ProposeError> {
-        let is_active = || self.with_state(|node| node.membership.version().includes(needs));
-        if is_active() {
-            return Ok(());
-        }
-        let (mut watch, deadline) = (self.watch(), self.deadline());
-        // This server may not have applied the change of the version yet.
-        self.ensure_linearizable().await?;
-        while !is_active() {
-            let may_follow = self.with_state(|node| may_support(&node.membership, needs));
-            if !may_follow || !self.wait_for_change(&mut watch, deadline).await {
-                let active = self.with_state(|node| node.membership.version());
-                return Err(ProposeError::NotYet { needs: needs.max(active), active });
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Returns whether the leader will make `needs` the active version, or may do so when all members
-/// have announced their versions.
-pub(super) fn may_support(membership: &Membership, needs: Version) -> bool {
-    let supports = |version: Version| version.is_unknown() || version.includes(needs);
-    !membership.is_version_held() && membership.members().all(|member| supports(member.version))
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::atomic_batch::Results;
+use super::results::Results;
 use crate::common::gate::Pass;
 use crate::handle::Raft;
 use crate::results::operations::ProposeError;

@@ -2,24 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::iter;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::lock::Mutex;
 
-use super::atomic_batch::{Results, count_applied, only};
 use super::prepare::Refusal;
+use super::results::{Results, count_applied, only};
 use crate::common::id::SessionId;
 use crate::common::lock::lock;
 use crate::driver::InternalEntry;
 use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
-use crate::runtime::{BoxFuture, Runtime, yield_now};
+use crate::runtime::yield_now;
 use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
 use crate::storage::EntryKind;
 
@@ -327,40 +325,5 @@ impl OwnSession {
     /// Forgets an expired session, so that the next command registers another one.
     async fn forget(&self, id: SessionId) {
         self.0.lock().await.take_if(|session| session.id == id);
-    }
-}
-
-/// A future that continues in the background if it is dropped before it is done.
-pub(super) struct Detached<T: Send + 'static> {
-    runtime: Arc<dyn Runtime>,
-    /// `None` when it is done.
-    work: Option<BoxFuture<'static, T>>,
-}
-
-impl<T: Send + 'static> Detached<T> {
-    pub(super) fn new(
-        runtime: &Arc<dyn Runtime>,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Self {
-        Self { runtime: Arc::clone(runtime), work: Some(Box::pin(work)) }
-    }
-}
-
-impl<T: Send + 'static> Future for Detached<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let Some(work) = &mut self.work else { return Poll::Pending };
-        let done = ready!(work.as_mut().poll(cx));
-        self.work = None;
-        Poll::Ready(done)
-    }
-}
-
-impl<T: Send + 'static> Drop for Detached<T> {
-    fn drop(&mut self) {
-        if let Some(work) = self.work.take() {
-            self.runtime.spawn(Box::pin(async move { drop(work.await) }));
-        }
     }
 }

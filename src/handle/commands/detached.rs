@@ -1,0 +1,42 @@
+//! Lets commands continue after their caller has dropped the future.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use crate::runtime::{BoxFuture, Runtime};
+
+/// A future that continues in the background if it is dropped before it is done.
+pub(super) struct Detached<T: Send + 'static> {
+    runtime: Arc<dyn Runtime>,
+    /// `None` when it is done.
+    work: Option<BoxFuture<'static, T>>,
+}
+
+impl<T: Send + 'static> Detached<T> {
+    pub(super) fn new(
+        runtime: &Arc<dyn Runtime>,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Self {
+        Self { runtime: Arc::clone(runtime), work: Some(Box::pin(work)) }
+    }
+}
+
+impl<T: Send + 'static> Future for Detached<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        let Some(work) = &mut self.work else { return Poll::Pending };
+        let done = ready!(work.as_mut().poll(cx));
+        self.work = None;
+        Poll::Ready(done)
+    }
+}
+
+impl<T: Send + 'static> Drop for Detached<T> {
+    fn drop(&mut self) {
+        if let Some(work) = self.work.take() {
+            self.runtime.spawn(Box::pin(async move { drop(work.await) }));
+        }
+    }
+}
