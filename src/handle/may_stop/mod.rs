@@ -67,10 +67,9 @@ impl Raft {
     ) -> Result<(), MayStopError> {
         let deadline = self.runtime().now() + wait.min(LONGEST);
         loop {
-            let result = self.check_stop(server).await;
-            let is_final = result.as_ref().err().is_none_or(MayStopError::is_permanent);
-            if is_final || !self.pause_before_check(deadline).await {
-                return result;
+            let Err(error) = self.check_stop(server).await else { return Ok(()) };
+            if error.is_permanent() || !self.pause_before_check(deadline).await {
+                return Err(error);
             }
         }
     }
@@ -98,80 +97,99 @@ impl Raft {
         !is_outside(&self.node_state())
     }
 
-    /// Makes one attempt.
+    /// Checks once whether the cluster keeps a working quorum if `server` stops now.
     pub(crate) async fn check_stop(&self, server: NodeId) -> Result<(), MayStopError> {
         self.check_redundancy(server)?;
-        let own = self.node_state();
-        let is_own = server == own.id;
-        if is_outside(&own) {
-            return if is_own { Ok(()) } else { Err(MayStopError::NoLeader) };
+        let node = self.node_state();
+        let is_this_server = server == node.id;
+        if is_outside(&node) {
+            // A node outside of the cluster may stop, but cannot judge other servers.
+            return if is_this_server { Ok(()) } else { Err(MayStopError::NoLeader) };
         }
-        let votes = |members: &Membership| {
-            members.is_voter(server) || members.outgoing_voters().any(|one| one.id == server)
-        };
-        let members = match self.confirmed_membership(&own).await {
+
+        // The local membership may be outdated, so repeat the check with the leader's.
+        let members = match self.confirmed_membership(&node).await {
             Ok(members) => members,
-            // A learner does not help to elect a leader either.
-            Err(MayStopError::NoLeader) if is_own && !votes(&own.membership) => return Ok(()),
+            // A learner may stop without a leader, because it does not help to elect one.
+            Err(MayStopError::NoLeader)
+                if is_this_server && !has_vote(&node.membership, server) =>
+            {
+                return Ok(());
+            }
             Err(error) => return Err(error),
         };
         self.check_members(server, &members)?;
-        if !votes(&members) {
+        if !has_vote(&members, server) {
             return Ok(());
         }
+
+        // Collect evidence that the remaining voters and the witness work.
         let before = self.node_state();
-        self.check_voters(server, &members, before.leader.ok_or(MayStopError::NoLeader)?).await?;
+        let leader = before.leader.ok_or(MayStopError::NoLeader)?;
+        self.check_voters(server, &members, leader).await?;
         if let Some(witness) = members.witness() {
             let object = ObjectId { cluster: before.cluster, witness };
             self.check_witness(server, &members, object, before.term).await?;
         }
-        // All evidence must concern one leader, and the voters that count now.
+
+        // The evidence is valid only if the leader and the voters have stayed the same.
         let after = self.node_state();
-        if (after.term, after.leader) != (before.term, before.leader) {
+        if after.term != before.term || after.leader != before.leader {
             return Err(MayStopError::NoLeader);
         }
-        let has_changed =
+        let voters_changed =
             after.membership.index() > members.index() && !after.membership.has_voters_of(&members);
-        if has_changed { Err(MayStopError::ChangeInProgress) } else { Ok(()) }
+        if voters_changed { Err(MayStopError::ChangeInProgress) } else { Ok(()) }
     }
 
     /// Checks that there would be a quorum without `server` if all other voters worked.
     fn check_members(&self, server: NodeId, members: &Membership) -> Result<(), MayStopError> {
         let is_redundant = |members: &Membership| members.has_majority(|id| id != server.to_raft());
-        let is_promoted = |id: &NodeId| members.is_staging(*id) && !members.is_standby(*id);
+        let awaits_promotion = |id: &NodeId| members.is_staging(*id) && !members.is_standby(*id);
         if is_redundant(members) {
             // The leader could promote this learner while it shuts down, and then wait for it.
-            let will_be_needed = is_promoted(&server) && !is_redundant(&members.target());
+            let will_be_needed = awaits_promotion(&server) && !is_redundant(&members.target());
             return if will_be_needed { Err(MayStopError::ChangeInProgress) } else { Ok(()) };
         }
-        let voters = members.voters().count();
-        let has_store = self.shared().with_config(|config| config.witness.is_some());
-        let is_changing = members.staging.iter().any(is_promoted) || !members.leaving.is_empty();
-        if members.is_joint() || is_changing && is_redundant(&members.target()) {
-            Err(MayStopError::ChangeInProgress)
-        } else if let Some(server) = members.vacant_place() {
-            Err(MayStopError::VacantPlace { server: server.to_owned() })
-        } else if has_store && members.wants_witness() && members.target().voters().count() == 2 {
-            let status = self.node_state().witness.filter(|status| *status != WitnessStatus::Ready);
-            Err(MayStopError::WitnessNotReady(status.unwrap_or(WitnessStatus::NotAdded)))
-        } else {
-            Err(MayStopError::NoRedundancy { voters })
+
+        // There is no quorum without the server. Report whether that will change.
+        let is_changing =
+            members.staging.iter().any(awaits_promotion) || !members.leaving.is_empty();
+        if members.is_joint() || (is_changing && is_redundant(&members.target())) {
+            return Err(MayStopError::ChangeInProgress);
         }
+        if let Some(lost_voter) = members.vacant_place() {
+            return Err(MayStopError::VacantPlace { server: lost_voter.to_owned() });
+        }
+
+        // Two voters become redundant when the leader adds their witness.
+        let has_store = self.shared().with_config(|config| config.witness.is_some());
+        if has_store && members.wants_witness() && members.target().voters().count() == 2 {
+            let status = match self.node_state().witness {
+                Some(WitnessStatus::Ready) | None => WitnessStatus::NotAdded,
+                Some(status) => status,
+            };
+            return Err(MayStopError::WitnessNotReady(status));
+        }
+
+        Err(MayStopError::NoRedundancy { voters: members.voters().count() })
     }
 
-    /// Returns the membership of the leader, which a quorum has confirmed. The own one may be old.
+    /// Returns the membership of the leader, which a quorum has confirmed.
     ///
     /// This is the preview of a change without an effect. The leader rejects it during a joint
     /// configuration, and while a change is not committed, which could make this server necessary.
-    async fn confirmed_membership(&self, own: &NodeState) -> Result<Membership, MayStopError> {
+    async fn confirmed_membership(&self, node: &NodeState) -> Result<Membership, MayStopError> {
         let deadline = self.runtime().now() + 2 * self.election_timeout();
         let mut reason = MayStopError::NoLeader;
         while self.runtime().now() < deadline {
-            let intent = Intent::Plain(Change::HoldVersion(own.membership.is_version_held()));
+            let intent = Intent::Plain(Change::HoldVersion(node.membership.is_version_held()));
             let options = ChangeOptions { is_preview: true, ..ChangeOptions::default() };
             let request = |responder| ChangeRequest { intent, options, responder, deadline };
             let call = |responder| Call::Change(Box::new(request(responder)));
-            match self.until(deadline, self.call(call, |_| NoLeader::default().into())).await {
+            let preview = self.call(call, |_| NoLeader::default().into());
+
+            match self.until(deadline, preview).await {
                 Some(Ok(members)) => return Ok(members),
                 Some(Err(MembershipError::InProgress)) => reason = MayStopError::ChangeInProgress,
                 Some(Err(_)) | None => {}
@@ -189,6 +207,11 @@ impl Raft {
     pub(crate) fn election_timeout(&self) -> Duration {
         self.shared().with_config(|config| config.election_timeout)
     }
+}
+
+/// Returns whether `server` is a voter, or an outgoing voter of a joint configuration.
+fn has_vote(members: &Membership, server: NodeId) -> bool {
+    members.is_voter(server) || members.outgoing_voters().any(|voter| voter.id == server)
 }
 
 /// Returns whether the node takes part in no quorum.

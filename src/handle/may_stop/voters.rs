@@ -14,12 +14,13 @@ struct Evidence<'a> {
     members: &'a Membership,
     server: NodeId,
     leader: NodeId,
-    /// The positions that a voter must have stored and applied.
+    /// The position that a voter must have stored.
     last: u64,
+    /// The position that a voter must have applied.
     commit: u64,
     /// The time since the check began, by the clock of the leader.
     elapsed: Duration,
-    /// Every release of the leader reports this.
+    /// The progress of the members, which leaders of all releases report.
     progress: Vec<Progress>,
     survey: Survey,
 }
@@ -33,89 +34,144 @@ impl Raft {
         members: &Membership,
         leader: NodeId,
     ) -> Result<(), MayStopError> {
-        let others = members.voters().filter(|voter| server == leader && voter.id != server);
-        let linked = others.map(|voter| voter.id.to_raft()).collect();
-        let mut request = SurveyRequest { since: SurveyRequest::FROM_NOW, linked };
+        // If the leader stops, the other voters must reach each other to elect a new one.
+        let mut request = SurveyRequest { since: SurveyRequest::FROM_NOW, linked: Vec::new() };
+        if server == leader {
+            let others = members.voters().filter(|voter| voter.id != server);
+            request.linked = others.map(|voter| voter.id.to_raft()).collect();
+        }
+
+        // The first report determines the positions that the voters must reach.
         let (progress, survey) = self.ask_leader(&request).await?;
-        let last = progress.iter().map(|one| one.matched).max().unwrap_or_default();
-        let (began, commit, elapsed) = (self.runtime().now(), survey.commit, Duration::ZERO);
+        let began = self.runtime().now();
         request.since = survey.since;
-        let mut known =
-            Evidence { members, server, leader, last, commit, elapsed, progress, survey };
+        let mut evidence = Evidence {
+            members,
+            server,
+            leader,
+            last: progress.iter().map(|member| member.matched).max().unwrap_or_default(),
+            commit: survey.commit,
+            elapsed: Duration::ZERO,
+            progress,
+            survey,
+        };
+
+        // Request further reports until the evidence is sufficient, or the time is up.
         loop {
             self.pause_for_heartbeat().await;
             let (progress, survey) = self.ask_leader(&request).await?;
-            known.update(progress, survey)?;
-            let Err(error) = known.check() else { return Ok(()) };
-            let timeouts = match error {
-                MayStopError::NotConnected { .. } => {
-                    request.linked = known.others().map(|voter| voter.id.to_raft()).collect();
-                    LINK_TIMEOUTS
-                }
-                MayStopError::Silent { .. } => 1,
-                _ if known.missing(&|one| one.health.works()).is_some() => 1,
-                _ => SLOW_TIMEOUTS,
-            };
-            if self.runtime().now() >= began + timeouts * self.election_timeout() {
+            evidence.update(progress, survey)?;
+            let Err(error) = evidence.check() else { return Ok(()) };
+
+            if matches!(error, MayStopError::NotConnected { .. }) {
+                // The voters must test their links, even if the first request did not ask for it.
+                request.linked = evidence.others().map(|voter| voter.id.to_raft()).collect();
+            }
+            let max_wait = evidence.timeouts_to_wait(&error) * self.election_timeout();
+            if self.runtime().now() >= began + max_wait {
                 return Err(error);
             }
         }
     }
 
+    /// Requests the progress of the members and a survey, each within an election timeout.
     async fn ask_leader(
         &self,
         request: &SurveyRequest,
     ) -> Result<(Vec<Progress>, Survey), MayStopError> {
-        let deadline = || self.runtime().now() + self.election_timeout();
-        let progress = self.until(deadline(), self.progress()).await;
-        let progress = progress.and_then(Result::ok).ok_or(MayStopError::NoLeader)?;
-        Ok((progress, self.survey(request, deadline()).await.ok_or(MayStopError::NoLeader)?))
+        let deadline = self.runtime().now() + self.election_timeout();
+        let Some(Ok(progress)) = self.until(deadline, self.progress()).await else {
+            return Err(MayStopError::NoLeader);
+        };
+
+        let deadline = self.runtime().now() + self.election_timeout();
+        let survey = self.survey(request, deadline).await.ok_or(MayStopError::NoLeader)?;
+        Ok((progress, survey))
     }
 }
 
 impl Evidence<'_> {
+    /// Records a newer report of the leader, and the time that has passed since the last one.
     fn update(&mut self, progress: Vec<Progress>, survey: Survey) -> Result<(), MayStopError> {
         // A voter that has just failed still counts as active for an election timeout. Only a
         // message after the first report proves anything. The leader measures silence in ticks,
         // which are late on a busy machine, so the time since that report must come from it too.
-        let clock = |all: &[Progress]| find(all, self.leader.to_raft()).map(|it| it.unchanged_for);
-        let times = clock(&self.progress).zip(clock(&progress));
-        let (earlier, now) = times.ok_or(MayStopError::NoLeader)?;
+        let leader = self.leader.to_raft();
+        let earlier = find(&self.progress, leader).ok_or(MayStopError::NoLeader)?.unchanged_for;
+        let now = find(&progress, leader).ok_or(MayStopError::NoLeader)?.unchanged_for;
         // This clock starts again when the health of the leader changes. The sum is then too low,
         // which only delays the result.
         self.elapsed += now.checked_sub(earlier).unwrap_or(now);
-        (self.progress, self.survey) = (progress, survey);
+
+        self.progress = progress;
+        self.survey = survey;
         Ok(())
     }
 
+    /// Checks that a quorum of the other voters works. The requirements become stricter with each
+    /// step, so that the error names the most basic problem.
     fn check(&self) -> Result<(), MayStopError> {
-        let progress = |one: &Finding| find(&self.progress, one.raft_id);
-        let responds = |one: &Finding| {
-            one.has_responded && progress(one).is_some_and(|it| it.silent_for < self.elapsed)
-        };
-        if let Some(missing) = self.missing(&responds) {
+        if let Some(missing) = self.missing_for_quorum(&|voter| self.responds(voter)) {
             return Err(MayStopError::Silent { servers: labels(&missing) });
         }
-        let has_entries = |one: &Finding| {
-            responds(one) && progress(one).is_some_and(|it| it.matched >= self.last)
-        };
-        // A full disk is the better explanation for missing entries.
-        if let Some(missing) = self.missing(&|one| has_entries(one) || !one.health.has_space) {
+
+        // A full disk is the better explanation for missing entries, so the next step reports it.
+        let is_current_or_full =
+            |voter: &Finding| self.has_entries(voter) || !voter.health.has_space;
+        if let Some(missing) = self.missing_for_quorum(&is_current_or_full) {
             return Err(MayStopError::Behind { servers: labels(&missing) });
         }
-        let works = |one: &Finding| has_entries(one) && self.problem(one).is_none();
-        if let Some(missing) = self.missing(&works) {
+
+        if let Some(missing) = self.missing_for_quorum(&|voter| self.works(voter)) {
             return Err(self.explain(&missing));
         }
-        let working = self.others().filter_map(|voter| self.finding(voter)).filter(|it| works(it));
-        let working: Vec<RaftId> = working.map(|one| one.raft_id).collect();
+
+        self.check_links()
+    }
+
+    /// Checks that the working voters can elect a leader, unless one of them leads already.
+    fn check_links(&self) -> Result<(), MayStopError> {
+        let working: Vec<RaftId> = self
+            .others()
+            .filter_map(|voter| self.finding(voter))
+            .filter(|voter| self.works(voter))
+            .map(|voter| voter.raft_id)
+            .collect();
         if working.contains(&self.leader.to_raft()) {
             return Ok(());
         }
-        // The others must elect a leader.
+
         let connected = self.survey.connected(working);
-        let missing = self.missing(&|one| connected.contains(&one.raft_id));
-        missing.map_or(Ok(()), |it| Err(MayStopError::NotConnected { servers: labels(&it) }))
+        match self.missing_for_quorum(&|voter| connected.contains(&voter.raft_id)) {
+            Some(missing) => Err(MayStopError::NotConnected { servers: labels(&missing) }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the number of election timeouts after which an attempt fails with `error`.
+    fn timeouts_to_wait(&self, error: &MayStopError) -> u32 {
+        match error {
+            MayStopError::NotConnected { .. } => LINK_TIMEOUTS,
+            MayStopError::Silent { .. } => FAULT_TIMEOUTS,
+            _ if self.missing_for_quorum(&|voter| voter.health.works()).is_some() => FAULT_TIMEOUTS,
+            _ => SLOW_TIMEOUTS,
+        }
+    }
+
+    /// Returns whether a voter has responded since the check began.
+    fn responds(&self, voter: &Finding) -> bool {
+        let progress = find(&self.progress, voter.raft_id);
+        voter.has_responded && progress.is_some_and(|progress| progress.silent_for < self.elapsed)
+    }
+
+    /// Returns whether a voter responds, and has the entries that existed when the check began.
+    fn has_entries(&self, voter: &Finding) -> bool {
+        let progress = find(&self.progress, voter.raft_id);
+        self.responds(voter) && progress.is_some_and(|progress| progress.matched >= self.last)
+    }
+
+    fn works(&self, voter: &Finding) -> bool {
+        self.has_entries(voter) && self.problem(voter).is_none()
     }
 
     fn problem(&self, voter: &Finding) -> Option<&'static str> {
@@ -126,20 +182,29 @@ impl Evidence<'_> {
         }
     }
 
+    /// Returns an error that names the first of the `missing` voters with a known problem.
     fn explain(&self, missing: &[&Member]) -> MayStopError {
-        let explained = missing.iter().find_map(|voter| {
-            let reason = self.problem(self.finding(voter)?)?.to_owned();
-            Some(MayStopError::NotWorking { server: voter.label().to_owned(), reason })
-        });
-        explained.unwrap_or_else(|| MayStopError::Behind { servers: labels(missing) })
+        for voter in missing {
+            if let Some(finding) = self.finding(voter)
+                && let Some(problem) = self.problem(finding)
+            {
+                let server = voter.label().to_owned();
+                return MayStopError::NotWorking { server, reason: problem.to_owned() };
+            }
+        }
+        MayStopError::Behind { servers: labels(missing) }
     }
 
-    /// Returns the other voters that do not count, unless the remaining ones are a quorum.
-    fn missing(&self, counts: &dyn Fn(&Finding) -> bool) -> Option<Vec<&Member>> {
+    /// Returns `None` if the other voters that satisfy `counts` form a quorum, together with the
+    /// witness. If they do not, returns the other voters that fail the condition.
+    fn missing_for_quorum(&self, counts: &dyn Fn(&Finding) -> bool) -> Option<Vec<&Member>> {
         let helps = |id| id != self.server.to_raft() && self.survey.member(id).is_some_and(counts);
         let is_quorum =
             self.members.has_majority(|id| helps(id) || self.members.witness() == Some(id));
-        (!is_quorum).then(|| self.others().filter(|voter| !helps(voter.id.to_raft())).collect())
+        if is_quorum {
+            return None;
+        }
+        Some(self.others().filter(|voter| !helps(voter.id.to_raft())).collect())
     }
 
     fn others(&self) -> impl Iterator<Item = &Member> {
@@ -152,13 +217,15 @@ impl Evidence<'_> {
 }
 
 fn find(progress: &[Progress], raft_id: RaftId) -> Option<&Progress> {
-    progress.iter().find(|one| one.id.to_raft() == raft_id)
+    progress.iter().find(|member| member.id.to_raft() == raft_id)
 }
 
 fn labels(members: &[&Member]) -> Vec<String> {
     members.iter().map(|member| member.label().to_owned()).collect()
 }
 
+/// The election timeouts for which an attempt waits for voters that are silent or unhealthy.
+const FAULT_TIMEOUTS: u32 = 1;
 /// The election timeouts in which two voters must connect to each other.
 const LINK_TIMEOUTS: u32 = 3;
 /// The election timeouts for which an attempt waits for voters that are slow, but have no fault.

@@ -8,6 +8,7 @@ use crate::membership::{Member, Membership, WitnessStatus};
 use crate::results::may_stop::MayStopError;
 
 impl Raft {
+    /// Checks that the voter that remains after `server` stops can continue with the witness.
     pub(super) async fn check_witness(
         &self,
         server: NodeId,
@@ -15,30 +16,39 @@ impl Raft {
         object: ObjectId,
         term: u64,
     ) -> Result<(), MayStopError> {
-        let unusable = |is_stopped: bool, reason| {
-            let server = members.voters().find(|one| (one.id == server) == is_stopped);
-            let server = server.map(Member::label).unwrap_or_default().to_owned();
-            MayStopError::WitnessUnusable { server, reason }
-        };
-        let (node, is_own) = (self.node_state(), server == self.id());
+        let stopping = members.voters().find(|voter| voter.id == server);
+        let remaining = members.voters().find(|voter| voter.id != server);
+        let node = self.node_state();
+        let is_stopping = server == self.id();
+
         if !members.is_voter(node.id) {
-            return Err(unusable(false, "a learner cannot test that, so ask a voter".to_owned()));
+            let reason = "a learner cannot test that, so ask a voter".to_owned();
+            return Err(unusable(remaining, reason));
         }
-        if !is_own && node.can_serve && node.witness == Some(WitnessStatus::Alone) {
+        if !is_stopping && node.can_serve && node.witness == Some(WitnessStatus::Alone) {
             // This leader already commits without the other server.
             return Ok(());
         }
         self.check_witness_status()?;
-        let witness = self.shared().with_config(|config| config.witness.clone());
-        let witness = witness.ok_or(MayStopError::WitnessNotReady(WitnessStatus::NotConfigured))?;
-        let (runtime, timeout) = (self.handle.runtime.clone(), self.election_timeout());
-        let store = WitnessStore { witness, runtime, timeout };
-        store.verify(object, term).await.map_err(|reason| unusable(is_own, reason))?;
-        if is_own {
-            self.test_other_server().await.map_err(|reason| unusable(false, reason))?;
+
+        // Test the store from this server, and from the other one if that one remains.
+        let store = self.witness_store()?;
+        let this_server = if is_stopping { stopping } else { remaining };
+        store.verify(object, term).await.map_err(|reason| unusable(this_server, reason))?;
+        if is_stopping {
+            self.test_other_server().await.map_err(|reason| unusable(remaining, reason))?;
         }
-        // The leader may have made the record solo in the meantime.
+
+        // The leader may have begun to commit alone during the tests.
         self.check_witness_status()
+    }
+
+    fn witness_store(&self) -> Result<WitnessStore, MayStopError> {
+        let Some(witness) = self.shared().with_config(|config| config.witness.clone()) else {
+            return Err(MayStopError::WitnessNotReady(WitnessStatus::NotConfigured));
+        };
+        let runtime = self.handle.runtime.clone();
+        Ok(WitnessStore { witness, runtime, timeout: self.election_timeout() })
     }
 
     fn check_witness_status(&self) -> Result<(), MayStopError> {
@@ -51,26 +61,38 @@ impl Raft {
     /// Lets the other server test the store. Its route, mount or credentials may have failed while
     /// those of this server work, and it is the one that must write the record after the stop.
     async fn test_other_server(&self) -> Result<(), String> {
-        let (began, timeout) = (self.runtime().now(), self.election_timeout());
-        let mut since = None;
+        let began = self.runtime().now();
+        let timeout = self.election_timeout();
+
+        // The first call returns a number that the later calls repeat.
+        let mut series = None;
         loop {
             let (responder, response) = Responder::local();
             // If the node rejects the call, the responder is dropped.
-            let _ = self.shared().calls.push(Call::TestPeer(since, responder));
-            let (first, state) = response.await.map_err(|_| "this server cannot request a test")?;
+            let _ = self.shared().calls.push(Call::TestPeer(series, responder));
+            let (number, state) =
+                response.await.map_err(|_| "this server cannot request a test")?;
+
             let waited = self.runtime().now().saturating_duration_since(began);
             match state {
                 PeerTestState::Done(result) => return result,
-                // It has just responded to the leader, so its release ignores the request.
+                // The other server has just responded to the leader, so it is reachable, but its
+                // release does not know the request.
                 PeerTestState::Ignored if waited >= timeout => return Ok(()),
                 _ if waited >= PEER_TEST_TIMEOUTS * timeout => {
                     return Err(format!("its test has not ended within {waited:.0?}"));
                 }
-                _ => since = Some(first),
+                _ => series = Some(number),
             }
             self.pause_for_heartbeat().await;
         }
     }
+}
+
+/// Returns the error for a voter that cannot use the witness.
+fn unusable(voter: Option<&Member>, reason: String) -> MayStopError {
+    let server = voter.map(Member::label).unwrap_or_default().to_owned();
+    MayStopError::WitnessUnusable { server, reason }
 }
 
 /// The election timeouts for which the check waits for the test of the other server. That test ends
