@@ -8,6 +8,7 @@ use futures::future::try_join_all;
 use futures::io::{AsyncReadExt as _, AsyncWrite, Cursor};
 use futures::stream::{self, Stream, TryStreamExt as _};
 
+use super::commands::TimeLimit;
 use super::{Peers, Raft};
 use crate::backup::{ArchiveError, BackupError, RestoreError, archive};
 use crate::common::id::LogId;
@@ -55,8 +56,11 @@ impl Raft {
     ) -> Result<(SnapshotMeta, [ByteReader; N]), BackupError> {
         let store = self.shared().snapshots();
         let store = store.ok_or_else(|| BackupError::Read(self.stop_reason().into()))?;
+
         loop {
             self.snapshot().await?;
+
+            // A database captures its state for each reader. Other snapshots are in the store.
             let export = |responder| Call::Export(N, responder);
             let overloaded = |limit| SnapshotError::Overloaded { limit };
             let (meta, readers) = match self.call(export, overloaded).await? {
@@ -66,10 +70,15 @@ impl Raft {
                     (meta, readers)
                 }
             };
-            match readers.map(<[ByteReader; N]>::try_from) {
-                Ok(Ok(readers)) => return Ok((meta, readers)),
-                Ok(Err(_)) => unreachable!("each call has returned a reader"),
-                // A newer snapshot may have replaced this one.
+
+            match readers {
+                Ok(readers) => {
+                    let Ok(readers) = <[ByteReader; N]>::try_from(readers) else {
+                        unreachable!("each call has returned a reader");
+                    };
+                    return Ok((meta, readers));
+                }
+                // A newer snapshot may have replaced this one, so retry.
                 Err(_) if self.node_state().snapshot > meta.log_id => {}
                 Err(error) => return Err(error.into()),
             }
@@ -93,29 +102,35 @@ impl Raft {
     pub async fn restore(&self, backup: ByteReader) -> Result<LogId, RestoreError> {
         let backup = archive::ArchiveReader::new(backup).await?;
         self.ensure_versions(backup.version()?).await?;
-        let next = |mut backup: archive::ArchiveReader| async move {
+
+        let next_part = |mut backup: archive::ArchiveReader| async move {
             Ok(backup.next().await?.map(|bytes| (bytes, backup)))
         };
         let taken = backup.log_id();
-        let at = self.upload_state(stream::try_unfold(backup, next)).await?;
-        if taken.index >= at.index || taken.term > at.term {
+        let restored = self.upload_state(stream::try_unfold(backup, next_part)).await?;
+
+        if taken.index >= restored.index || taken.term > restored.term {
             tracing::warn!(
                 node = %self.id(),
-                "the backup was taken at {taken}, but this cluster continues at {at}, so fencing \
-                 tokens from positions or terms go back; `kontiki data restore` can skip ahead"
+                "the backup was taken at {taken}, but this cluster continues at {restored}, so \
+                 fencing tokens from positions or terms go back; `kontiki data restore` can skip \
+                 ahead"
             );
         }
-        Ok(at)
+        Ok(restored)
     }
 
     /// Replaces the sessions and the state by the content of a snapshot.
     async fn upload_state(&self, content: impl Content) -> Result<LogId, RestoreError> {
+        // The id must not be 0, which means "any upload" in the encoding of `Cancel`.
         let upload = self.runtime().random() | 1;
         let replaced = self.replace_state(upload, content).await;
+
         if replaced.is_err() {
-            // If this fails, the leader ends the upload after a timeout.
+            // If the cancellation fails too, the leader ends the upload after a timeout.
             let cancel = InternalEntry::Cancel { upload: Some(upload) };
-            if let Ok(response) = self.send_entry(EntryKind::System, cancel.encode(), false) {
+            let sent = self.send_entry(EntryKind::System, cancel.encode(), TimeLimit::UntilApplied);
+            if let Ok(response) = sent {
                 let _ = response.await;
             }
         }
@@ -128,25 +143,31 @@ impl Raft {
         upload: u64,
         content: impl Content,
     ) -> Result<LogId, RestoreError> {
+        // Upload the state in parts that fit into log entries.
         let mut content = pin!(content);
+        let max_part_bytes = self.shared().max_command_bytes.div_ceil(2);
         self.propose_long(&InternalEntry::Begin { upload }).await?;
         while let Some(bytes) = self.keep_alive(upload, content.try_next()).await?? {
-            for part in bytes.chunks(self.shared().max_command_bytes.div_ceil(2)) {
+            for part in bytes.chunks(max_part_bytes) {
                 self.send_part(upload, Bytes::copy_from_slice(part)).await?;
             }
         }
-        let (responder, checked) = Responder::local();
-        // A closed mailbox has dropped the responder.
+
+        // Let the state machine check the upload before it replaces the old state.
+        let (responder, response) = Responder::local();
+        // A mailbox that rejects the call drops the responder, which is noticed below.
         let _ = self.shared().calls.push(Call::CheckUpload(responder));
         // The other servers load the state at the same time.
         self.propose_long(&InternalEntry::Check { upload }).await?;
-        let checked = self.keep_alive(upload, checked).await?;
-        let checked = checked.map_err(|_| ProposeError::Stopped(self.stop_reason()))?;
-        if let Err(reason) = checked {
-            // The check also fails if the upload was interrupted.
+        let Ok(verdict) = self.keep_alive(upload, response).await? else {
+            return Err(ProposeError::Stopped(self.stop_reason()).into());
+        };
+        if let Err(reason) = verdict {
+            // The check also fails if the upload was interrupted. An empty part reports that case.
             self.send_part(upload, Bytes::new()).await?;
             return Err(RestoreError::Rejected { reason });
         }
+
         self.continue_upload(&InternalEntry::Replace { upload }).await
     }
 
@@ -170,22 +191,24 @@ impl Raft {
         let mut work = pin!(work);
         loop {
             let pause = self.deadline().saturating_duration_since(self.runtime().now()) / 3;
-            let next = self.runtime().now() + pause;
-            if let Some(done) = self.until(next, work.as_mut()).await {
-                return Ok(done);
+            let next_part_at = self.runtime().now() + pause;
+            if let Some(output) = self.until(next_part_at, work.as_mut()).await {
+                return Ok(output);
             }
+
             match self.send_part(upload, Bytes::new()).await {
+                Ok(_) => {}
                 // The leader may have failed. The next part shows whether the upload continues.
                 Err(RestoreError::Propose(ProposeError::Superseded | ProposeError::Unknown)) => {}
-                sent => {
-                    sent?;
-                }
+                Err(error) => return Err(error),
             }
         }
     }
 
+    /// Proposes an internal entry, and waits as long as the state machine needs to apply it.
     async fn propose_long(&self, entry: &InternalEntry) -> Result<Applied, ProposeError> {
-        let response = self.send_entry(EntryKind::System, entry.encode(), true)?;
+        let response =
+            self.send_entry(EntryKind::System, entry.encode(), TimeLimit::UntilCommitted)?;
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 }
@@ -198,13 +221,17 @@ impl Peers {
     ///
     /// See [`RestoreError`].
     pub async fn replace_state(&self, state: ByteReader) -> Result<LogId, RestoreError> {
-        let next = |mut content: ByteReader| async move {
+        let next_part = |mut content: ByteReader| async move {
             let mut bytes = Vec::new();
             let read = (&mut content).take(PART_BYTES).read_to_end(&mut bytes).await;
-            Ok((read.map_err(ArchiveError::from)? > 0).then_some((bytes, content)))
+            match read.map_err(ArchiveError::from)? {
+                0 => Ok(None),
+                _ => Ok(Some((bytes, content))),
+            }
         };
+
         let content: ByteReader = Box::pin(Cursor::new(InternalEntry::no_sessions()).chain(state));
-        self.raft.upload_state(stream::try_unfold(content, next)).await
+        self.raft.upload_state(stream::try_unfold(content, next_part)).await
     }
 }
 

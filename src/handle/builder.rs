@@ -318,7 +318,8 @@ impl<H> Builder<H> {
         H: 'static,
     {
         let (builder, into_handle) = self.with_handle(Box::new(|raft| raft));
-        builder.with_handle(Box::new(|raft| convert(into_handle(raft)))).0
+        let (builder, _) = builder.with_handle(Box::new(|raft| convert(into_handle(raft))));
+        builder
     }
 
     /// Sets the configuration of the log files.
@@ -348,6 +349,7 @@ impl<H> Builder<H> {
         builder.start_boxed().await.map(into_handle)
     }
 
+    /// Replaces the function that creates the handle. Also returns the previous function.
     fn with_handle<T>(self, into_handle: IntoHandle<T>) -> (Builder<T>, IntoHandle<H>) {
         let builder = Builder {
             runtime: self.runtime,
@@ -367,12 +369,16 @@ impl<H> Builder<H> {
 }
 
 impl Builder<Raft> {
-    /// Is neither generic nor async, so that applications do not compile the start again.
+    /// Boxes the start. This function is neither generic nor async, so that applications do not
+    /// compile the start again.
     fn start_boxed(self) -> BoxFuture<'static, Result<Raft, StartError>> {
         Box::pin(self.start_raft())
     }
 
+    /// Opens the stores and the transport, and starts the node. A single server also forms its
+    /// cluster.
     async fn start_raft(mut self) -> Result<Raft, StartError> {
+        // Check the settings of the builder first, so that a mistake leaves the stores untouched.
         let transport =
             self.transport.ok_or(ConfigError { field: "transport", rule: "must be set" })?;
         if let Some(error) = self.witness_error {
@@ -381,29 +387,26 @@ impl Builder<Raft> {
         if self.is_single {
             check_single(&self.config)?;
         }
-        let (mut ignored, server) =
-            (self.stores.ignored(), self.stores.server_env(&self.runtime).await?);
-        // A server with old data looks for its cluster instead.
+        let mut ignored_settings = self.stores.ignored();
+
+        // Examine the data directory. A server that finds old data there looks for its former
+        // cluster instead of forming a new one.
+        let server = self.stores.server_env(&self.runtime).await?;
         let forms_cluster = self.is_single && server.old_cluster.is_none();
         let joins_only = server.joins_only;
-        // Opens the directory first. If another process uses the same directory and address, the
-        // error names the directory.
+
+        // Open the stores before the transport. If another process uses the same directory and
+        // address, the error then names the directory.
         let (log, snapshots) = self.stores.open(&*self.runtime).await?;
         let bound = transport.bind(Arc::clone(&self.runtime), Arc::clone(&self.net)).await?;
+
+        // The transport determines the address of this server, and possibly its name.
         let mut config = self.config;
-        ignored.extend(ignored_in(&config, &bound.address, self.state_version));
+        ignored_settings.extend(ignored_in(&config, &bound.address, self.state_version));
         config.address = bound.address;
-        if let Some(name) = bound.name {
-            if !config.name.is_empty() && config.name != name {
-                let rule = "must be the name in the certificate of this server";
-                return Err(ConfigError { field: "name", rule }.into());
-            }
-            config.name = name;
-        }
-        if config.name.is_empty() {
-            config.name.clone_from(&config.address);
-        }
+        config.name = server_name(&config, bound.name)?;
         let name = config.name.clone();
+
         let parts = Parts {
             config,
             group: GroupId::default(),
@@ -415,13 +418,12 @@ impl Builder<Raft> {
         };
         let raft = Raft::start_with((self.wrap)(parts), None, server).await?;
         raft.handle.net.get_or_init(|| self.net);
-        raft.shared().warn_of_ignored(&ignored);
-        if self.is_single && raft.node_state().membership.members().count() > 1 && !joins_only {
-            tracing::warn!(
-                "this server has peers, but would form a second cluster after the loss of its \
-                 disk; replace Builder::single_server by Builder::cluster"
-            );
+
+        raft.shared().warn_of_ignored(&ignored_settings);
+        if self.is_single && !joins_only {
+            warn_if_not_alone(&raft);
         }
+
         if forms_cluster {
             form_cluster(&raft, name).await?;
         }
@@ -440,6 +442,28 @@ fn check_single(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
+/// Returns the name in the certificate of this server, or else the configured name, or else the
+/// address.
+fn server_name(config: &Config, certified_name: Option<String>) -> Result<String, ConfigError> {
+    let name = certified_name.unwrap_or_else(|| config.name.clone());
+    if !config.name.is_empty() && config.name != name {
+        let rule = "must be the name in the certificate of this server";
+        return Err(ConfigError { field: "name", rule });
+    }
+
+    if name.is_empty() { Ok(config.address.clone()) } else { Ok(name) }
+}
+
+/// Warns if other servers have joined one that still starts as a single server.
+fn warn_if_not_alone(raft: &Raft) {
+    if raft.node_state().membership.members().count() > 1 {
+        tracing::warn!(
+            "this server has peers, but would form a second cluster after the loss of its \
+             disk; replace Builder::single_server by Builder::cluster"
+        );
+    }
+}
+
 /// Returns a warning for each setting that this builder does not use.
 fn ignored_in(config: &Config, address: &str, state_version: Option<u32>) -> Vec<String> {
     let mut ignored = Vec::new();
@@ -447,6 +471,7 @@ fn ignored_in(config: &Config, address: &str, state_version: Option<u32>) -> Vec
         let used = format!("the transport determines the address, {address:?}");
         ignored.push(format!("Config::address is ignored: {used}"));
     }
+
     let version = config.application_version;
     if state_version.is_some_and(|state| state != version) {
         let used = format!("Config::application_version is {version}");
@@ -457,15 +482,21 @@ fn ignored_in(config: &Config, address: &str, state_version: Option<u32>) -> Vec
 
 /// Forms a cluster of this server, unless it is part of one already.
 async fn form_cluster(raft: &Raft, name: String) -> Result<(), BootstrapError> {
-    if raft.node_state().cluster.is_nil() {
-        let version = raft.shared().with_config(|config| config.announced_version(Version::FIRST));
-        let member = Member { version, ..Member::voter(raft.id(), raft.address()).with_name(name) };
-        // Random, because unknown hosts must not be able to compute the id of the cluster, and
-        // because a server with a fixed id needs a new token for each cluster.
-        let [high, low] = [(); 2].map(|()| raft.runtime().random());
-        raft.bootstrap(vec![member], &format!("{high:x}{low:x}")).await?;
-        // Otherwise, the leader does this at its next tick, and the first commands have no clock.
-        let _ = raft.change_membership(Change::RaiseVersion).await;
+    if !raft.node_state().cluster.is_nil() {
+        return Ok(());
     }
+
+    let version = raft.shared().with_config(|config| config.announced_version(Version::FIRST));
+    let member = Member { version, ..Member::voter(raft.id(), raft.address()).with_name(name) };
+
+    // The token is random, because unknown hosts must not be able to compute the id of the
+    // cluster, and because a server with a fixed id needs a new token for each cluster.
+    let high = raft.runtime().random();
+    let low = raft.runtime().random();
+    raft.bootstrap(vec![member], &format!("{high:x}{low:x}")).await?;
+
+    // Raise the version now, so that the first commands have a clock. The leader would do so only
+    // at its next tick.
+    let _ = raft.change_membership(Change::RaiseVersion).await;
     Ok(())
 }

@@ -27,12 +27,14 @@ impl Raft {
         let mut watch = self.watch();
         loop {
             self.shared().check_member()?;
+
             let (responder, response) = Responder::local();
             let call = Call::Transfer { to, responder, deadline };
             let result = match self.send(call, |_| NoLeader::default().into()) {
                 Ok(()) => response.await.unwrap_or(Err(TransferError::Unknown)),
                 Err(error) => Err(error),
             };
+
             let may_retry = result.as_ref().is_err_and(|error| error.retry() == Retry::Automatic);
             if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
                 return self.advise(result);
@@ -69,6 +71,7 @@ impl Raft {
         let mut watch = self.watch();
         let mut node = self.node_state();
         loop {
+            // Wait until this server leads and can serve requests.
             if let Some(reason) = node.stop_reason {
                 return reason;
             }
@@ -76,6 +79,8 @@ impl Raft {
                 node = watch.next_state().await;
                 continue;
             }
+
+            // Run the task until the leadership of this term is lost.
             let term = node.term;
             let lost = async {
                 loop {
@@ -87,10 +92,11 @@ impl Raft {
             };
             let work = async {
                 task(Leadership { term }).await;
+                // A task that has ended must not start again during the same leadership.
                 pending().await
             };
             // The first future is polled first, so the task never continues after the loss.
-            node = select(pin!(lost), pin!(work)).await.factor_first().0;
+            (node, _) = select(pin!(lost), pin!(work)).await.factor_first();
         }
     }
 }

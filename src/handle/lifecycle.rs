@@ -57,16 +57,22 @@ impl Raft {
         Box::pin(Self::start_driver(parts, host, server))
     }
 
+    /// Starts the tasks of the node, creates its first handle, and starts the companion of the
+    /// state machine.
     async fn start_driver(
         parts: Parts,
         host: Option<Arc<HostShare>>,
         server: ServerEnv,
     ) -> Result<Self, StartError> {
-        let (config, runtime) = (parts.config.clone(), Arc::clone(&parts.runtime));
-        let (transport, is_replica) = (Arc::downgrade(&parts.transport), host.is_some());
+        // Keep what the handle needs, because the driver consumes the parts.
+        let config = parts.config.clone();
+        let runtime = Arc::clone(&parts.runtime);
+        let transport = Arc::downgrade(&parts.transport);
+        let is_replica = host.is_some();
         let shared =
             driver::start::start(parts, host, server).await.map_err(StartError::with_advice)?;
-        let envelopes = Envelopes::new(is_replica.then(|| runtime.now()));
+
+        let replica_since = is_replica.then(|| runtime.now());
         let handle = Handle {
             shared,
             request_timeout: config.request_timeout,
@@ -74,7 +80,7 @@ impl Raft {
             session_limits: config.sessions,
             atomic_batch_limits: AtomicBatchLimits::new(&config),
             last_read: LastRead::new(runtime.now()),
-            envelopes: Arc::new(envelopes),
+            envelopes: Arc::new(Envelopes::new(replica_since)),
             own_session: config.exactly_once.then(Arc::<OwnSession>::default),
             runtime,
             net: OnceLock::new(),
@@ -82,6 +88,7 @@ impl Raft {
             is_owner: true,
         };
         let raft = Self { handle: Arc::new(handle) };
+
         if let Some(companion) = &raft.shared().companion {
             companion.start(Peers { raft: raft.for_task() });
             if companion.has_imported_state() && !config.discard_existing_data {
@@ -94,23 +101,16 @@ impl Raft {
     /// Stops a server with imported content if the listed servers have no cluster that it can join.
     /// It must not form one with them, so they would all wait forever.
     async fn require_cluster(&self, config: &Config) -> Result<(), StartError> {
-        let has_found = |status: &Status| {
-            !status.cluster.is_nil()
-                || !status.lost_disks.is_empty()
-                || matches!(
-                    status.join_error,
-                    Some(
-                        JoinError::NotApproved
-                            | JoinError::Rejected { .. }
-                            | JoinError::WrongSecret
-                    )
-                )
-        };
         let timeout = SEARCH_TIMEOUTS * config.election_timeout;
-        if config.cluster.len() <= 1 || self.wait_until(timeout, has_found).await.is_ok() {
+        if config.cluster.len() <= 1 {
             return Ok(());
         }
-        // The node has logged any other reason for its end.
+        let search = self.wait_until(timeout, has_found_cluster);
+        if search.await.is_ok() {
+            return Ok(());
+        }
+
+        // If the node has stopped for another reason, it has logged that reason.
         let _ = self.clone().shutdown().await;
         Err(DatabaseMismatch::NotEmpty.into())
     }
@@ -178,8 +178,12 @@ impl Raft {
     #[must_use]
     pub fn matches_bootstrap(&self, members: Vec<Member>, token: &str) -> bool {
         let cluster = self.node_state().cluster;
-        cluster == driver::cluster_of(&Membership::first(members.clone()), token)
-            || token.is_empty() && cluster == format_0::cluster_of(members)
+        if cluster == driver::cluster_of(&Membership::first(members.clone()), token) {
+            return true;
+        }
+
+        // Format version 0 derived the id of the cluster from the members alone.
+        token.is_empty() && cluster == format_0::cluster_of(members)
     }
 
     /// Joins the cluster that is reachable at one of `addresses`. This server must be
@@ -248,7 +252,9 @@ impl Raft {
     #[doc(alias("drain", "graceful shutdown"))]
     pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
         select(pin!(signal), pin!(self.stopped())).await;
-        self.until(self.runtime().now() + self.drain_timeout(), self.drain()).await;
+
+        let drain_deadline = self.runtime().now() + self.drain_timeout();
+        self.until(drain_deadline, self.drain()).await;
         self.shutdown().await
     }
 
@@ -297,7 +303,11 @@ impl Raft {
         &self,
         entry: &driver::InternalEntry,
     ) -> Result<crate::Applied, crate::ProposeError> {
-        let response = self.send_entry(crate::storage::EntryKind::System, entry.encode(), false)?;
+        use super::commands::TimeLimit;
+        use crate::storage::EntryKind;
+
+        let response =
+            self.send_entry(EntryKind::System, entry.encode(), TimeLimit::UntilApplied)?;
         response.await.unwrap_or(Err(crate::ProposeError::Unknown))
     }
 
@@ -316,9 +326,19 @@ impl Raft {
         self.shared().stop_reason().unwrap_or(StopReason::Shutdown)
     }
 
+    /// Returns the deadline of a request that begins now.
     pub(crate) fn deadline(&self) -> Instant {
         self.runtime().now() + self.handle.request_timeout
     }
+}
+
+/// Returns whether a cluster has responded to this server, even if only with a rejection.
+fn has_found_cluster(status: &Status) -> bool {
+    let is_rejected = matches!(
+        status.join_error,
+        Some(JoinError::NotApproved | JoinError::Rejected { .. } | JoinError::WrongSecret)
+    );
+    !status.cluster.is_nil() || !status.lost_disks.is_empty() || is_rejected
 }
 
 /// The election timeouts for which a server with imported content looks for its cluster.

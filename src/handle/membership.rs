@@ -110,6 +110,8 @@ impl Raft {
         self.change_membership(Change::AddWitness).await.map(drop)
     }
 
+    /// Passes a change to the node. Retries until the request timeout while there is no leader, or
+    /// while another change is in progress.
     async fn change(
         &self,
         change: Change,
@@ -118,10 +120,12 @@ impl Raft {
         if !change.fits_messages() {
             return Err(MembershipError::TooLarge);
         }
+
         let deadline = self.deadline();
         let mut watch = self.watch();
         loop {
             self.shared().check_member()?;
+
             let (responder, response) = Responder::local();
             let intent = Intent::Plain(change.clone());
             let request = ChangeRequest { intent, options, responder, deadline };
@@ -130,6 +134,7 @@ impl Raft {
                 Ok(()) => response.await.unwrap_or(Err(MembershipError::Unknown)),
                 Err(error) => Err(error),
             };
+
             let may_retry = result.as_ref().is_err_and(|error| error.retry() == Retry::Automatic);
             if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
                 return self.advise(result);

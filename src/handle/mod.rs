@@ -78,7 +78,7 @@ struct Handle {
     own_session: Option<Arc<OwnSession>>,
     /// The node owns the transport until it stops.
     transport: Weak<dyn Transport>,
-    /// The node stops when this value is dropped. The tasks of the node have other ones.
+    /// Whether the node stops when this handle is dropped. `false` for the handles of its tasks.
     is_owner: bool,
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::select;
 
 use super::Raft;
+use super::commands::TimeLimit;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
 use crate::driver::Call;
@@ -37,14 +38,16 @@ impl Peers {
     ///
     /// Returns [`ProposeError::NotYet`] until the cluster uses envelopes.
     pub async fn propose_envelope(&self, envelope: Bytes) -> Result<Applied, ProposeError> {
-        let (raft, kind) = (&self.raft, self.raft.command_kind().as_envelope());
+        let raft = &self.raft;
+        let kind = raft.command_kind().as_envelope();
         raft.check_envelope(kind, &envelope)?;
         let _pass = raft.admit()?;
         self.ensure_version(0).await?;
+
         match &raft.handle.own_session {
-            Some(own) => raft.propose_exactly_once(own, kind, envelope).await,
+            Some(session) => raft.propose_exactly_once(session, kind, envelope).await,
             None => {
-                let response = raft.send_entry(kind, envelope, true)?;
+                let response = raft.send_entry(kind, envelope, TimeLimit::UntilCommitted)?;
                 raft.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
             }
         }
@@ -54,7 +57,7 @@ impl Peers {
     /// versions of a new cluster. Set it in [`start`](crate::Companion::start).
     pub fn delay_first_commands(&self, are_delayed: bool) {
         self.raft.handle.envelopes.are_delayed.store(are_delayed, Ordering::Relaxed);
-        // Wakes the commands.
+        // An empty update of the status wakes the waiting commands.
         self.raft.shared().show(|_| {});
     }
 
@@ -100,16 +103,21 @@ impl Peers {
     ///
     /// Returns the reason if the node stops. The state machine must then return from `apply`.
     pub async fn query(&self, content: Bytes) -> Result<BTreeMap<NodeId, Bytes>, StopReason> {
-        let (shared, runtime) = (self.raft.shared(), self.raft.runtime());
-        let others = shared.with_state(|node| {
+        let shared = self.raft.shared();
+        let runtime = self.raft.runtime();
+
+        // Register the query, and send it to all other members.
+        let peer_count = shared.with_state(|node| {
             node.membership.members().filter(|member| member.id != node.id).count()
         });
         let number = runtime.random();
-        let mut pending = PendingQuery::new(&shared.queries, number, others);
-        if content.len() <= MAX_QUERY_BYTES && others > 0 {
+        let mut pending = PendingQuery::new(&shared.queries, number, peer_count);
+        if content.len() <= MAX_QUERY_BYTES && peer_count > 0 {
             // If the queue is full, the query is lost like any message.
             let _ = shared.calls.push(Call::Query(QueryMessage::Query { number, content }));
         }
+
+        // Wait until all have responded, the time is up, or the node begins to stop.
         let deadline = runtime.now() + shared.with_config(|config| config.election_timeout);
         // Unlike `Raft::stopped`, this does not wait for `apply`, which may be the caller.
         let stopping = pin!(async {
@@ -119,7 +127,11 @@ impl Peers {
             }
         });
         self.raft.until(deadline, select(&mut pending.completion, stopping)).await;
-        shared.stop_reason().map_or_else(|| Ok(pending.take_responses()), Err)
+
+        match shared.stop_reason() {
+            Some(reason) => Err(reason),
+            None => Ok(pending.take_responses()),
+        }
     }
 
     /// Returns whether the members for which `includes` returns `true` are a quorum of the voters.
@@ -143,7 +155,9 @@ impl Peers {
     pub fn count_comparison(&self, is_different: bool) {
         self.raft.shared().count(|counters| {
             counters.state_comparisons += 1;
-            counters.state_differences += u64::from(is_different);
+            if is_different {
+                counters.state_differences += 1;
+            }
         });
     }
 

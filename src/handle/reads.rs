@@ -27,6 +27,7 @@ impl Raft {
         if self.shared().applying.is_on_this_thread() {
             return Err(ReadError::InsideApply);
         }
+
         let result = self.call(Call::Read, |limit| ReadError::Overloaded { limit }).await;
         if result.is_ok() {
             self.handle.last_read.record(began);
@@ -43,10 +44,9 @@ impl Raft {
     #[must_use]
     pub fn log_time(&self) -> LogTime {
         let shared = self.shared();
-        match shared.with_state(|node| node.membership.version().kontiki >= Version::TIME) {
-            true => shared.log_time.at(self.runtime().now()),
-            false => LogTime::ZERO,
-        }
+        let has_clock =
+            shared.with_state(|node| node.membership.version().kontiki >= Version::TIME);
+        if has_clock { shared.log_time.at(self.runtime().now()) } else { LogTime::ZERO }
     }
 
     /// Returns the progress and the health of all members, as the leader knows them. Every server
@@ -61,12 +61,16 @@ impl Raft {
         let mut watch = self.watch();
         loop {
             self.shared().check_member()?;
+
             let (responder, response) = Responder::local();
             self.send(Call::Progress(responder), |limit| ReadError::Overloaded { limit })?;
-            match response.await {
-                Ok(Ok(progress)) => return Ok(progress),
-                _ if self.wait_for_change(&mut watch, deadline).await => {}
-                _ => return self.advise(Err(NoLeader::default().into())),
+            if let Ok(Ok(progress)) = response.await {
+                return Ok(progress);
+            }
+
+            let may_retry = self.wait_for_change(&mut watch, deadline).await;
+            if !may_retry {
+                return self.advise(Err(NoLeader::default().into()));
             }
         }
     }
@@ -81,14 +85,17 @@ impl Raft {
         if self.shared().applying.is_on_this_thread() {
             return Err(ReadError::InsideApply);
         }
+
+        // The watch and the deadline are created only if the call has to wait.
         let mut waiting = None;
         loop {
             let position = self.shared().status.position();
             if position.has_stopped {
                 return Err(self.stop_reason().into());
             }
-            // The first index whose state is fresh enough.
-            let enough = match freshness {
+
+            // Find the first index whose state is fresh enough.
+            let required = match freshness {
                 Freshness::AtIndex(index) => index,
                 Freshness::MaxAge(max_age)
                     if self.handle.last_read.is_recent(self.runtime().now(), max_age) =>
@@ -101,26 +108,31 @@ impl Raft {
                 Freshness::MaxLag(max_lag) if position.has_leader && position.lag <= max_lag => {
                     position.applied
                 }
-                // Each command has its own position, so at least as many are missing.
+                // Each command has its own position, so the applied position must advance at
+                // least by the excess lag.
                 Freshness::MaxLag(max_lag) if position.has_leader => {
                     self.with_state(|node| node.applied + node.lag.saturating_sub(max_lag))
                 }
-                // The status changes when there is a leader.
+                // Without a leader, no index is sufficient. An election changes the status.
                 Freshness::MaxLag(_) => u64::MAX,
             };
-            if position.applied >= enough {
+            if position.applied >= required {
                 return Ok(position.applied);
             }
+
+            // Wait until the state machine reaches that index, or the status changes.
             self.shared().check_member()?;
             let Some((watch, deadline)) = &mut waiting else {
-                // The watch misses no change, because the position is read again.
+                // Read the position again after creating the watch, so that no change is missed.
                 waiting = Some((self.watch(), self.deadline()));
                 continue;
             };
-            if self.until(*deadline, watch.changed_or_applied(enough)).await.is_none() {
-                let error = match position.has_leader {
-                    true => ReadError::TimedOut,
-                    false => NoLeader::default().into(),
+            let change = self.until(*deadline, watch.changed_or_applied(required)).await;
+            if change.is_none() {
+                let error = if position.has_leader {
+                    ReadError::TimedOut
+                } else {
+                    NoLeader::default().into()
                 };
                 return self.advise(Err(error));
             }
@@ -151,8 +163,10 @@ impl LastRead {
 
     /// Returns whether the last read began less than `max_age` before `now`.
     fn is_recent(&self, now: Instant, max_age: Duration) -> bool {
-        let last = self.micros.load(Ordering::Relaxed).checked_sub(1);
-        let last = last.map(|micros| self.epoch + Duration::from_micros(micros));
-        last.is_some_and(|last| now.saturating_duration_since(last) < max_age)
+        let Some(micros) = self.micros.load(Ordering::Relaxed).checked_sub(1) else {
+            return false;
+        };
+        let began = self.epoch + Duration::from_micros(micros);
+        now.saturating_duration_since(began) < max_age
     }
 }

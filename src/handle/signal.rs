@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use async_signal::{Signal, Signals};
 use futures::StreamExt as _;
@@ -39,8 +39,11 @@ impl Future for ShutdownSignal {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // An error counts, too. Otherwise, no signal could stop the application any more.
-        self.has_arrived = self.has_arrived || self.signals.poll_next_unpin(cx).is_ready();
-        if self.has_arrived { Poll::Ready(()) } else { Poll::Pending }
+        if !self.has_arrived {
+            // An error counts as a signal. Otherwise, nothing could stop the application any more.
+            let _ = ready!(self.signals.poll_next_unpin(cx));
+            self.has_arrived = true;
+        }
+        Poll::Ready(())
     }
 }

@@ -58,20 +58,24 @@ impl StoreOptions {
     /// Returns a warning for each setting without an effect.
     pub(super) fn ignored(&self) -> Vec<String> {
         let mut ignored = Vec::new();
-        if let (Some(_), Some(_), Some(location)) = (&self.log, &self.snapshots, &self.location) {
-            let location = match location {
+        let has_both_stores = self.log.is_some() && self.snapshots.is_some();
+        if has_both_stores && let Some(location) = &self.location {
+            let method = match location {
                 Location::Directory(_) => "data_dir",
                 Location::Memory => "in_memory",
             };
             let used = "log_store and snapshot_store contain all data";
-            ignored.push(format!("Builder::{location} is ignored: {used}"));
+            ignored.push(format!("Builder::{method} is ignored: {used}"));
         }
-        let log = match (&self.log, &self.location) {
+
+        let log_without_files = match (&self.log, &self.location) {
             (Some(_), _) => Some("log_store"),
             (None, Some(Location::Memory)) => Some("memory"),
             _ => None,
         };
-        if let (Some(log), Some(_)) = (log, self.file_config) {
+        if self.file_config.is_some()
+            && let Some(log) = log_without_files
+        {
             ignored.push(format!("Builder::store_config is ignored: the log is in {log}"));
         }
         ignored
@@ -87,8 +91,9 @@ impl StoreOptions {
             self.mount.check_unused()?;
             return Ok(ServerEnv { joins_only, ..self.server.take().unwrap_or_default() });
         };
+
         let has_store = self.log.is_none() || self.snapshots.is_none();
-        // The application's own stores may be in this directory, too.
+        // Inspect the directory in any case, because the application's own stores may be in it.
         let server = inspect_data_dir(runtime, path, &self.mount).await?;
         Ok(ServerEnv { path: has_store.then(|| path.clone()), joins_only, ..server })
     }
@@ -101,9 +106,10 @@ impl StoreOptions {
     ) -> Result<(Box<dyn LogStore>, Arc<dyn SnapshotStore>), StartError> {
         match self.location.take() {
             Some(Location::Directory(path)) => {
-                let end = runtime.now() + STOP_TIMEOUT;
+                let deadline = runtime.now() + STOP_TIMEOUT;
                 while let Err(source) = self.open_files(runtime, &path).await {
-                    if !matches!(source, StorageError::Busy { .. }) || runtime.now() >= end {
+                    let is_busy = matches!(source, StorageError::Busy { .. });
+                    if !is_busy || runtime.now() >= deadline {
                         return Err(StartError::DataDir { path, source }.with_advice());
                     }
                     runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
@@ -115,6 +121,7 @@ impl StoreOptions {
             }
             None => {}
         }
+
         match (self.log, self.snapshots) {
             (Some(log), Some(snapshots)) => Ok((log, snapshots)),
             _ => Err(ConfigError { field: "data_dir", rule: "must be set" }.into()),
@@ -123,19 +130,21 @@ impl StoreOptions {
 
     /// Opens the missing stores in a directory.
     async fn open_files(&mut self, runtime: &dyn Runtime, path: &Path) -> Result<(), StorageError> {
-        let files = |name: &str| {
+        let subdirectory = |name: &str| {
             let opened = runtime.directory(&path.join(name));
             opened.map_err(StorageError::io("opening the data directory"))
         };
         let config = self.file_config.unwrap_or_default();
-        let log = match self.log.is_none() {
-            true => Some(FileLogStore::open(files(LOG)?, config).await?),
-            false => None,
+        let log = match self.log {
+            Some(_) => None,
+            None => Some(FileLogStore::open(subdirectory(LOG)?, config).await?),
         };
-        let snapshots = match self.snapshots.is_none() {
-            true => Some(FileSnapshotStore::open(files(SNAPSHOTS)?).await?),
-            false => None,
+        let snapshots = match self.snapshots {
+            Some(_) => None,
+            None => Some(FileSnapshotStore::open(subdirectory(SNAPSHOTS)?).await?),
         };
+
+        // Keep the stores only when both are open, so that a retry starts from the same state.
         if let Some(log) = log {
             self.log = Some(match &snapshots {
                 Some(snapshots) => Box::new(log.with_snapshots(snapshots)),
@@ -155,36 +164,48 @@ pub(crate) async fn inspect_data_dir(
     path: &Path,
     mount: &MountChecks,
 ) -> Result<ServerEnv, StartError> {
-    if mount.marker.as_ref().is_some_and(|marker| !DataDir::may_be_marker(path, marker)) {
+    if let Some(marker) = &mount.marker
+        && !DataDir::may_be_marker(path, marker)
+    {
         let rule = "must name a file that is not `keep`, and not in `log` or `snapshots`";
         return Err(ConfigError { field: "require_marker_file", rule }.into());
     }
-    let runtime = Arc::clone(runtime);
-    let examined = async {
-        let directory = DataDir::new(path, move |path| runtime.directory(path))?;
-        if mount.requires_mount {
-            directory.check_mount().await?;
-        }
-        if let Some(marker) = &mount.marker {
-            directory.check_marker(marker).await?;
-        }
-        directory.finish_moves().await?;
-        let had_old_data = Some(directory.has_old_data().await?);
-        let (old_cluster, old_data_error) = match former_cluster(&directory).await {
-            Ok(old_cluster) => (old_cluster.map(Box::new), None),
-            Err(error) => (None, Some(error)),
-        };
-        let path = Some(directory.path().to_owned());
-        Ok(ServerEnv {
-            path,
-            data_dir: Some(Arc::new(directory)),
-            old_cluster,
-            old_data_error,
-            had_old_data,
-            ..ServerEnv::default()
-        })
+
+    let server = read_server_env(Arc::clone(runtime), path, mount).await;
+    server.map_err(|source| StartError::DataDir { path: path.to_owned(), source })
+}
+
+/// Performs the I/O of [`inspect_data_dir`].
+async fn read_server_env(
+    runtime: Arc<dyn Runtime>,
+    path: &Path,
+    mount: &MountChecks,
+) -> Result<ServerEnv, StorageError> {
+    // Check that the volume is mounted before any file is moved.
+    let directory = DataDir::new(path, move |path| runtime.directory(path))?;
+    if mount.requires_mount {
+        directory.check_mount().await?;
+    }
+    if let Some(marker) = &mount.marker {
+        directory.check_marker(marker).await?;
+    }
+    directory.finish_moves().await?;
+
+    // Look for data that was moved aside. If it is unreadable, pass the error on to the node.
+    let had_old_data = directory.has_old_data().await?;
+    let (old_cluster, old_data_error) = match former_cluster(&directory).await {
+        Ok(old_cluster) => (old_cluster.map(Box::new), None),
+        Err(error) => (None, Some(error)),
     };
-    examined.await.map_err(|source| StartError::DataDir { path: path.to_owned(), source })
+
+    Ok(ServerEnv {
+        path: Some(directory.path().to_owned()),
+        data_dir: Some(Arc::new(directory)),
+        old_cluster,
+        old_data_error,
+        had_old_data: Some(had_old_data),
+        ..ServerEnv::default()
+    })
 }
 
 /// The time that a node may need to stop. The documentation of

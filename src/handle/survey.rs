@@ -9,7 +9,8 @@ use crate::driver::shared::queries::PendingQuery;
 use crate::transport::health::{Survey, SurveyRequest};
 
 impl Raft {
-    /// Returns the evidence that exists, or `None` if no leader responds before `deadline`.
+    /// Returns what the leader knows about the health of the members so far, or `None` if no leader
+    /// responds before `deadline`.
     pub(crate) async fn survey(
         &self,
         request: &SurveyRequest,
@@ -25,9 +26,11 @@ impl Raft {
         call: &(dyn Fn(u64) -> Call + Sync),
         deadline: Instant,
     ) -> Option<T> {
-        let (shared, runtime) = (self.shared(), self.runtime());
+        let shared = self.shared();
+        let runtime = self.runtime();
         let number = runtime.random();
         let mut query = PendingQuery::new(&shared.queries, number, 1);
+
         while runtime.now() < deadline && shared.stop_reason().is_none() {
             // If the queue is full, the call is lost like a probe.
             let _ = shared.calls.push(call(number));
@@ -36,6 +39,8 @@ impl Raft {
                 break;
             }
         }
-        read(&mut query.take_responses().into_values().next()?).ok()
+
+        let mut response = query.take_responses().into_values().next()?;
+        read(&mut response).ok()
     }
 }

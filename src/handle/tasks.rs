@@ -62,6 +62,8 @@ impl Raft {
     {
         self.spawn(|raft| async move {
             let start = |leadership| {
+                // `task` may panic before it returns its future. Resume that panic inside of
+                // `log_panic`, so that it ends only this run of the task.
                 let work = catch_unwind(AssertUnwindSafe(|| task(raft.clone(), leadership)));
                 raft.log_panic(async { work.unwrap_or_else(|panic| resume_unwind(panic)).await })
             };

@@ -40,7 +40,8 @@ impl Raft {
     }
 
     /// Returns whether a version is active. A new cluster activates it within a few ticks, so the
-    /// first callers wait for this. `end` is the end of their wait.
+    /// first callers wait for the activation. They share the deadline `end`, which the first of
+    /// them sets.
     pub(crate) async fn becomes_active(
         &self,
         needs: Version,
@@ -51,16 +52,23 @@ impl Raft {
             // There may be no cluster yet.
             self.ensure_linearizable().await?;
         }
+
         let end = *end.get_or_init(|| self.runtime().now() + ACTIVATION_TICKS * self.handle.tick);
         let is_active = || self.active_version().includes(needs);
-        while !is_active() && self.wait_for_change(&mut watch, end).await {}
+        while !is_active() {
+            let may_continue = self.wait_for_change(&mut watch, end).await;
+            if !may_continue {
+                break;
+            }
+        }
         Ok(is_active())
     }
 
     /// Waits until this server applies no further commands, and returns the reason. Unlike a
     /// handle, the future does not keep the node running.
     pub(crate) fn end(&self) -> impl Future<Output = End> + Send + use<> {
-        let (shared, mut watch) = (Arc::clone(self.shared()), self.watch());
+        let shared = Arc::clone(self.shared());
+        let mut watch = self.watch();
         async move {
             loop {
                 if let Some(reason) = shared.stop_reason() {
@@ -89,6 +97,7 @@ impl Raft {
                 None if self.node_state().leader.is_some() => ReadError::TimedOut,
                 None => NoLeader::default().into(),
             };
+
             let may_succeed = matches!(
                 error,
                 ReadError::NoLeader(_) | ReadError::Overloaded { .. } | ReadError::TimedOut

@@ -30,6 +30,7 @@ impl Raft {
                     return Ok(());
                 }
             }
+
             let health = self.status().health();
             let is_final = matches!(health, Health::Removed(_));
             if is_final || !self.wait_for_change(&mut watch, deadline).await {
@@ -101,8 +102,9 @@ impl Raft {
         if now >= deadline || self.node_state().stop_reason.is_some() {
             return false;
         }
-        let pause = (now + 4 * self.handle.tick).min(deadline);
-        let _ = self.until(pause, watch.next_state()).await;
+
+        let retry_at = (now + RETRY_TICKS * self.handle.tick).min(deadline);
+        let _ = self.until(retry_at, watch.next_state()).await;
         true
     }
 
@@ -115,14 +117,14 @@ impl Raft {
 
     #[cold]
     fn with_advice<E: MayLackLeader>(&self, mut error: E) -> E {
-        if let Some(error) = error.no_leader() {
-            let status = self.status();
-            error.is_stalled = status.health() == Health::ExecutorStalled;
-            if let Status { cluster, no_leader_since: Some(since), join_error, .. } = status {
-                error.is_uninitialized = cluster.is_nil() && join_error.is_none();
-                error.is_lasting =
-                    !cluster.is_nil() && self.runtime().now() >= since + LASTING_AFTER;
-            }
+        let Some(no_leader) = error.no_leader() else { return error };
+
+        let status = self.status();
+        no_leader.is_stalled = status.health() == Health::ExecutorStalled;
+        if let Some(since) = status.no_leader_since {
+            let has_cluster = !status.cluster.is_nil();
+            no_leader.is_uninitialized = !has_cluster && status.join_error.is_none();
+            no_leader.is_lasting = has_cluster && self.runtime().now() >= since + LASTING_AFTER;
         }
         error
     }
@@ -139,3 +141,6 @@ impl Raft {
         }
     }
 }
+
+/// The ticks after which a call is retried although the status has not changed.
+const RETRY_TICKS: u32 = 4;

@@ -58,13 +58,18 @@ impl Raft {
         if commands.is_empty() {
             return Vec::new();
         }
+
         let prepared = match self.prepare(self.command_kind(), &mut commands) {
             Ok(prepared) => prepared,
             Err(refusal) => return refusal.into_results(commands.len()).await,
         };
-        let Some(kind) = prepared.kind else { return self.propose_after_versions(commands).await };
+        let Some(kind) = prepared.kind else {
+            return self.propose_after_versions(commands).await;
+        };
+
         let proposing = self.clone().propose_parts(kind, commands, None);
         if kind.has_command_id() {
+            // The retries of a session must continue if the caller drops the future.
             return Detached::new(&self.handle.runtime, proposing).await;
         }
         proposing.await
@@ -81,12 +86,18 @@ impl Raft {
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
-            let part = rest[..self.handle.atomic_batch_limits.first_part(rest)].to_vec();
-            let proposed = match &self.handle.own_session {
-                Some(session) => self.propose_in(session, kind, &part, None, deadline.take()).await,
-                None => self.propose_atomic_batch(kind, part, deadline.take()).await,
+            let part_len = self.handle.atomic_batch_limits.first_part(rest);
+            let part = rest[..part_len].to_vec();
+            let part_deadline = deadline.take();
+            let part_results = match &self.handle.own_session {
+                Some(session) => {
+                    self.propose_in_session(session, kind, &part, None, part_deadline).await
+                }
+                None => self.propose_atomic_batch(kind, part, part_deadline).await,
             };
-            results.extend(proposed);
+            results.extend(part_results);
+
+            // After a failure, skip all later parts, which ends the loop.
             let applied = count_applied(&results);
             if let Some(Err(error)) = results.get(applied) {
                 let skipped = error.of_skipped(applied);
@@ -109,11 +120,14 @@ impl Raft {
             Ok(responses) => responses,
             Err(error) => return vec![Err(error); count],
         };
+
         let mut results = Results::with_capacity(count);
-        // The last response arrives after the others, so this task is woken only once.
+        // Await the last response first. It arrives after the others, so this task is woken only
+        // once.
         for response in responses.into_iter().rev() {
             // A runtime that shuts down drops the node's task, so the outcome is unknown.
-            results.push(self.advise(response.await.unwrap_or(Err(ProposeError::Unknown))));
+            let result = response.await.unwrap_or(Err(ProposeError::Unknown));
+            results.push(self.advise(result));
         }
         results.reverse();
         results
@@ -126,11 +140,16 @@ impl Raft {
         commands: Vec<Bytes>,
         deadline: Option<Instant>,
     ) -> Result<Vec<Receiver<Result<Applied, ProposeError>>>, ProposeError> {
+        // Reserve the pending bytes of the whole batch at once, so that all commands fit or none.
         let overloaded = |limit| ProposeError::Overloaded { limit };
         let bytes_of = |command: &Bytes| command.len() + COMMAND_OVERHEAD_BYTES;
         let bytes: usize = commands.iter().map(bytes_of).sum();
         let mut permit = self.shared().budget.take(bytes).map_err(overloaded)?;
-        let callers = commands.into_iter().enumerate().map(|(index, command)| {
+
+        // Each command gets its own response, and its share of the reserved bytes.
+        let mut batch = Vec::with_capacity(commands.len());
+        let mut responses = Vec::with_capacity(commands.len());
+        for (index, command) in commands.into_iter().enumerate() {
             let (responder, response) = Responder::local();
             let caller = ProposeCaller {
                 responder,
@@ -141,9 +160,10 @@ impl Raft {
                 continues_atomic_batch: index > 0,
                 has_entry_index: false,
             };
-            ((command, caller), response)
-        });
-        let (batch, responses) = callers.unzip();
+            batch.push((command, caller));
+            responses.push(response);
+        }
+
         self.send(Call::ProposeMany(batch), overloaded)?;
         Ok(responses)
     }
@@ -165,15 +185,19 @@ impl AtomicBatchLimits {
         }
     }
 
-    /// Returns how many of the first commands fit into one atomic batch. A single longer command
-    /// does.
+    /// Returns how many of the first commands fit into one atomic batch. A command that exceeds the
+    /// limit forms a batch of its own.
     fn first_part(&self, commands: &[Bytes]) -> usize {
+        let mut count = 0;
         let mut bytes = 0;
-        let fits = |command: &&Bytes| {
+        for command in commands.iter().take(self.max_commands) {
             bytes += command.len() + COMMAND_OVERHEAD_BYTES;
-            bytes <= self.max_bytes
-        };
-        commands.iter().take(self.max_commands).take_while(fits).count().max(1)
+            if bytes > self.max_bytes {
+                break;
+            }
+            count += 1;
+        }
+        count.max(1)
     }
 }
 

@@ -59,8 +59,9 @@ impl Raft {
     ///
     /// See [`ProposeError`]. A retry is always safe.
     pub async fn session(&self) -> Result<Session<Self>, ProposeError> {
-        let next = CommandId { session: self.register_session().await?, number: 1 };
-        Ok(Session { handle: self.clone(), sequence: Sequence::new(next, false) })
+        let session = self.register_session().await?;
+        let next = CommandId { session, number: 1 };
+        Ok(Session { handle: self.clone(), sequence: Sequence::new(next) })
     }
 
     /// Continues a session, also one that began at another server. `next` is the last
@@ -70,7 +71,7 @@ impl Raft {
     /// the same one.
     #[must_use]
     pub fn resume_session(&self, next: CommandId) -> Session<Self> {
-        Session { handle: self.clone(), sequence: Sequence::new(next, true) }
+        Session { handle: self.clone(), sequence: Sequence::resume(next) }
     }
 }
 
@@ -111,8 +112,13 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    fn new(next: CommandId, may_be_applied: bool) -> Self {
-        Self { next, may_be_applied, unresolved: None }
+    fn new(next: CommandId) -> Self {
+        Self { next, may_be_applied: false, unresolved: None }
+    }
+
+    /// Continues a sequence whose next command the client may have proposed already.
+    fn resume(next: CommandId) -> Self {
+        Self { next, may_be_applied: true, unresolved: None }
     }
 
     /// Applies a command once, after an earlier one whose outcome is unknown.
@@ -125,7 +131,11 @@ impl Sequence {
             // An invalid command must not count as another attempt of the earlier one.
             raft.check_command(EntryKind::Session, &command)?;
         }
-        if let Some(earlier) = self.unresolved.clone().filter(|earlier| *earlier != command) {
+
+        // Resolve the earlier command first, because it still occupies the next number.
+        if let Some(earlier) = self.unresolved.clone()
+            && earlier != command
+        {
             match self.attempt(raft, earlier).await {
                 Ok(_) | Err(ProposeError::AlreadyApplied) => {}
                 // Only the outcome of the earlier command is unknown. This one was not proposed.
@@ -133,34 +143,46 @@ impl Sequence {
                 Err(error) => return Err(error),
             }
         }
+
         self.attempt(raft, command).await
     }
 
-    /// Proposes the next command. Advances if it was applied.
+    /// Proposes a command with the next number. Advances the number if the command was applied, and
+    /// keeps the command as unresolved if its outcome is unknown.
     async fn attempt(&mut self, raft: &Raft, command: Bytes) -> Result<Applied, ProposeError> {
-        // The future may be dropped while the command is pending.
-        let may_be_applied = std::mem::replace(&mut self.may_be_applied, true);
-        let is_new = self.unresolved.replace(command.clone()).is_none();
+        // Record the command first, because the future may be dropped while it is pending.
+        let had_unknown_attempt = self.may_be_applied;
+        let is_new = self.unresolved.is_none();
+        self.may_be_applied = true;
+        self.unresolved = Some(command.clone());
+
         let result = raft.propose_once(self.next, command).await;
-        let is_invalid =
-            matches!(result, Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }));
-        if is_new && is_invalid {
-            // A resumed session would otherwise repeat an invalid envelope or number before
-            // each later command, and never advance.
-            (self.may_be_applied, self.unresolved) = (may_be_applied, None);
-            return result;
-        }
-        let is_applied = matches!(result, Ok(_) | Err(ProposeError::AlreadyApplied));
-        let has_no_effect = result.as_ref().is_err_and(ProposeError::is_not_applied);
-        if has_no_effect && may_be_applied {
-            // A stopped node returns immediately, and the caller may repeat the call in a loop.
-            yield_now().await;
-            // The error is true for the last attempt only.
-            return Err(ProposeError::Unknown);
-        }
-        if is_applied || has_no_effect {
-            self.next.number += u64::from(is_applied);
-            (self.may_be_applied, self.unresolved) = (false, None);
+
+        match &result {
+            Ok(_) | Err(ProposeError::AlreadyApplied) => {
+                self.next.number += 1;
+                self.may_be_applied = false;
+                self.unresolved = None;
+            }
+            // Forget an invalid command. A resumed session would otherwise repeat an invalid
+            // envelope or number before each later command, and never advance.
+            Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }) if is_new => {
+                self.may_be_applied = had_unknown_attempt;
+                self.unresolved = None;
+            }
+            // This attempt had no effect, but an earlier one may have applied the command.
+            Err(error) if error.is_not_applied() && had_unknown_attempt => {
+                // A stopped node returns immediately, and the caller may repeat the call in a loop.
+                yield_now().await;
+                return Err(ProposeError::Unknown);
+            }
+            // No attempt had an effect, so the next command gets the same number.
+            Err(error) if error.is_not_applied() => {
+                self.may_be_applied = false;
+                self.unresolved = None;
+            }
+            // The command stays unresolved.
+            Err(_) => {}
         }
         result
     }

@@ -27,9 +27,9 @@ impl<T: Send + 'static> Future for Detached<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         let Some(work) = &mut self.work else { return Poll::Pending };
-        let done = ready!(work.as_mut().poll(cx));
+        let output = ready!(work.as_mut().poll(cx));
         self.work = None;
-        Poll::Ready(done)
+        Poll::Ready(output)
     }
 }
 

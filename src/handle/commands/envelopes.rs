@@ -11,7 +11,6 @@ use super::results::Results;
 use super::versions::may_support;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
-use crate::driver::NodeState;
 use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::results::operations::ProposeError;
@@ -62,33 +61,58 @@ impl Raft {
     /// Waits until the cluster uses envelopes, or will not do so soon. Otherwise, the first
     /// commands of each new cluster would be applied by the rules of older releases.
     pub(super) async fn await_versions(&self, deadline: Instant) -> Result<(), ProposeError> {
-        let (envelopes, runtime, mut watch) =
-            (&self.handle.envelopes, self.runtime(), self.watch());
-        let timeout = self.shared().with_config(|config| config.election_timeout);
-        // The command itself needs a part of the request timeout.
-        let max_wait = (MAX_TIMEOUTS * timeout).min(self.handle.request_timeout / 2);
-        // The members of a new group begin with the version of the hosts, not with an unknown one.
-        let may_be_new = envelopes.replica_since.is_some_and(|at| runtime.now() < at + max_wait);
-        let may_follow = |NodeState { membership, .. }: &NodeState| {
-            may_support(membership, NEEDS) || may_be_new && !membership.is_version_held()
-        };
-        let must_wait = || !self.uses_envelopes() || envelopes.are_delayed.load(Ordering::Relaxed);
-        if must_wait() {
+        let envelopes = &self.handle.envelopes;
+        let runtime = self.runtime();
+        let mut watch = self.watch();
+
+        // Limit the wait, because the command itself needs a part of the request timeout.
+        let max_wait =
+            (MAX_TIMEOUTS * self.election_timeout()).min(self.handle.request_timeout / 2);
+        let may_be_new_group =
+            envelopes.replica_since.is_some_and(|started| runtime.now() < started + max_wait);
+
+        if self.delays_commands() {
             // A server that has just restarted or joined may have an outdated membership.
             self.ensure_linearizable().await?;
         }
-        let end = *envelopes.wait_until.get_or_init(|| runtime.now() + max_wait);
-        while must_wait()
-            && runtime.now() < end
-            && (self.uses_envelopes() || self.with_state(may_follow))
+
+        // All calls share the end of the wait. After it, commands are proposed in any case.
+        let wait_end = *envelopes.wait_until.get_or_init(|| runtime.now() + max_wait);
+        while self.delays_commands()
+            && runtime.now() < wait_end
+            && self.expects_envelopes(may_be_new_group)
         {
-            if !self.wait_for_change(&mut watch, end.min(deadline)).await && runtime.now() < end {
-                let reason = self.shared().stop_reason();
-                return Err(reason.map_or_else(|| NoLeader::default().into(), Into::into));
+            let may_continue = self.wait_for_change(&mut watch, wait_end.min(deadline)).await;
+            if !may_continue && runtime.now() < wait_end {
+                // The node has stopped, or the request has timed out.
+                return Err(match self.shared().stop_reason() {
+                    Some(reason) => reason.into(),
+                    None => NoLeader::default().into(),
+                });
             }
         }
+
         envelopes.has_waited.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns whether the first commands should still wait, for envelopes or for the companion.
+    fn delays_commands(&self) -> bool {
+        !self.uses_envelopes() || self.handle.envelopes.are_delayed.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the cluster uses envelopes, or may do so soon.
+    fn expects_envelopes(&self, may_be_new_group: bool) -> bool {
+        if self.uses_envelopes() {
+            return true;
+        }
+
+        self.with_state(|node| {
+            // The members of a new group begin with the version of the hosts, not with an unknown
+            // one, so they may still announce a higher version.
+            let may_announce = may_be_new_group && !node.membership.is_version_held();
+            may_support(&node.membership, ENVELOPE_VERSION) || may_announce
+        })
     }
 
     /// Returns the kind with which commands of this `kind` are proposed now.
@@ -102,16 +126,18 @@ impl Raft {
     /// [`current_kind`](Self::current_kind).
     #[inline]
     pub(super) fn wrap(&self, kind: EntryKind, command: Bytes) -> Result<Bytes, ProposeError> {
-        let Some(companion) = self.shared().companion.as_ref().filter(|_| kind.is_envelope())
-        else {
-            return Ok(command);
+        let companion = match &self.shared().companion {
+            Some(companion) if kind.is_envelope() => companion,
+            _ => return Ok(command),
         };
+
         let envelope =
             companion.wrap(&command).map_err(|error| match self.shared().stop_reason() {
                 Some(reason) => reason.into(),
                 None => ProposeError::Encoding { reason: Chain(&*error).to_string() },
             })?;
-        self.check_envelope(kind, &envelope).map(|()| envelope)
+        self.check_envelope(kind, &envelope)?;
+        Ok(envelope)
     }
 
     /// Returns an error if this envelope cannot be proposed.
@@ -127,20 +153,24 @@ impl Raft {
         self.check_size(Batch::BYTES_AROUND_ONE + id_bytes + envelope.len())
     }
 
-    /// The change that activates the version is committed then. So it precedes the envelope in
-    /// every log, and a server that cannot apply the envelope stops before it.
+    /// Returns whether the active version of the cluster has envelopes.
+    ///
+    /// If so, the change that activated the version is committed. That change therefore precedes a
+    /// new envelope in every log, and stops a server that could not apply the envelope.
     fn uses_envelopes(&self) -> bool {
         let are_active = &self.handle.envelopes.are_active;
         if are_active.load(Ordering::Relaxed) {
             return true;
         }
-        let now = self.with_state(|node| node.membership.version().includes(NEEDS));
-        are_active.fetch_or(now, Ordering::Relaxed);
-        now
+
+        let is_active =
+            self.with_state(|node| node.membership.version().includes(ENVELOPE_VERSION));
+        are_active.fetch_or(is_active, Ordering::Relaxed);
+        is_active
     }
 }
 
-const NEEDS: Version = Version { kontiki: Version::ENVELOPES, application: 0 };
+const ENVELOPE_VERSION: Version = Version { kontiki: Version::ENVELOPES, application: 0 };
 /// The election timeouts for which commands wait while there is a leader. The documentation of
 /// `Companion` contains this number.
 const MAX_TIMEOUTS: u32 = 4;

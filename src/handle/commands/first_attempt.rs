@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::detached::Detached;
 use super::results::only;
-use super::sessions::{Numbered, OwnSession};
+use super::send::TimeLimit;
+use super::sessions::{FirstResult, Numbered, OwnSession};
 use crate::common::oneshot::Receiver;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
@@ -45,32 +46,39 @@ impl Raft {
     /// Applies a valid command once, in the session of this node.
     pub(in crate::handle) fn propose_exactly_once(
         &self,
-        own: &OwnSession,
+        session: &OwnSession,
         kind: EntryKind,
         command: Bytes,
     ) -> ExactlyOnce<'_> {
-        let Some(numbered) = own.try_number(self.deadline()) else {
+        let Some(numbered) = session.try_number(self.deadline()) else {
+            // The session is locked or not registered yet. Only the retries can wait for it.
             let stage = Stage::Retries(self.retries(kind, command, None));
             return ExactlyOnce { raft: self, kind, stage };
         };
-        let (entry, deadline) = (encode_command(numbered.id(), &command), numbered.deadline);
-        let stage = match self.send_entry_until(kind, entry, false, Some(deadline)) {
+
+        let entry = encode_command(numbered.id(), &command);
+        let deadline = Some(numbered.deadline);
+        let stage = match self.send_entry_until(kind, entry, TimeLimit::UntilApplied, deadline) {
             Ok(response) => Stage::FirstAttempt(Attempt { command, numbered, response }),
-            Err(error) => Stage::Retries(self.retries(kind, command, Some((numbered, Err(error))))),
+            Err(error) => {
+                let first = FirstResult { numbered, result: Err(error) };
+                Stage::Retries(self.retries(kind, command, Some(first)))
+            }
         };
         ExactlyOnce { raft: self, kind, stage }
     }
 
+    /// Returns a future that retries a command, after the `first` attempt if there was one.
     fn retries(
         &self,
         kind: EntryKind,
         command: Bytes,
-        first: Option<(Numbered, ProposeResult)>,
+        first: Option<FirstResult>,
     ) -> Detached<ProposeResult> {
         let raft = self.clone();
         Detached::new(&self.handle.runtime, async move {
-            let own = raft.handle.own_session.as_ref().expect("the node has `exactly_once`");
-            only(raft.propose_in(own, kind, &[command], first, None).await)
+            let session = raft.handle.own_session.as_ref().expect("the node has `exactly_once`");
+            only(raft.propose_in_session(session, kind, &[command], first, None).await)
         })
     }
 }
@@ -84,15 +92,18 @@ impl Future for ExactlyOnce<'_> {
             Stage::FirstAttempt(attempt) => ready!(Pin::new(&mut attempt.response).poll(cx)),
             Stage::Retries(retries) => return Pin::new(retries).poll(cx),
         };
+
         // A runtime that shuts down drops the node's task, so the outcome is unknown.
         let result = self.raft.advise(response.unwrap_or(Err(ProposeError::Unknown)));
-        let attempt = self.take_attempt().expect("it has just ended");
+        let attempt = self.take_attempt().expect("the first attempt has just ended");
         if let Ok(Applied { log_id, response }) = &result
             && let Outcome::Response(response) = Outcome::decode(response)
         {
             return Poll::Ready(Ok(Applied { log_id: *log_id, response }));
         }
-        let first = Some((attempt.numbered, result));
+
+        // After any other result, the retries decide how to continue.
+        let first = Some(FirstResult { numbered: attempt.numbered, result });
         self.stage = Stage::Retries(self.raft.retries(self.kind, attempt.command, first));
         self.poll(cx)
     }
@@ -112,11 +123,13 @@ impl ExactlyOnce<'_> {
 impl Drop for ExactlyOnce<'_> {
     fn drop(&mut self) {
         let Some(Attempt { command, numbered, response }) = self.take_attempt() else { return };
-        let (raft, kind) = (self.raft.clone(), self.kind);
+
+        let raft = self.raft.clone();
+        let kind = self.kind;
         self.raft.runtime().spawn(Box::pin(async move {
             let result = response.await.unwrap_or(Err(ProposeError::Unknown));
             // Nobody waits for the result.
-            let _ = raft.retries(kind, command, Some((numbered, result))).await;
+            let _ = raft.retries(kind, command, Some(FirstResult { numbered, result })).await;
         }));
     }
 }

@@ -19,6 +19,7 @@ pub(super) use self::atomic_batch::AtomicBatchLimits;
 pub use self::client_session::Session;
 pub(super) use self::envelopes::Envelopes;
 use self::results::only;
+pub(super) use self::send::TimeLimit;
 pub(super) use self::sessions::OwnSession;
 use super::Raft;
 use crate::results::operations::{Applied, ProposeError};
@@ -46,10 +47,12 @@ impl Raft {
         let Some(kind) = prepared.kind else {
             return only(self.propose_after_versions(vec![command]).await);
         };
-        if let Some(own) = &self.handle.own_session {
-            return self.propose_exactly_once(own, kind, command).await;
+
+        if let Some(session) = &self.handle.own_session {
+            return self.propose_exactly_once(session, kind, command).await;
         }
-        let response = self.send_entry(kind, command, false)?;
+
+        let response = self.send_entry(kind, command, TimeLimit::UntilApplied)?;
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 
@@ -72,10 +75,11 @@ impl Raft {
         if shared.applying.is_on_this_thread() {
             return Err(ProposeError::InsideApply);
         }
-        // The command is rejected for another reason.
+        // A stopped node rejects the command later, with the reason for its stop.
         if shared.stop_reason().is_some() {
             return Ok(());
         }
+
         let head_bytes = if kind == EntryKind::Session { COMMAND_HEAD_BYTES } else { 0 };
         self.check_size(head_bytes + command.len())?;
         shared.check_command(command)

@@ -16,7 +16,8 @@ use crate::storage::EntryKind;
 
 /// The commands of a call, which may be proposed. A shutdown waits until this value is dropped.
 pub(super) struct Prepared<'a> {
-    /// `None` if they need [`prepare_after_versions`](Raft::prepare_after_versions) first.
+    /// The kind of entry to propose. `None` if the commands need
+    /// [`prepare_after_versions`](Raft::prepare_after_versions) first.
     pub(super) kind: Option<EntryKind>,
     _pass: Pass<'a>,
 }
@@ -40,8 +41,28 @@ impl Raft {
             self.check_command(kind, command).map_err(Refusal::at(index))?;
         }
         let pass = self.admit()?;
-        let kind = (!self.must_await_versions()).then(|| self.wrap_all(kind, commands));
-        Ok(Prepared { kind: kind.transpose()?, _pass: pass })
+
+        if self.must_await_versions() {
+            return Ok(Prepared { kind: None, _pass: pass });
+        }
+        let kind = self.wrap_all(kind, commands)?;
+        Ok(Prepared { kind: Some(kind), _pass: pass })
+    }
+
+    /// Like [`prepare`](Self::prepare), but waits for the versions of the cluster if necessary.
+    /// Also returns the kind of entry with which the commands must be proposed.
+    pub(super) async fn prepare_completely(
+        &self,
+        kind: EntryKind,
+        commands: &mut [Bytes],
+        deadline: Instant,
+    ) -> Result<(EntryKind, Prepared<'_>), Refusal> {
+        let prepared = self.prepare(kind, commands)?;
+        let kind = match prepared.kind {
+            Some(kind) => kind,
+            None => Box::pin(self.prepare_after_versions(kind, commands, deadline)).await?,
+        };
+        Ok((kind, prepared))
     }
 
     /// Completes the preparation of the first commands of a state machine with a companion.
@@ -55,18 +76,22 @@ impl Raft {
         self.wrap_all(kind, commands)
     }
 
-    /// Returns an error if the node [drains](Self::run_until).
+    /// Counts a call as pending until the pass is dropped. Returns an error if the node
+    /// [drains](Self::run_until).
     #[inline]
     pub(in crate::handle) fn admit(&self) -> Result<Pass<'_>, ProposeError> {
         self.shared().commands.enter().ok_or_else(|| self.stop_reason().into())
     }
 
+    /// Replaces commands by their envelopes, if the cluster uses envelopes. Returns the kind of
+    /// entry to propose.
     #[inline]
     fn wrap_all(&self, kind: EntryKind, commands: &mut [Bytes]) -> Result<EntryKind, Refusal> {
         let kind = self.current_kind(kind);
         if kind.is_envelope() {
             for (index, command) in commands.iter_mut().enumerate() {
-                *command = self.wrap(kind, std::mem::take(command)).map_err(Refusal::at(index))?;
+                let plain = std::mem::take(command);
+                *command = self.wrap(kind, plain).map_err(Refusal::at(index))?;
             }
         }
         Ok(kind)
@@ -83,6 +108,7 @@ impl Refusal {
         if let Some(index) = self.index {
             return self.error.reject_all(index, count);
         }
+
         // A caller that retries in a loop would keep the node from finishing its shutdown.
         yield_now().await;
         vec![Err(*self.error); count]

@@ -5,7 +5,7 @@ use crate::results::operations::{Applied, ProposeError};
 /// The result of each command of a call, in the same order.
 pub(super) type Results = Vec<Result<Applied, ProposeError>>;
 
-/// Returns how many of the first commands were applied.
+/// Returns the number of applied commands before the first failure.
 pub(super) fn count_applied(results: &[Result<Applied, ProposeError>]) -> usize {
     let is_applied = |result: &&Result<Applied, ProposeError>| {
         matches!(result, Ok(_) | Err(ProposeError::AlreadyApplied))

@@ -11,19 +11,26 @@ use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
 
+/// The step that an entry must reach before its request times out.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(in crate::handle) enum TimeLimit {
+    /// This server must have applied the entry.
+    UntilApplied,
+    /// The entry must be committed. The state machine may then need any time for this entry, or
+    /// for an earlier one.
+    UntilCommitted,
+}
+
 impl Raft {
     /// Passes a command or an internal entry to the node, and returns the receiver of the response.
-    /// If the runtime shuts down, it gets no response, and the outcome is unknown.
-    ///
-    /// Set `may_take_long` if the state machine may need long for this entry, or for one before it.
-    /// The request timeout then limits only the time until the commit.
+    /// If the runtime shuts down, the receiver gets no response, and the outcome is unknown.
     pub(in crate::handle) fn send_entry(
         &self,
         kind: EntryKind,
         command: Bytes,
-        may_take_long: bool,
+        time_limit: TimeLimit,
     ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
-        self.send_entry_until(kind, command, may_take_long, None)
+        self.send_entry_until(kind, command, time_limit, None)
     }
 
     /// Like [`send_entry`](Self::send_entry), with a deadline instead of the request timeout.
@@ -31,23 +38,27 @@ impl Raft {
         &self,
         kind: EntryKind,
         command: Bytes,
-        may_take_long: bool,
+        time_limit: TimeLimit,
         deadline: Option<Instant>,
     ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
         self.check_size(command.len())?;
-        let permit = self.shared().budget.take(command.len() + COMMAND_OVERHEAD_BYTES);
-        let permit = permit.map_err(|limit| ProposeError::Overloaded { limit })?;
+
+        // Reserve the command's share of the limit on pending bytes.
+        let overloaded = |limit| ProposeError::Overloaded { limit };
+        let bytes = command.len() + COMMAND_OVERHEAD_BYTES;
+        let permit = self.shared().budget.take(bytes).map_err(overloaded)?;
+
         let (responder, response) = Responder::local();
         let caller = ProposeCaller {
             responder,
             deadline,
             permit,
             kind,
-            may_take_long,
+            may_take_long: time_limit == TimeLimit::UntilCommitted,
             continues_atomic_batch: false,
             has_entry_index: false,
         };
-        self.send(Call::Propose(command, caller), |limit| ProposeError::Overloaded { limit })?;
+        self.send(Call::Propose(command, caller), overloaded)?;
         Ok(response)
     }
 }

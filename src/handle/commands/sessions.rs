@@ -1,7 +1,6 @@
 //! Commands that are applied once, although they are retried.
 
 use std::collections::BTreeSet;
-use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -9,7 +8,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::lock::Mutex;
 
-use super::prepare::Refusal;
 use super::results::{Results, count_applied, only};
 use crate::common::id::SessionId;
 use crate::common::lock::lock;
@@ -37,12 +35,14 @@ impl Raft {
         match self.admit() {
             Ok(_pass) => self.register_admitted().await,
             Err(error) => {
+                // A caller that retries in a loop would keep the node from finishing its shutdown.
                 yield_now().await;
                 Err(error)
             }
         }
     }
 
+    /// Registers a session for a call that has passed [`admit`](Self::admit).
     async fn register_admitted(&self) -> Result<SessionId, ProposeError> {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());
@@ -74,43 +74,50 @@ impl Raft {
         if id.number == 0 {
             return Err(ProposeError::Encoding { reason: NUMBER_ZERO.to_owned() });
         }
-        let (mut commands, deadline) = ([command.into()], self.deadline());
-        let prepare = async {
-            let prepared = self.prepare(EntryKind::Session, &mut commands)?;
-            let later = self.prepare_after_versions(EntryKind::Session, &mut commands, deadline);
-            let kind = if let Some(kind) = prepared.kind { kind } else { Box::pin(later).await? };
-            Ok::<_, Refusal>((kind, prepared))
-        };
-        let (kind, _prepared) = match prepare.await {
+
+        let mut commands = [command.into()];
+        let deadline = self.deadline();
+        let preparing = self.prepare_completely(EntryKind::Session, &mut commands, deadline);
+        // A graceful shutdown waits until `_prepared` is dropped.
+        let (kind, _prepared) = match preparing.await {
             Ok(prepared) => prepared,
             Err(refusal) => return only(refusal.into_results(1).await),
         };
+
         let entry = encode_command(id, &commands[0]);
-        only(self.retry(kind, &[entry], deadline, None).await.outcomes())
+        let attempts = self.retry(kind, &[entry], deadline, None).await;
+        only(attempts.outcomes())
     }
 
-    /// Applies the commands of an atomic batch once, in the session of this node.
+    /// Applies the commands of an atomic batch once, in the session of this node. If the session
+    /// has expired, continues in a new one.
     ///
-    /// A single command may have had its `first` attempt already. Otherwise, the call ends at
-    /// `deadline`, or by default after the request timeout.
-    pub(super) async fn propose_in(
+    /// A single command may have had its `first` attempt already, and then keeps its deadline.
+    /// Other calls end at `deadline`, or by default after the request timeout.
+    pub(super) async fn propose_in_session(
         &self,
-        own: &OwnSession,
+        own_session: &OwnSession,
         kind: EntryKind,
         commands: &[Bytes],
-        mut first: Option<(Numbered, Result<Applied, ProposeError>)>,
+        mut first: Option<FirstResult>,
         deadline: Option<Instant>,
     ) -> Results {
-        let deadline = first.as_ref().map(|(it, _)| it.deadline).or(deadline);
-        let deadline = deadline.unwrap_or_else(|| self.deadline());
+        let deadline = match &first {
+            Some(first) => first.numbered.deadline,
+            None => deadline.unwrap_or_else(|| self.deadline()),
+        };
+
         let mut results = Results::new();
         loop {
-            let rest = &commands[results.len()..];
-            let (session, numbers, attempt) = match first.take() {
-                Some((it, result)) => (it.session, vec![it.number], Some(vec![result])),
-                None => match self.registered(own, deadline).await {
+            // Number the remaining commands, unless the first attempt has done so.
+            let remaining = &commands[results.len()..];
+            let (session, numbers, first_results) = match first.take() {
+                Some(FirstResult { numbered, result }) => {
+                    (numbered.session, vec![numbered.number], Some(vec![result]))
+                }
+                None => match self.registered_session(own_session, deadline).await {
                     Ok(session) => {
-                        let numbers = session.take_numbers(rest.len());
+                        let numbers = session.take_numbers(remaining.len());
                         (session, numbers, None)
                     }
                     Err(error) => {
@@ -119,30 +126,33 @@ impl Raft {
                     }
                 },
             };
-            let ids = numbers.iter().map(|&number| CommandId { session: session.id, number });
-            let entries = ids.zip(rest).map(|(id, command)| encode_command(id, command));
-            let entries: Vec<Bytes> = entries.collect();
-            let attempts = self.retry(kind, &entries, deadline, attempt).await;
-            lock(&session.unused).extend(&numbers[attempts.count_proposed()..]);
+
+            // Propose the commands, and release the numbers of those that had no effect.
+            let entries = session.encode(&numbers, remaining);
+            let attempts = self.retry(kind, &entries, deadline, first_results).await;
+            session.release_numbers(&numbers[attempts.count_proposed()..]);
             results.extend(attempts.outcomes());
+
             let applied = count_applied(&results);
-            if results.get(applied) != Some(&Err(ProposeError::SessionExpired)) {
+            let has_expired = results.get(applied) == Some(&Err(ProposeError::SessionExpired));
+            if !has_expired {
                 return results;
             }
-            // No later command was applied either. Another call may register the next session
-            // already.
+
+            // No command was applied after the expiry, so the next session can repeat the rest.
+            // The wait has a deadline, because another call may be registering that session.
             results.truncate(applied);
-            self.until(deadline, own.forget(session.id)).await;
+            self.until(deadline, own_session.forget(session.id)).await;
         }
     }
 
     /// Returns the session of this node, which it may have to register first.
-    async fn registered(
+    async fn registered_session(
         &self,
-        own: &OwnSession,
+        own_session: &OwnSession,
         deadline: Instant,
     ) -> Result<Arc<Registered>, ProposeError> {
-        match self.until(deadline, own.get(self)).await {
+        match self.until(deadline, own_session.get_or_register(self)).await {
             None if self.node_state().is_disk_full => Err(ProposeError::StorageFull),
             // Only the outcome of the registration is unknown. The commands were not proposed.
             None | Some(Err(ProposeError::Unknown)) => self.advise(Err(NoLeader::default().into())),
@@ -151,8 +161,9 @@ impl Raft {
     }
 
     /// Proposes entries as one atomic batch until their outcome is known or `deadline` has passed.
-    /// They must have no further effect if they are repeated. `first` has the results of an attempt
-    /// that the caller has made.
+    ///
+    /// The entries must be idempotent. `first` has the results of an attempt that the caller has
+    /// made already.
     async fn retry(
         &self,
         kind: EntryKind,
@@ -160,40 +171,49 @@ impl Raft {
         deadline: Instant,
         mut first: Option<Results>,
     ) -> AtomicBatchAttempts {
-        let (mut results, mut may_be_applied) = (Results::new(), false);
-        let (mut pause, mut last_term) = (self.handle.tick, None);
+        let mut attempts = AtomicBatchAttempts { results: Results::new(), may_be_applied: false };
+        let mut backoff = self.handle.tick;
+        let mut last_term = None;
         loop {
             // The node ends the attempt at the deadline, because it knows whether the entries were
             // sent or appended.
-            let rest = &entries[results.len()..];
-            let attempt = match first.take() {
-                Some(attempt) => attempt,
-                None => self.propose_atomic_batch(kind, rest.to_vec(), Some(deadline)).await,
+            let remaining = &entries[attempts.results.len()..];
+            let results = match first.take() {
+                Some(results) => results,
+                None => self.propose_atomic_batch(kind, remaining.to_vec(), Some(deadline)).await,
             };
-            results.extend(attempt.into_iter().map(|result| outcome_of(kind, result)));
-            let applied = count_applied(&results);
-            let Some(Err(error)) = results.get(applied) else {
-                return AtomicBatchAttempts { results, may_be_applied };
+            attempts.results.extend(results.into_iter().map(|result| outcome_of(kind, result)));
+
+            // The first error, if there is one, decides how to continue.
+            let applied = count_applied(&attempts.results);
+            let Some(Err(error)) = attempts.results.get(applied) else {
+                return attempts;
             };
-            may_be_applied |= results.contains(&Err(ProposeError::Unknown));
-            // The node has waited for space already.
-            let is_final = *error == ProposeError::StorageFull && !may_be_applied;
-            let may_retry = error.is_retriable() && !is_final || *error == ProposeError::Unknown;
-            // These errors usually mean that there is a new leader, which needs no pause.
+            if attempts.results.contains(&Err(ProposeError::Unknown)) {
+                attempts.may_be_applied = true;
+            }
+
+            // These errors usually mean that there is a new leader. Once in each term, they are
+            // retried without a pause.
             let term = self.with_state(|node| node.term);
             let has_new_leader = matches!(error, ProposeError::Superseded | ProposeError::Unknown)
-                && last_term.replace(term) != Some(term);
-            let next = self.runtime().now() + if has_new_leader { Duration::ZERO } else { pause };
-            if !may_retry || next >= deadline || self.node_state().stop_reason.is_some() {
-                return AtomicBatchAttempts { results, may_be_applied };
+                && last_term != Some(term);
+            let pause = if has_new_leader { Duration::ZERO } else { backoff };
+            let retry_at = self.runtime().now() + pause;
+            let may_retry = attempts.may_retry_after(error) && retry_at < deadline;
+            if !may_retry || self.node_state().stop_reason.is_some() {
+                return attempts;
             }
+
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
-            results.truncate(applied);
-            if !has_new_leader {
-                // The leader may be overloaded.
-                self.runtime().timer(next).await;
-                pause = (2 * pause).min(MAX_PAUSE);
+            attempts.results.truncate(applied);
+            if has_new_leader {
+                last_term = Some(term);
+            } else {
+                // Back off, because the leader may be overloaded.
+                self.runtime().timer(retry_at).await;
+                backoff = (2 * backoff).min(MAX_PAUSE);
             }
         }
     }
@@ -211,29 +231,45 @@ struct AtomicBatchAttempts {
 }
 
 impl AtomicBatchAttempts {
+    /// Returns whether another attempt should follow one that has failed with `error`.
+    fn may_retry_after(&self, error: &ProposeError) -> bool {
+        match error {
+            // The node has waited for space already. Continue only to resolve an unknown outcome.
+            ProposeError::StorageFull => self.may_be_applied,
+            ProposeError::Unknown => true,
+            _ => error.is_retriable(),
+        }
+    }
+
     /// Returns how many of the first entries are or may be in the log. The others never will be.
     fn count_proposed(&self) -> usize {
+        if self.may_be_applied {
+            return self.results.len();
+        }
+
         let applied = count_applied(&self.results);
-        let mut others = self.results[applied..].iter();
-        let has_no_effect = !self.may_be_applied
-            && others.all(|result| result.as_ref().is_err_and(ProposeError::is_not_applied));
-        if has_no_effect { applied } else { self.results.len() }
+        let rest_has_no_effect = self.results[applied..]
+            .iter()
+            .all(|result| result.as_ref().is_err_and(ProposeError::is_not_applied));
+        if rest_has_no_effect { applied } else { self.results.len() }
     }
 
     /// Returns the results of the commands of a session.
     fn outcomes(self) -> Results {
-        let Self { results, may_be_applied } = self;
-        let outcomes = results.into_iter().map(|result| match result {
-            // This is true for the last attempt only.
-            Err(error)
-                if may_be_applied
-                    && (error.is_not_applied() || error == ProposeError::SessionExpired) =>
+        let Self { mut results, may_be_applied } = self;
+        if !may_be_applied {
+            return results;
+        }
+
+        // An error describes only the last attempt. An earlier one may have applied the command.
+        for result in &mut results {
+            if let Err(error) = result
+                && (error.is_not_applied() || *error == ProposeError::SessionExpired)
             {
-                Err(ProposeError::Unknown)
+                *error = ProposeError::Unknown;
             }
-            result => result,
-        });
-        outcomes.collect()
+        }
+        results
     }
 }
 
@@ -280,12 +316,29 @@ impl Registered {
     /// Returns the numbers of the next commands in ascending order. If the session does not accept
     /// a number because it is too high, it accepts no later one either.
     fn take_numbers(&self, count: usize) -> Vec<u64> {
+        let mut numbers = Vec::with_capacity(count);
         let mut unused = lock(&self.unused);
-        let mut numbers: Vec<u64> = iter::from_fn(|| unused.pop_first()).take(count).collect();
-        let new = (count - numbers.len()) as u64;
-        let first = self.next.fetch_add(new, Ordering::Relaxed);
-        numbers.extend(first..first + new);
+        while numbers.len() < count
+            && let Some(number) = unused.pop_first()
+        {
+            numbers.push(number);
+        }
+
+        let missing = (count - numbers.len()) as u64;
+        let first_new = self.next.fetch_add(missing, Ordering::Relaxed);
+        numbers.extend(first_new..first_new + missing);
         numbers
+    }
+
+    /// Lets later commands use the numbers of commands that had no effect.
+    fn release_numbers(&self, numbers: &[u64]) {
+        lock(&self.unused).extend(numbers);
+    }
+
+    /// Encodes each command together with its id in this session.
+    fn encode(&self, numbers: &[u64], commands: &[Bytes]) -> Vec<Bytes> {
+        let ids = numbers.iter().map(|&number| CommandId { session: self.id, number });
+        ids.zip(commands).map(|(id, command)| encode_command(id, command)).collect()
     }
 }
 
@@ -302,24 +355,38 @@ impl Numbered {
     }
 }
 
+/// The result of the first attempt of a single command; see `first_attempt.rs`.
+pub(super) struct FirstResult {
+    pub(super) numbered: Numbered,
+    pub(super) result: Result<Applied, ProposeError>,
+}
+
 impl OwnSession {
     /// Numbers the next command, if that is possible without waiting for the session.
     pub(super) fn try_number(&self, deadline: Instant) -> Option<Numbered> {
         let session = self.0.try_lock()?.clone()?;
         let unused = lock(&session.unused).pop_first();
-        let number = unused.unwrap_or_else(|| session.next.fetch_add(1, Ordering::Relaxed));
+        let number = match unused {
+            Some(number) => number,
+            None => session.next.fetch_add(1, Ordering::Relaxed),
+        };
         Some(Numbered { session, number, deadline })
     }
 
-    async fn get(&self, raft: &Raft) -> Result<Arc<Registered>, ProposeError> {
+    async fn get_or_register(&self, raft: &Raft) -> Result<Arc<Registered>, ProposeError> {
         let mut session = self.0.lock().await;
         if let Some(session) = &*session {
             return Ok(Arc::clone(session));
         }
+
         let id = raft.register_admitted().await?;
-        let (next, unused) = (AtomicU64::new(1), std::sync::Mutex::default());
-        let registered = Registered { id, next, unused };
-        Ok(Arc::clone(session.insert(Arc::new(registered))))
+        let registered = Arc::new(Registered {
+            id,
+            next: AtomicU64::new(1),
+            unused: std::sync::Mutex::default(),
+        });
+        *session = Some(Arc::clone(&registered));
+        Ok(registered)
     }
 
     /// Forgets an expired session, so that the next command registers another one.

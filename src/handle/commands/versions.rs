@@ -28,12 +28,15 @@ impl Raft {
         if is_active() {
             return Ok(());
         }
-        let (mut watch, deadline) = (self.watch(), self.deadline());
+
+        let mut watch = self.watch();
+        let deadline = self.deadline();
         // This server may not have applied the change of the version yet.
         self.ensure_linearizable().await?;
+
         while !is_active() {
-            let may_follow = self.with_state(|node| may_support(&node.membership, needs));
-            if !may_follow || !self.wait_for_change(&mut watch, deadline).await {
+            let may_become_active = self.with_state(|node| may_support(&node.membership, needs));
+            if !may_become_active || !self.wait_for_change(&mut watch, deadline).await {
                 let active = self.with_state(|node| node.membership.version());
                 return Err(ProposeError::NotYet { needs: needs.max(active), active });
             }
