@@ -115,7 +115,8 @@ impl Core {
     pub fn change(&mut self, change: &Change) -> Result<Option<LogId>, MembershipError> {
         let planned =
             self.node.plan_change(&Intent::Plain(change.clone()), ChangeOptions::default())?;
-        planned.map(|record| self.node.handle_change(&record)).transpose()
+        let Some(record) = planned else { return Ok(None) };
+        self.node.handle_change(&record).map(Some)
     }
 
     /// Starts a read-index round.
@@ -256,10 +257,9 @@ impl Sessions {
     /// Returns an error if the command was applied before and its response is not stored any more,
     /// or if the session does not accept it.
     pub fn apply(&mut self, id: CommandId, response: &[u8]) -> Result<Bytes, ProposeError> {
-        let response = match self.0.accept(id) {
-            true => self.0.store(id, response),
-            false => self.0.response_to(id),
-        };
+        let is_accepted = self.0.accept(id);
+        let response =
+            if is_accepted { self.0.store(id, response) } else { self.0.response_to(id) };
         Outcome::decode(&response).result()
     }
 
@@ -297,7 +297,7 @@ pub fn is_in_log(recovered: &Recovered, at: LogId, system: Bytes) -> bool {
     let Ok(membership) = Membership::decode(system) else { return false };
     let entry = membership.positions().entry_id(at);
     let known = core::membership_at(recovered, entry.index);
-    // Otherwise, the position belongs to another history, in which entries have other positions.
+    // The position may belong to another history, in which entries have other positions.
     let is_same_history = known.is_ok_and(|known| known.positions() == membership.positions());
     recovered.contains(entry) && is_same_history
 }

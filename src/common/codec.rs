@@ -9,10 +9,10 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 
 use super::id::{ClusterId, GroupId, LogId, NodeId, RaftId, SessionId};
+use super::tick::Tick;
 use super::version::Version;
-use crate::common::tick::Tick;
 
-/// A value with an encoding. `Layout` selects another one than the usual one of the type.
+/// A value with an encoding. `Layout` selects an alternative to the type's usual encoding.
 pub(crate) trait Field<Layout = ()>: Sized {
     fn write(&self, out: &mut Encoder);
 
@@ -55,16 +55,21 @@ impl Encoder {
 
     pub(crate) fn list<'a, T: Field + 'a>(&mut self, items: impl ExactSizeIterator<Item = &'a T>) {
         self.count(items.len());
-        items.for_each(|item| item.write(self));
+        for item in items {
+            item.write(self);
+        }
     }
 
     /// Like [`raw`](Self::raw), but a long payload becomes a separate part instead of being copied.
     pub(crate) fn share(&mut self, payload: &Bytes, copy_below: usize) {
         if payload.len() < copy_below {
-            return self.open.put_slice(payload);
+            self.open.put_slice(payload);
+            return;
         }
+
         self.parts_len = self.len() + payload.len();
-        self.parts.extend([self.open.split().freeze(), payload.clone()]);
+        let preceding = self.open.split().freeze();
+        self.parts.extend([preceding, payload.clone()]);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -329,7 +334,8 @@ impl Field for Bytes {
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        read_count(bytes, 1).map(|len| bytes.split_to(len))
+        let len = read_count(bytes, 1)?;
+        Ok(bytes.split_to(len))
     }
 }
 
@@ -350,7 +356,12 @@ impl<T: Field> Field for Vec<T> {
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        (0..read::<u32>(bytes)?).map(|_| read(bytes)).collect()
+        let count: u32 = read(bytes)?;
+        let mut items = Self::new();
+        for _ in 0..count {
+            items.push(read(bytes)?);
+        }
+        Ok(items)
     }
 }
 
@@ -369,10 +380,16 @@ impl Field<Rest> for Bytes {
 
 impl<T: Field> Field<Rest> for Vec<T> {
     fn write(&self, out: &mut Encoder) {
-        self.iter().for_each(|item| item.write(out));
+        for item in self {
+            item.write(out);
+        }
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        std::iter::from_fn(|| (!bytes.is_empty()).then(|| read(bytes))).collect()
+        let mut items = Self::new();
+        while !bytes.is_empty() {
+            items.push(read(bytes)?);
+        }
+        Ok(items)
     }
 }

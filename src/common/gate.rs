@@ -9,8 +9,8 @@ use super::lock::lock;
 
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
-    /// The number of passes, and the bit [`CLOSED`]. With two values, a request could enter after
-    /// the shutdown has seen that none is pending.
+    /// The number of passes, and the bit [`CLOSED`]. With two separate atomics, a request could
+    /// enter after the shutdown has seen that none is pending.
     state: AtomicUsize,
     /// Dropping them wakes the callers of `close`.
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
@@ -32,9 +32,13 @@ impl Gate {
     pub(crate) fn close(&self) -> impl Future<Output = ()> + use<> {
         let (sender, drained) = oneshot::channel();
         let mut waiting = lock(&self.waiting);
-        if self.state.fetch_or(CLOSED, Ordering::AcqRel) & !CLOSED > 0 {
+        let previous = self.state.fetch_or(CLOSED, Ordering::AcqRel);
+        let passes = previous & !CLOSED;
+        if passes > 0 {
             waiting.push(sender);
         }
+
+        // Nothing is ever sent. The future completes when the sender is dropped.
         async { drained.await.unwrap_or(()) }
     }
 
@@ -46,7 +50,9 @@ impl Gate {
 impl Drop for Pass<'_> {
     #[inline]
     fn drop(&mut self) {
-        if self.0.state.fetch_sub(1, Ordering::AcqRel) == CLOSED + 1 {
+        let previous = self.0.state.fetch_sub(1, Ordering::AcqRel);
+        let is_last_after_close = previous == CLOSED + 1;
+        if is_last_after_close {
             let waiting = std::mem::take(&mut *lock(&self.0.waiting));
             // Dropped without the lock, because a waker is foreign code.
             drop(waiting);

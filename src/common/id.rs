@@ -226,11 +226,10 @@ impl FromStr for LogId {
     type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<Self, InvalidId> {
-        let numbers = text.split_once(':');
-        let parsed = numbers.and_then(|(term, index)| {
-            Some(Self { term: term.parse().ok()?, index: index.parse().ok()? })
-        });
-        parsed.ok_or(InvalidId::MalformedPosition)
+        let (term, index) = text.split_once(':').ok_or(InvalidId::MalformedPosition)?;
+        let term = term.parse().map_err(|_| InvalidId::MalformedPosition)?;
+        let index = index.parse().map_err(|_| InvalidId::MalformedPosition)?;
+        Ok(Self { term, index })
     }
 }
 
@@ -261,6 +260,8 @@ struct Uuid([u8; 16]);
 impl Uuid {
     fn v4(high: u64, low: u64) -> Self {
         let mut bytes = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
+
+        // Set the bits of the version and the variant (RFC 9562).
         bytes[6] = 0x40 | (bytes[6] & 0x0f);
         bytes[8] = 0x80 | (bytes[8] & 0x3f);
         Self(bytes)
@@ -270,8 +271,11 @@ impl Uuid {
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let number = u128::from_be_bytes(self.0);
-        let [second, third, fourth] = [80, 64, 48].map(|shift| (number >> shift) as u16);
-        let (first, last) = (number >> 96, number & 0xffff_ffff_ffff);
+        let first = number >> 96;
+        let second = (number >> 80) as u16;
+        let third = (number >> 64) as u16;
+        let fourth = (number >> 48) as u16;
+        let last = number & 0xffff_ffff_ffff;
         write!(f, "{first:08x}-{second:04x}-{third:04x}-{fourth:04x}-{last:012x}")
     }
 }
@@ -289,22 +293,30 @@ impl FromStr for Uuid {
         if text.len() != 36 {
             return Err(InvalidId::WrongLength { found: text.len() });
         }
-        // A host parses the id of a server for each message, so this loop has no branches.
+
+        // A host parses the id of a server for each message, so this loop has no branches. An
+        // invalid digit sets the high bits of `all_bits`, which are checked afterwards.
         let text = text.as_bytes();
-        let (mut bytes, mut all_bits) = ([0; 16], 0);
-        let starts = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
-        for (byte, at) in bytes.iter_mut().zip(starts) {
-            let (high, low) = (HEX[usize::from(text[at])], HEX[usize::from(text[at + 1])]);
-            (*byte, all_bits) = ((high << 4) | low, all_bits | high | low);
+        let mut bytes = [0; 16];
+        let mut all_bits = 0;
+        let offsets = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
+        for (byte, offset) in bytes.iter_mut().zip(offsets) {
+            let high = HEX[usize::from(text[offset])];
+            let low = HEX[usize::from(text[offset + 1])];
+            *byte = (high << 4) | low;
+            all_bits |= high | low;
         }
-        let has_dashes = [8, 13, 18, 23].into_iter().all(|at| text[at] == b'-');
-        if has_dashes && all_bits < 16 { Ok(Self(bytes)) } else { Err(InvalidId::Malformed) }
+
+        let has_valid_digits = all_bits < 16;
+        let has_dashes = [8, 13, 18, 23].into_iter().all(|offset| text[offset] == b'-');
+        if has_dashes && has_valid_digits { Ok(Self(bytes)) } else { Err(InvalidId::Malformed) }
     }
 }
 
 /// The value of each hexadecimal digit, and 255 for other characters.
 const HEX: [u8; 256] = {
-    let (mut values, mut value) = ([u8::MAX; 256], 0);
+    let mut values = [u8::MAX; 256];
+    let mut value = 0;
     while value < 16 {
         values[b"0123456789abcdef"[value as usize] as usize] = value;
         values[b"0123456789ABCDEF"[value as usize] as usize] = value;

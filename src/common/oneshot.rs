@@ -41,7 +41,8 @@ impl<T> Sender<T> {
     fn end(&mut self, value: Option<T>) {
         let Some(state) = self.0.take() else { return };
         let before = std::mem::replace(&mut *lock(&state), ChannelState::Ended(value));
-        // Before the wake-up, so that the receiver finds no sender any more.
+
+        // Release this reference before the wake-up, so that dropping the receiver needs no lock.
         drop(state);
         if let ChannelState::Waiting(waker) = before {
             waker.wake();
@@ -60,14 +61,15 @@ impl<T> Future for Receiver<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = lock(&self.0);
-        let old = match &mut *state {
+        let old_waker = match &mut *state {
             ChannelState::Ended(value) => return Poll::Ready(value.take().ok_or(Canceled)),
             ChannelState::Waiting(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
             ChannelState::Waiting(waker) => std::mem::replace(waker, cx.waker().clone()),
         };
+
+        // Drop the old waker without the lock, because a waker is foreign code.
         drop(state);
-        // Dropped without the lock, because a waker is foreign code.
-        drop(old);
+        drop(old_waker);
         Poll::Pending
     }
 }

@@ -57,9 +57,12 @@ impl Positions {
 
     /// Returns the position of an entry, which is that of its last command.
     pub(crate) fn of(self, entry: EntryIndex) -> u64 {
-        match self.batches_after.filter(|after| entry.0 > *after) {
-            Some(after) => after.saturating_add((entry.0 - after).saturating_mul(Self::PER_ENTRY)),
-            None => entry.0,
+        match self.batches_after {
+            Some(after) if entry.0 > after => {
+                let batches = entry.0 - after;
+                after.saturating_add(batches.saturating_mul(Self::PER_ENTRY))
+            }
+            _ => entry.0,
         }
     }
 
@@ -70,10 +73,13 @@ impl Positions {
 
     /// Returns the entry of the command with a position.
     pub(crate) fn entry(self, position: u64) -> EntryIndex {
-        EntryIndex(match self.batches_after.filter(|after| position > *after) {
-            Some(after) => after + (position - after).div_ceil(Self::PER_ENTRY),
-            None => position,
-        })
+        match self.batches_after {
+            Some(after) if position > after => {
+                let batches = (position - after).div_ceil(Self::PER_ENTRY);
+                EntryIndex(after + batches)
+            }
+            _ => EntryIndex(position),
+        }
     }
 
     /// Like [`entry`](Self::entry), with the term.

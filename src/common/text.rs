@@ -19,17 +19,19 @@ use std::path::Path;
 /// [`InvalidData`](io::ErrorKind::InvalidData) and names the line.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     let text = decode(&std::fs::read(path)?);
-    // UTF-16 without a mark usually decodes to control characters.
-    let is_invalid =
-        |c: char| c == char::REPLACEMENT_CHARACTER || c.is_control() && !c.is_whitespace();
-    let is_damaged = |line: &str| line.contains(is_invalid);
-    match text.split('\n').position(is_damaged) {
-        Some(at) => {
-            let reason = format!("line {} is not valid text; save the file as UTF-8", at + 1);
-            Err(io::Error::new(io::ErrorKind::InvalidData, reason))
-        }
-        None => Ok(text.trim().to_owned()),
+
+    if let Some(index) = text.split('\n').position(|line| line.contains(is_invalid)) {
+        let reason = format!("line {} is not valid text; save the file as UTF-8", index + 1);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
+    Ok(text.trim().to_owned())
+}
+
+/// Returns whether a character shows that the file has an unsupported encoding.
+fn is_invalid(character: char) -> bool {
+    // UTF-16 without a byte-order mark usually decodes to control characters.
+    let is_control = character.is_control() && !character.is_whitespace();
+    character == char::REPLACEMENT_CHARACTER || is_control
 }
 
 /// Decodes a text, and replaces invalid characters.
@@ -42,6 +44,7 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
         [0, 1..=255, ..] => decode_utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
+
     // A file that was joined from several ones contains a mark before each part.
     text.replace(BYTE_ORDER_MARK, "").replace("\r\n", "\n").replace('\r', "\n")
 }

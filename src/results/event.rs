@@ -61,8 +61,7 @@ pub enum EventKind {
         leader: NodeId,
     },
     /// The [join policy](crate::JoinPolicy) of this server has rejected another one, or this leader
-    /// cannot reach it. Further
-    /// rejections within a second are not reported.
+    /// cannot reach it. Further rejections within a second are not reported.
     JoinRejected {
         /// The id that the other server has given.
         id: NodeId,
@@ -279,11 +278,15 @@ impl EventKind {
         }
     }
 
+    /// Returns how important the event is for an operator.
     pub(crate) fn severity(&self) -> Severity {
         match self {
+            // These cases are normal, unlike the other stops and states of the witness below.
             Self::Stopped(StopReason::Shutdown) => Severity::Info,
-            Self::Witness(WitnessStatus::NotAdded | WitnessStatus::NotReady)
-            | Self::Witness(WitnessStatus::Ready) => Severity::Info,
+            Self::Witness(
+                WitnessStatus::NotAdded | WitnessStatus::NotReady | WitnessStatus::Ready,
+            ) => Severity::Info,
+
             Self::Removed(_)
             | Self::CorruptionFound { .. }
             | Self::DiskSpace(DiskSpace::Full)
@@ -293,6 +296,7 @@ impl EventKind {
             | Self::StateNotSaved { .. }
             | Self::StatesDiffer { .. }
             | Self::Stopped(_) => Severity::Error,
+
             Self::DiskStalled
             | Self::DiskSpace(DiskSpace::Low)
             | Self::JoinRejected { .. }
@@ -306,6 +310,7 @@ impl EventKind {
             | Self::SnapshotFailed { .. }
             | Self::TargetCancelled { .. }
             | Self::Witness(_) => Severity::Warning,
+
             _ => Severity::Info,
         }
     }
@@ -320,7 +325,9 @@ impl fmt::Display for EventKind {
             Self::DiskStalled => f.write_str("the disk does not respond to a write of the log"),
             Self::DiskResponds => f.write_str("the disk responds again"),
             Self::Elected { term, transferred_by } => write_election(f, *term, *transferred_by),
-            Self::Following { term, leader } => write_following(f, *term, *leader),
+            Self::Following { term, leader } => {
+                write!(f, "following {leader}, the leader of term {term}")
+            }
             Self::JoinRejected { id, address, reason } => {
                 // The address is escaped, because any host can send it.
                 write!(f, "rejected {id} at {address:?}, which wants to join: {reason}")
@@ -341,8 +348,9 @@ impl fmt::Display for EventKind {
                  the membership is being corrected"
             ),
             Self::MembershipChanged { voters, learners, version, .. } => {
-                let members = [counted(*voters, "voter"), counted(*learners, "learner")].join(", ");
-                write!(f, "the membership has changed: {members}, version {version}")
+                let voters = counted(*voters, "voter");
+                let learners = counted(*learners, "learner");
+                write!(f, "the membership has changed: {voters}, {learners}, version {version}")
             }
             Self::OldDataDeleted => f.write_str("deleted the old data, because this server votes"),
             Self::OutdatedEntry { reason } => {
@@ -371,7 +379,10 @@ impl fmt::Display for EventKind {
             Self::StateNotSaved { reason } => {
                 write!(f, "no snapshot can be taken, so the log grows: {reason}")
             }
-            Self::StatesDiffer { at } => write_difference(f, *at),
+            Self::StatesDiffer { at } => write!(
+                f,
+                "the servers have different states at position {at}, and no majority agrees"
+            ),
             Self::SteppedDown { term, reason } => {
                 write!(f, "stopped leading term {term}, because {reason}")
             }
@@ -392,14 +403,6 @@ fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> 
         None => f.write_str("no other leader responded"),
         Some(old) => write!(f, "{old} transferred its leadership"),
     }
-}
-
-fn write_difference(f: &mut fmt::Formatter<'_>, at: u64) -> fmt::Result {
-    write!(f, "the servers have different states at position {at}, and no majority agrees")
-}
-
-fn write_following(f: &mut fmt::Formatter<'_>, term: u64, leader: NodeId) -> fmt::Result {
-    write!(f, "following {leader}, the leader of term {term}")
 }
 
 fn write_lost_majority(f: &mut fmt::Formatter<'_>, silent: &[NodeId]) -> fmt::Result {

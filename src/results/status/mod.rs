@@ -7,7 +7,9 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
+#[cfg(feature = "operator")]
+use crate::common::id::RaftId;
+use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::position::Positions;
 use crate::error::{EXECUTOR_STALLED, Removed, StopReason};
 use crate::membership::{LostDisk, Member, Membership, ServerHealth, WitnessStatus};
@@ -161,7 +163,7 @@ impl Status {
     #[cfg(feature = "operator")]
     pub(crate) fn useless_witness(&self) -> Option<RaftId> {
         let cannot_vote = self.witness.as_ref().is_some_and(WitnessStatus::cannot_vote);
-        self.membership.witness().filter(|_| cannot_vote && self.alone_since.is_none())
+        if cannot_vote && self.alone_since.is_none() { self.membership.witness() } else { None }
     }
 
     /// Returns whether this server can serve requests, and why not.
@@ -170,6 +172,7 @@ impl Status {
     /// [`snapshot_error`](Self::snapshot_error).
     #[must_use]
     pub fn health(&self) -> Health {
+        // Several problems can exist at once. Those of the node itself take precedence.
         if let Some(reason) = &self.stop_reason {
             return Health::Stopped(reason.clone());
         }
@@ -185,30 +188,55 @@ impl Status {
         if self.has_diverged {
             return Health::Diverged;
         }
+
         if self.member().is_none() || !self.has_joined {
-            let is_accepted = !self.cluster.is_nil();
-            let catching_up = || is_accepted.then_some(JoinError::CatchingUp);
-            // The rejection in `join_error` does not say whether a person must act.
-            let claim = self.lost_disks.iter().find(|lost| !is_accepted && lost.old_id.is_some());
-            let claim = claim.cloned().map(JoinError::LostDisk);
-            return Health::Joining(claim.or_else(|| self.join_error.clone()).or_else(catching_up));
+            return Health::Joining(self.join_problem());
         }
-        match (self.impairment, self.no_leader_since, self.disk_stalled_since) {
-            (Some(Impairment::Disk { since }), ..) | (_, Some(_), Some(since)) => {
-                Health::DiskStalled { since }
-            }
-            (_, Some(since), None) => Health::NoLeader { since },
-            (Some(Impairment::LeaderUnreachable), ..) => Health::LeaderUnreachable,
-            (Some(Impairment::Lag), ..) => Health::CatchingUp,
-            _ if self.is_catching_up => Health::CatchingUp,
-            _ => Health::Ready,
-        }
+        self.member_health()
     }
 
     /// Returns this server's entry in the membership.
     #[must_use]
     pub fn member(&self) -> Option<&Member> {
         self.membership.member(self.id)
+    }
+
+    /// Returns why this server has not finished joining, if the reason is known.
+    fn join_problem(&self) -> Option<JoinError> {
+        let is_accepted = !self.cluster.is_nil();
+
+        // Prefer the report of a lost disk, because the rejection in `join_error` does not say
+        // whether a person must act.
+        if !is_accepted
+            && let Some(lost) = self.lost_disks.iter().find(|lost| lost.old_id.is_some())
+        {
+            return Some(JoinError::LostDisk(lost.clone()));
+        }
+        if let Some(error) = &self.join_error {
+            return Some(error.clone());
+        }
+        is_accepted.then_some(JoinError::CatchingUp)
+    }
+
+    /// Returns the health of a running server that has joined its cluster.
+    fn member_health(&self) -> Health {
+        if let Some(Impairment::Disk { since }) = self.impairment {
+            return Health::DiskStalled { since };
+        }
+        if let Some(no_leader_since) = self.no_leader_since {
+            // A stalled disk may be the reason why there is no leader.
+            return match self.disk_stalled_since {
+                Some(since) => Health::DiskStalled { since },
+                None => Health::NoLeader { since: no_leader_since },
+            };
+        }
+
+        match self.impairment {
+            Some(Impairment::LeaderUnreachable) => Health::LeaderUnreachable,
+            Some(Impairment::Lag) => Health::CatchingUp,
+            _ if self.is_catching_up => Health::CatchingUp,
+            _ => Health::Ready,
+        }
     }
 }
 

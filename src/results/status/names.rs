@@ -12,6 +12,8 @@ impl Status {
         let entry = |position| self.positions.entry(position).0 as f64;
         let steps = || self.lost_disks.iter().map(|lost| lost.step);
         let waiting = steps().filter(|step| !matches!(step, KeepsOldData | Vacant));
+        let witness_is_not_ready = self.witness.as_ref().is_some_and(|status| *status != Ready);
+
         [
             (IS_READY, flag(self.health() == Health::Ready)),
             ("raft.disk.isFull", flag(self.disk_space == DiskSpace::Full)),
@@ -25,7 +27,7 @@ impl Status {
             ("raft.scrub.isCorrupt", flag(self.has_corrupt_files)),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
             ("raft.witness.isAlone", flag(self.alone_since.is_some())),
-            ("raft.witness.isNotReady", flag(self.witness.iter().any(|one| *one != Ready))),
+            ("raft.witness.isNotReady", flag(witness_is_not_ready)),
             ("raft.appliedIndex", entry(self.applied)),
             ("raft.commitIndex", entry(self.commit)),
             ("raft.lastIndex", entry(self.last.index)),

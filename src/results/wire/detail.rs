@@ -45,10 +45,14 @@ impl Detail {
     pub(super) fn encode(self) -> Bytes {
         let role = self.current_role.map(|role| role as u64);
         let step = self.step.map(|step| PackedStep::new(step).0);
+        let shared_number = self.number.or(role).or(step);
         let versions = self.versions.map(|error| (error.active, error.supported));
+
         let mut out = Encoder::default();
-        out.put(&self.server).put(&self.number.or(role).or(step).unwrap_or_default());
-        out.put(&versions.unwrap_or_default()).raw(self.text.unwrap_or_default().as_bytes());
+        out.put(&self.server);
+        out.put(&shared_number.unwrap_or_default());
+        out.put(&versions.unwrap_or_default());
+        out.raw(self.text.unwrap_or_default().as_bytes());
         out.into_bytes()
     }
 }
@@ -65,13 +69,17 @@ impl PackedStep {
             LostDiskStep::Waiting { remaining } => remaining.as_secs().min(u64::MAX >> 8),
             _ => 0,
         };
-        Self(seconds << 8 | u64::from(encode(&step)[0]))
+        let tag = encode(&step)[0];
+        Self((seconds << 8) | u64::from(tag))
     }
 
     fn unpack(self) -> Option<LostDiskStep> {
-        let (tag, seconds) = (self.0.to_le_bytes()[0], self.0 >> 8);
-        // The table of the tags expects a time after that of `Waiting`.
-        let mut step = read(&mut encode(&(tag, 0_u64))).ok()?;
+        let tag = self.0.to_le_bytes()[0];
+        let seconds = self.0 >> 8;
+
+        // The decoder expects a duration after the tag of `Waiting`, so append a placeholder.
+        let mut encoded = encode(&(tag, 0_u64));
+        let mut step = read(&mut encoded).ok()?;
         if let LostDiskStep::Waiting { remaining } = &mut step {
             *remaining = Duration::from_secs(seconds);
         }

@@ -44,11 +44,13 @@ macro_rules! errors {
                     | Rejection::Unknown
                     | Rejection::WrongSecret => return Self::Unknown,
                 };
-                let error = || match *code {
+
+                // `None` if the code is unknown, or a value that the variant needs is invalid.
+                let decode = || match *code {
                     $($code => Some(Self::$variant $({ $($field: detail.$value?),+ })?),)+
                     _ => None,
                 };
-                error().unwrap_or(Self::Unknown)
+                decode().unwrap_or(Self::Unknown)
             }
 
             pub(crate) fn into_rejection(self) -> Rejection {
@@ -158,14 +160,19 @@ impl ReplacementPending {
     }
 
     pub(crate) fn into_rejection(self) -> Rejection {
-        let (server, step, text) = (Some(self.old), Some(self.step), Some(self.address));
-        let detail = Detail { server, step, text, ..Detail::default() };
+        let detail = Detail {
+            server: Some(self.old),
+            step: Some(self.step),
+            text: Some(self.address),
+            ..Detail::default()
+        };
         Rejection::Operation { code: ADDRESS_TAKEN, detail: detail.encode() }
     }
 }
 
 impl ProposeError {
-    /// Returns the error of forwarded commands, if the rejection stands for one of its own.
+    /// Returns the error of forwarded commands, or `None` if the rejection is not specific to
+    /// commands.
     pub(crate) fn from_rejection(rejection: &Rejection) -> Option<Self> {
         match rejection {
             Rejection::Operation { code: LOG_FULL, detail } => {
