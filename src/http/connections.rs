@@ -29,6 +29,18 @@ struct Connection {
     opened: Option<Instant>,
 }
 
+impl Connection {
+    /// Returns whether the connection has just been opened, and has had no request yet.
+    fn is_new(&self, now: Instant) -> bool {
+        self.opened.is_some_and(|opened| now < opened + FIRST_REQUEST_TIME)
+    }
+
+    /// Returns `false` if the connection is idle between two requests.
+    fn is_in_use(&self) -> bool {
+        self.opened.is_some() || self.clock.idle_since().is_none()
+    }
+}
+
 /// The purpose of a request.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Purpose {
@@ -54,8 +66,12 @@ pub(super) struct Admitted {
 
 impl Connections {
     pub(super) fn new(config: ServerConfig) -> Self {
-        let (ordinary, reserve) = (BTreeMap::new(), BTreeMap::new());
-        Self { config, ordinary, clients: BTreeMap::new(), reserve }
+        Self {
+            config,
+            ordinary: BTreeMap::new(),
+            clients: BTreeMap::new(),
+            reserve: BTreeMap::new(),
+        }
     }
 
     /// Adds a connection. Returns `None` if there is no room.
@@ -71,9 +87,14 @@ impl Connections {
             self.add_ordinary(number, connection);
             return Some(admitted);
         }
-        let is_full = self.reserve.len() >= self.config.max_reserved_connections;
-        let evicted = if is_full { Some(self.least_needed()?) } else { None };
-        evicted.into_iter().for_each(|number| self.close(number));
+
+        // There is no room for an ordinary connection, so use the reserve.
+        let mut evicted = None;
+        if self.reserve.len() >= self.config.max_reserved_connections {
+            let least_needed = self.least_needed()?;
+            self.close(least_needed);
+            evicted = Some(least_needed);
+        }
         self.reserve.insert(number, connection);
         Some(Admitted { is_reserved: true, evicted })
     }
@@ -81,22 +102,23 @@ impl Connections {
     /// Records that the header of a request is complete, and moves its connection to the place for
     /// such requests. Returns `None` if the request must be rejected.
     pub(super) fn begin(&mut self, number: u64, purpose: Purpose) -> Option<Admitted> {
-        // If it is missing, it was selected as idle just before the request arrived.
-        let connection =
-            self.ordinary.get_mut(&number).or_else(|| self.reserve.get_mut(&number))?;
+        // The connection is missing if it was evicted just before the request arrived.
+        let connection = self.connection_mut(number)?;
         connection.clock.handle();
         connection.opened = None;
-        let previous = std::mem::replace(&mut connection.purpose, purpose);
-        if (previous, purpose) == (Purpose::KnownServer, Purpose::NewServer) {
-            connection.purpose = previous;
+        let stays_known =
+            connection.purpose == Purpose::KnownServer && purpose == Purpose::NewServer;
+        if !stays_known {
+            connection.purpose = purpose;
         }
+
         let is_reserved = self.reserve.contains_key(&number);
-        match (is_reserved, purpose) {
-            (true, Purpose::Other | Purpose::Write) => self.leave_reserve(number),
-            (false, Purpose::NewServer | Purpose::Path(_))
-                if self.reserve.len() < self.config.max_reserved_connections =>
-            {
-                // Otherwise, a client could replace the connection between two requests.
+        let reserve_has_room = self.reserve.len() < self.config.max_reserved_connections;
+        match purpose {
+            Purpose::Other | Purpose::Write if is_reserved => self.leave_reserve(number),
+            Purpose::NewServer | Purpose::Path(_) if !is_reserved && reserve_has_room => {
+                // Move to the reserve, because a client could replace an ordinary connection
+                // between two requests.
                 let connection = self.remove_ordinary(number)?;
                 self.reserve.insert(number, connection);
                 Some(Admitted { is_reserved: true, evicted: None })
@@ -107,8 +129,7 @@ impl Connections {
 
     /// Records that the HTTP transport has accepted a request of this connection.
     pub(super) fn confirm_server(&mut self, number: u64) {
-        let connection = self.ordinary.get_mut(&number).or_else(|| self.reserve.get_mut(&number));
-        if let Some(connection) = connection {
+        if let Some(connection) = self.connection_mut(number) {
             connection.purpose = Purpose::KnownServer;
         }
     }
@@ -126,14 +147,17 @@ impl Connections {
         self.ordinary.is_empty() && self.clients.is_empty() && self.reserve.is_empty()
     }
 
-    /// Finds a place for the request of a client on a connection of the reserve.
+    /// Turns a connection of the reserve into an ordinary one, for the request of a client. If
+    /// there is no room, a write may stay in the reserve. Returns `None` if the request must be
+    /// rejected.
     fn leave_reserve(&mut self, number: u64) -> Option<Admitted> {
         let mut connection = self.reserve.remove(&number)?;
         if let Some(admitted) = self.make_room(&connection.client, connection.clock.now()) {
             self.add_ordinary(number, connection);
             return Some(admitted);
         }
-        // Long polls must not prevent the change for which they wait.
+
+        // Some writes may stay, so that long polls cannot block the change for which they wait.
         let writes = self.reserve.values().filter(|other| other.purpose == Purpose::Write).count();
         let may_stay = connection.purpose == Purpose::Write
             && writes < self.config.max_reserved_connections / WRITE_SHARE;
@@ -145,37 +169,51 @@ impl Connections {
     }
 
     /// Makes room for an ordinary connection of `client`, if necessary by removing the one that is
-    /// idle for the longest time.
+    /// idle for the longest time. Returns `None` if no connection can be removed.
     fn make_room(&mut self, client: &str, now: Instant) -> Option<Admitted> {
-        let is_crowded =
-            self.clients.get(client).unwrap_or(&0) >= &self.config.max_connections_per_client;
-        if !is_crowded && self.ordinary.len() < self.config.max_connections {
+        let client_connections = self.clients.get(client).copied().unwrap_or(0);
+        let client_is_at_limit = client_connections >= self.config.max_connections_per_client;
+        if !client_is_at_limit && self.ordinary.len() < self.config.max_connections {
             return Some(Admitted { is_reserved: false, evicted: None });
         }
-        let candidates = self.ordinary.iter().filter(|(_, other)| {
-            let is_new = other.opened.is_some_and(|opened| now < opened + FIRST_REQUEST_TIME);
-            !is_new && (!is_crowded || other.client == client)
-        });
-        let idle = candidates.filter_map(|(at, other)| Some((other.clock.idle_since()?, *at)));
-        let (_, evicted) = idle.min()?;
+
+        // A client at its limit can only replace one of its own connections.
+        let (_, evicted) = self
+            .ordinary
+            .iter()
+            .filter(|(_, connection)| !connection.is_new(now))
+            .filter(|(_, connection)| !client_is_at_limit || connection.client == client)
+            .filter_map(|(number, connection)| Some((connection.clock.idle_since()?, *number)))
+            .min()?;
         self.remove_ordinary(evicted);
         Some(Admitted { is_reserved: false, evicted: Some(evicted) })
     }
 
-    /// Returns a connection of the purpose that uses most of the reserve: one that is idle between
-    /// two requests, or else the oldest. Servers come last. Writes are completed, and have their
-    /// own limit.
+    /// Selects the connection of the reserve that a new one replaces.
     fn least_needed(&self) -> Option<u64> {
+        // Writes are never interrupted, and have their own limit.
         let mut counts: BTreeMap<Purpose, usize> = BTreeMap::new();
-        for connection in self.reserve.values().filter(|other| other.purpose != Purpose::Write) {
-            *counts.entry(connection.purpose).or_default() += 1;
+        for connection in self.reserve.values() {
+            if connection.purpose != Purpose::Write {
+                *counts.entry(connection.purpose).or_default() += 1;
+            }
         }
-        let rank = |(purpose, count): &(Purpose, usize)| (*purpose != Purpose::KnownServer, *count);
-        let (most, _) = counts.into_iter().max_by_key(rank)?;
-        let candidates = self.reserve.iter().filter(|(_, other)| other.purpose == most);
-        let in_use =
-            |other: &Connection| other.opened.is_some() || other.clock.idle_since().is_none();
-        candidates.min_by_key(|(_, other)| in_use(other)).map(|(number, _)| *number)
+
+        // The purpose with the most connections loses one, but known servers come last.
+        let (purpose, _) = counts
+            .into_iter()
+            .max_by_key(|&(purpose, count)| (purpose != Purpose::KnownServer, count))?;
+
+        // Prefer a connection that is idle between two requests, or else take the oldest.
+        self.reserve
+            .iter()
+            .filter(|(_, connection)| connection.purpose == purpose)
+            .min_by_key(|(_, connection)| connection.is_in_use())
+            .map(|(number, _)| *number)
+    }
+
+    fn connection_mut(&mut self, number: u64) -> Option<&mut Connection> {
+        self.ordinary.get_mut(&number).or_else(|| self.reserve.get_mut(&number))
     }
 
     fn add_ordinary(&mut self, number: u64, connection: Connection) {

@@ -137,16 +137,20 @@ impl Server {
         handler: Arc<dyn Handler>,
         config: ServerConfig,
     ) -> io::Result<Self> {
+        // Limit the timeouts, so that adding them to an `Instant` cannot overflow.
         let config = ServerConfig {
             header_timeout: config.header_timeout.min(LONGEST),
             stall_timeout: config.stall_timeout.min(LONGEST),
             ..config
         };
+
         let listener = net.listen(address).await.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
         })?;
         let address = listener.local_address()?;
+
         let state = Mutex::new(ServerState {
+            // The accepting task, which is spawned below.
             running: 1,
             idle_timeout: IDLE_TIMEOUT.max(config.header_timeout),
             connections: Connections::new(config.clone()),
@@ -210,7 +214,8 @@ impl ServerState {
     /// Returns the waker of the connection that was replaced. The caller must wake it after
     /// releasing the lock.
     fn take_evicted(&mut self, admitted: Option<Admitted>) -> Option<Waker> {
-        self.wakers.remove(&admitted?.evicted?)
+        let number = admitted?.evicted?;
+        self.wakers.remove(&number)
     }
 }
 
@@ -222,6 +227,14 @@ enum Order {
     /// Complete the current request, because the server shuts down.
     Finish,
     Serve,
+}
+
+/// The reason why a connection serves no further requests.
+enum Ending {
+    /// The connection was evicted, or has occupied the reserve for too long without a request.
+    Aborted,
+    /// hyper has finished with this result.
+    Finished(hyper::Result<()>),
 }
 
 /// The result of [`Listener::handshake`].
@@ -241,6 +254,7 @@ struct Accepted {
 async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
     let shared = &guard.shared;
     loop {
+        // Wait for the next connection, or for the shutdown, which results in `None`.
         let accepted = {
             let mut accepting = listener.accept();
             poll_fn(|cx| {
@@ -251,10 +265,12 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
             })
             .await
         };
+
         match accepted {
             Some(Ok((stream, from))) => {
                 shared.admit(listener.handshake(stream), &from);
-                // A replaced connection is closed, and a new one is read, only when its task runs.
+                // Let the tasks of the connections run before accepting more. Only they close a
+                // replaced connection, and read from a new one.
                 yield_now().await;
             }
             Some(Err(error)) => {
@@ -268,27 +284,36 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
 }
 
 impl SharedServer {
+    /// Spawns a task for a new connection, or rejects the connection if there is no room.
     fn admit(self: &Arc<Self>, handshake: Handshake, from: &str) {
         let client = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
+
+        // Find room for the connection, which may evict another one.
         let mut state = lock(&self.state);
         state.accepted += 1;
         let number = state.accepted;
         let Some(admitted) = state.connections.open(number, client, clock.clone()) else {
             drop(state);
             // A connection that needs a handshake is closed without a response.
-            let stream = handshake.now_or_never().and_then(Result::ok);
-            return stream.into_iter().for_each(|stream| reject(stream, from));
+            if let Some(Ok(stream)) = handshake.now_or_never() {
+                reject(stream, from);
+            }
+            return;
         };
         state.running += 1;
         let evicted = state.take_evicted(Some(admitted));
         drop(state);
-        evicted.into_iter().for_each(Waker::wake);
-        // The runtime may drop the task before its first poll.
+        if let Some(waker) = evicted {
+            waker.wake();
+        }
+
+        // Create the guard outside of the task, which the runtime may drop before its first poll.
         let guard = RunningTask { shared: Arc::clone(self), connection: Some(number) };
         let from = ClientAddress(from.to_owned());
         let accepted = Accepted { number, from, clock, is_reserved: admitted.is_reserved };
         self.runtime.spawn(Box::pin(async move {
+            // Move the whole guard into the task, not only the field that is used.
             let guard: RunningTask = guard;
             match guard.shared.shake_hands(handshake, number).await {
                 Ok(stream) => guard.shared.serve(stream, accepted).await,
@@ -307,6 +332,8 @@ impl SharedServer {
             if self.order(number, cx) != Order::Serve {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
+
+            // Create the timer only if the handshake has to wait.
             let start = || self.runtime.timer(self.runtime.now() + self.config.header_timeout);
             let timer = timer.get_or_insert_with(start);
             timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
@@ -314,56 +341,90 @@ impl SharedServer {
         .await
     }
 
+    /// Serves the requests of a connection until it ends or is evicted, and then closes it.
     async fn serve(self: &Arc<Self>, stream: BoxStream, accepted: Accepted) {
         let Accepted { number, from, clock, is_reserved } = accepted;
-        let timeout = || StallTimeout::new(Arc::clone(&self.runtime), self.config.stall_timeout);
-        let is_unread = Arc::new(AtomicBool::new(false));
+        let has_unread_body = Arc::new(AtomicBool::new(false));
         // Until its first request, it is unknown whether a connection may use the reserve.
         let is_undecided = AtomicBool::new(is_reserved);
-        let io = HyperIo::server(stream, timeout(), clock.clone());
-        let service = service_fn(|request: http::Request<hyper::body::Incoming>| {
+
+        let io = HyperIo::server(stream, self.stall_timeout(), clock.clone());
+        let service = service_fn(|request| {
             is_undecided.store(false, Ordering::Relaxed);
-            let limited = |body| TimeoutBody::new(body, timeout(), Arc::clone(&is_unread));
-            let mut request = request.map(|body| from_http_body(limited(body)));
-            request.extensions_mut().insert(from.clone());
+            let request = self.convert_request(request, &from, &has_unread_body);
             self.begin(number, request).map(Ok::<_, std::convert::Infallible>)
         });
         let mut connection = self.settings(clock).serve_connection(io, service);
-        let mut deadline =
-            is_reserved.then(|| self.runtime.timer(self.runtime.now() + RESERVE_HEADER_TIMEOUT));
-        let mut shutting_down = false;
-        let served = poll_fn(|cx| {
+
+        // A connection in the reserve must send its first request soon.
+        let mut first_request_timer = None;
+        if is_reserved {
+            let deadline = self.runtime.now() + RESERVE_HEADER_TIMEOUT;
+            first_request_timer = Some(self.runtime.timer(deadline));
+        }
+
+        // Each poll checks for an eviction or a shutdown, then drives hyper, then the timer.
+        let mut is_shutting_down = false;
+        let ending = poll_fn(|cx| {
             match self.order(number, cx) {
-                Order::Close => return Poll::Ready(None),
-                Order::Finish if !shutting_down => {
-                    shutting_down = true;
+                Order::Close => return Poll::Ready(Ending::Aborted),
+                Order::Finish if !is_shutting_down => {
+                    is_shutting_down = true;
                     Pin::new(&mut connection).graceful_shutdown();
                 }
                 Order::Finish | Order::Serve => {}
             }
+
             let served = Pin::new(&mut connection).poll(cx);
-            deadline.take_if(|_| !is_undecided.load(Ordering::Relaxed));
-            match &mut deadline {
-                Some(timer) if served.is_pending() => timer.as_mut().poll(cx).map(|()| None),
-                _ => served.map(Some),
+            if !is_undecided.load(Ordering::Relaxed) {
+                first_request_timer = None;
             }
+            if served.is_pending()
+                && let Some(timer) = &mut first_request_timer
+            {
+                return timer.as_mut().poll(cx).map(|()| Ending::Aborted);
+            }
+            served.map(Ending::Finished)
         })
         .await;
+
         let mut stream = connection.into_parts().io.into_stream();
-        let Some(served) = served else {
-            if is_undecided.load(Ordering::Relaxed) {
-                return reject(stream, &from.0);
+        match ending {
+            Ending::Aborted if is_undecided.load(Ordering::Relaxed) => reject(stream, &from.0),
+            Ending::Aborted => {
+                let _ = stream.close().now_or_never();
             }
-            let _ = stream.close().now_or_never();
-            return;
-        };
-        let is_invalid = served.as_ref().is_err_and(hyper::Error::is_parse);
-        if let Err(error) = served {
-            tracing::debug!(%error, "a connection failed");
+            Ending::Finished(result) => {
+                let is_malformed = result.as_ref().is_err_and(hyper::Error::is_parse);
+                if let Err(error) = result {
+                    tracing::debug!(%error, "a connection failed");
+                }
+                // Closing with unread input would reset the connection, and may lose the response.
+                if is_malformed || has_unread_body.load(Ordering::Relaxed) {
+                    self.discard(stream, number).await;
+                }
+            }
         }
-        if is_invalid || is_unread.load(Ordering::Relaxed) {
-            self.discard(stream, number).await;
-        }
+    }
+
+    /// Converts a request of hyper for the handler: limits the time for which its body may stall,
+    /// and adds the address of the client.
+    fn convert_request(
+        &self,
+        request: http::Request<hyper::body::Incoming>,
+        from: &ClientAddress,
+        has_unread_body: &Arc<AtomicBool>,
+    ) -> http::Request<Body> {
+        let mut request = request.map(|body| {
+            let body = TimeoutBody::new(body, self.stall_timeout(), Arc::clone(has_unread_body));
+            from_http_body(body)
+        });
+        request.extensions_mut().insert(from.clone());
+        request
+    }
+
+    fn stall_timeout(&self) -> StallTimeout {
+        StallTimeout::new(Arc::clone(&self.runtime), self.config.stall_timeout)
     }
 
     /// Returns the settings of hyper for a connection.
@@ -387,12 +448,16 @@ impl SharedServer {
         number: u64,
         request: http::Request<Body>,
     ) -> impl Future<Output = http::Response<Body>> + use<> {
+        // Find room for the request, which may evict another connection.
         let purpose = self.purpose(&request);
         let mut state = lock(&self.state);
         let admitted = state.connections.begin(number, purpose);
         let evicted = state.take_evicted(admitted);
         drop(state);
-        evicted.into_iter().for_each(Waker::wake);
+        if let Some(waker) = evicted {
+            waker.wake();
+        }
+
         let shared = Arc::clone(self);
         async move {
             let Some(Admitted { is_reserved, .. }) = admitted else {
@@ -403,27 +468,32 @@ impl SharedServer {
                 return too_many_connections();
             };
             let mut response = shared.respond(request).await;
-            // Any client can send the header, but only the transport responds with it.
+
+            // Any client can claim to be a server. The transport confirms the claim with a header
+            // in its response.
             if purpose == Purpose::NewServer && response.headers().contains_key(PEER_HEADER) {
                 lock(&shared.state).connections.confirm_server(number);
             }
             if purpose == Purpose::Write && is_reserved {
-                // Makes room for the next write.
+                // Close the connection, to make room in the reserve for the next write.
                 response.headers_mut().insert(CONNECTION, CLOSE);
             }
             response
         }
     }
 
+    /// Classifies a request, which determines whether it may use the reserve.
     fn purpose(&self, request: &http::Request<Body>) -> Purpose {
-        let (path, is_safe) = (request.uri().path(), request.method().is_safe());
+        let path = request.uri().path();
+        let is_safe = request.method().is_safe();
         if !is_safe && (request.headers().contains_key(PEER_HEADER) || path == PEER_PATH) {
             return Purpose::NewServer;
         }
-        let matches = |reserved: &&str| {
-            path == *reserved || reserved.ends_with('/') && path.starts_with(reserved)
+
+        let covers_path = |reserved: &&str| {
+            path == *reserved || (reserved.ends_with('/') && path.starts_with(reserved))
         };
-        match self.config.reserved_paths.iter().position(matches) {
+        match self.config.reserved_paths.iter().position(covers_path) {
             Some(position) => Purpose::Path(position),
             None if is_safe => Purpose::Other,
             None => Purpose::Write,
@@ -434,24 +504,29 @@ impl SharedServer {
     /// system would reset the connection, and the client might report this instead of the response.
     async fn discard(&self, mut stream: BoxStream, number: u64) {
         let mut timer = self.runtime.timer(self.runtime.now() + DISCARD_TIMEOUT);
-        let (mut buffer, mut left) = (vec![0; DISCARD_BUFFER], MAX_DISCARDED_BYTES);
+        let mut buffer = vec![0; DISCARD_BUFFER];
+        let mut remaining_bytes = MAX_DISCARDED_BYTES;
+
         poll_fn(|cx| {
             if self.order(number, cx) != Order::Serve || timer.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }
+
             match ready!(Pin::new(&mut stream).poll_read(cx, &mut buffer)) {
-                Ok(read) if (1..=left).contains(&read) => {
-                    left -= read;
+                Ok(read) if (1..=remaining_bytes).contains(&read) => {
+                    remaining_bytes -= read;
                     // Let other tasks run.
                     cx.waker().wake_by_ref();
                     Poll::Pending
                 }
+                // The stream has ended or failed, or the client has sent too much.
                 _ => Poll::Ready(()),
             }
         })
         .await;
     }
 
+    /// Calls the handler, and adds the date to its response.
     async fn respond(&self, request: http::Request<Body>) -> http::Response<Body> {
         // If the handler panics, only this request fails.
         let handled = AssertUnwindSafe(self.handler.handle(request)).catch_unwind().await;
@@ -460,6 +535,7 @@ impl SharedServer {
             *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
             response
         });
+
         let date = httpdate::fmt_http_date(self.runtime.wall_clock());
         if let Ok(date) = HeaderValue::try_from(date) {
             response.headers_mut().insert(DATE, date);
