@@ -24,24 +24,28 @@ pub(crate) struct Signal {
 
 #[derive(Default)]
 struct State {
-    set: bool,
+    is_set: bool,
     running: usize,
     /// The wakers of waiting tasks, by number. Each one is removed when its task stops waiting.
     watchers: BTreeMap<u64, Waker>,
-    count: u64,
+    /// The number of the newest watcher.
+    last_number: u64,
 }
 
 impl State {
     /// Registers a task. Copies its waker only if it is new, because tasks register at each poll.
     fn watch(&mut self, number: u64, waker: &Waker) {
-        let known = self.watchers.entry(number).and_modify(|known| known.clone_from(waker));
-        known.or_insert_with(|| waker.clone());
+        if let Some(registered) = self.watchers.get_mut(&number) {
+            registered.clone_from(waker);
+        } else {
+            self.watchers.insert(number, waker.clone());
+        }
     }
 }
 
 impl Signal {
     pub(crate) fn set(&self) {
-        lock(&self.state).set = true;
+        lock(&self.state).is_set = true;
         self.wake();
     }
 
@@ -55,19 +59,21 @@ impl Signal {
     pub(crate) async fn until<T>(&self, task: impl Future<Output = T>) -> Option<T> {
         let watching = self.watching();
         let mut task = Box::pin(task);
-        let done = poll_fn(|cx| {
+        let output = poll_fn(|cx| {
             let mut state = lock(&self.state);
-            if state.set {
+            if state.is_set {
                 return Poll::Ready(None);
             }
             state.watch(watching.number, cx.waker());
             drop(state);
+
             task.as_mut().poll(cx).map(Some)
         })
         .await;
+
         drop(task);
         drop(watching);
-        done
+        output
     }
 
     /// Waits until all tasks that have called [`enter`](Self::enter) have ended.
@@ -86,16 +92,19 @@ impl Signal {
 
     fn watching(&self) -> Watching<'_> {
         let mut state = lock(&self.state);
-        state.count += 1;
-        Watching { signal: self, number: state.count }
+        state.last_number += 1;
+        Watching { signal: self, number: state.last_number }
     }
 
     fn wake(&self) {
         let watchers = std::mem::take(&mut lock(&self.state).watchers);
-        watchers.into_values().for_each(Waker::wake);
+        for waker in watchers.into_values() {
+            waker.wake();
+        }
     }
 }
 
+/// Removes the waker of a task when the task stops waiting.
 struct Watching<'a> {
     signal: &'a Signal,
     number: u64,
@@ -116,9 +125,10 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.running -= 1;
-        let last = state.running == 0;
+        let is_last = state.running == 0;
         drop(state);
-        if last {
+
+        if is_last {
             self.0.wake();
         }
     }
@@ -131,11 +141,11 @@ pub(crate) async fn timeout<T>(
     task: impl Future<Output = T>,
 ) -> Option<T> {
     let mut task = pin!(task);
-    // Most writes end at once and need no timer.
+    // Create the timer only when the task has to wait. Most writes end at once.
     let mut timer = None;
     poll_fn(|cx| {
-        if let Poll::Ready(done) = task.as_mut().poll(cx) {
-            return Poll::Ready(Some(done));
+        if let Poll::Ready(output) = task.as_mut().poll(cx) {
+            return Poll::Ready(Some(output));
         }
         let timer = timer.get_or_insert_with(|| runtime.timer(runtime.now() + limit));
         timer.as_mut().poll(cx).map(|()| None)
