@@ -65,16 +65,21 @@ impl Peers {
     /// Selects the other address of a server, if it has reported one, because it could not be
     /// reached at the address that [`find`](Self::find) returned.
     pub(crate) fn unreachable(&mut self, raft_id: RaftId) {
-        let tried = self.reported.iter_mut().filter(|reported| reported.id.to_raft() == raft_id);
-        tried.for_each(|reported| reported.in_use = !reported.in_use);
+        for reported in &mut self.reported {
+            if reported.id.to_raft() == raft_id {
+                reported.in_use = !reported.in_use;
+            }
+        }
     }
 
+    /// Returns the id of a server and the address to try next, if the server is known.
     pub(crate) fn find(&self, membership: &Membership, raft_id: RaftId) -> Option<Peer> {
         let reported = self.reported(raft_id);
         let (id, address) = match (membership.by_raft_id(raft_id), reported) {
             (Some(member), Some(reported)) if reported.in_use => (member.id, &*reported.address),
             (Some(member), _) => (member.id, &*member.address),
-            (None, reported) => reported.map(|reported| (reported.id, &*reported.address))?,
+            (None, Some(reported)) => (reported.id, &*reported.address),
+            (None, None) => return None,
         };
         Some(Peer { id: Some(id), address: address.to_owned() })
     }
@@ -87,8 +92,8 @@ impl Peers {
 
     /// Returns whether a member reports another address than the one in the membership.
     pub(crate) fn has_moved(&self, membership: &Membership, id: NodeId) -> bool {
-        let both = membership.member(id).zip(self.reported(id.to_raft()));
-        both.is_some_and(|(member, reported)| *reported.address != *member.address)
+        let Some(member) = membership.member(id) else { return false };
+        self.reported(id.to_raft()).is_some_and(|reported| *reported.address != *member.address)
     }
 
     /// Remembers an address. If the list is full, the oldest sender that is not a member is dropped
@@ -100,14 +105,17 @@ impl Peers {
             }
             return;
         }
+
         if self.limits.max_remembered_senders.is_full(self.reported.len()) {
             let is_member = |id: NodeId| membership.by_raft_id(id.to_raft()).is_some();
-            let other = self.reported.iter().position(|reported| !is_member(reported.id));
-            if other.is_none() && !is_member(from) {
-                return;
-            }
-            self.reported.remove(other.unwrap_or(0));
+            let non_member = self.reported.iter().position(|reported| !is_member(reported.id));
+            match non_member {
+                Some(index) => self.reported.remove(index),
+                None if is_member(from) => self.reported.pop_front(),
+                None => return,
+            };
         }
+
         let address = Arc::clone(address);
         self.reported.push_back(ReportedAddress { id: from, address, in_use: false });
     }

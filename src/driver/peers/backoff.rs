@@ -30,8 +30,8 @@ impl Backoff {
     /// Returns whether a request may be sent now. `is_pending` returns whether a request awaits its
     /// response.
     pub(super) fn allows(&self, now: Instant, is_pending: impl Fn(u64) -> bool) -> bool {
-        self.rejected
-            .is_none_or(|state| state.next_probe <= now && !state.probe.is_some_and(is_pending))
+        let Some(state) = self.rejected else { return true };
+        state.next_probe <= now && !state.probe.is_some_and(is_pending)
     }
 
     /// Returns the limit that the leader has reached, if it is overloaded.
@@ -48,7 +48,9 @@ impl Backoff {
     /// Handles an accepted request. Only a probe shows that the leader has capacity again: other
     /// requests may have been accepted before the first rejection.
     pub(crate) fn accepted(&mut self, request: u64) {
-        self.rejected = self.rejected.filter(|state| state.probe != Some(request));
+        if self.rejected.is_some_and(|state| state.probe == Some(request)) {
+            self.rejected = None;
+        }
     }
 
     /// Handles a rejected request. `tick` is the first pause.
@@ -65,6 +67,7 @@ impl Backoff {
             // This request was sent before the first rejection was known.
             Some(_) => return,
         };
+
         let limit = match rejection {
             Rejection::Overloaded { limit } => Some(*limit),
             _ => None,

@@ -29,7 +29,12 @@ pub(crate) struct RequestDeduplicator {
 
 /// The sender, its process start, and the remaining hops. A forwarded request can legitimately
 /// arrive a second time with fewer hops, on its way to a newer leader.
-type RequestPath = (NodeId, u64, u8);
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct RequestPath {
+    origin: NodeId,
+    incarnation: u64,
+    hops: u8,
+}
 
 #[derive(Debug, Default)]
 struct AcceptedNumbers {
@@ -52,14 +57,20 @@ impl RequestDeduplicator {
     /// A request that is too old to be tracked counts as a duplicate. Its sender then times out and
     /// reports the outcome as unknown.
     pub(crate) fn accept(&mut self, request: &Request, term: u64) -> bool {
-        let path = (request.id.origin, request.id.incarnation, request.hops);
-        let known = self.paths.contains_key(&path);
-        if !known && self.limits.max_request_paths.is_full(self.paths.len()) {
+        let path = RequestPath {
+            origin: request.id.origin,
+            incarnation: request.id.incarnation,
+            hops: request.hops,
+        };
+        let is_known = self.paths.contains_key(&path);
+        if !is_known && self.limits.max_request_paths.is_full(self.paths.len()) {
             self.evict_least_recently_used();
         }
+
         self.uses += 1;
         let numbers = self.paths.entry(path).or_default();
-        (numbers.last_use, numbers.term) = (self.uses, term);
+        numbers.last_use = self.uses;
+        numbers.term = term;
         numbers.accept(request.id.number, &self.limits)
     }
 
@@ -82,17 +93,23 @@ impl RequestDeduplicator {
 
     fn evict_least_recently_used(&mut self) {
         let oldest = self.paths.iter().min_by_key(|(_, numbers)| numbers.last_use);
-        let oldest = oldest.map(|(&path, _)| path).expect("the map is full");
-        let term = self.paths.remove(&oldest).map_or(0, |numbers| numbers.term);
-        self.evicted_term = self.evicted_term.max(term);
+        let (&path, numbers) = oldest.expect("the map is full");
+        self.evicted_term = self.evicted_term.max(numbers.term);
+        self.paths.remove(&path);
     }
 }
 
 impl AcceptedNumbers {
+    /// Returns whether `number` is new, and marks it as accepted.
     fn accept(&mut self, number: u64, limits: &Limits) -> bool {
-        if number < self.first_tracked || !self.accepted.insert(number) {
+        if number < self.first_tracked {
             return false;
         }
+        let is_new = self.accepted.insert(number);
+        if !is_new {
+            return false;
+        }
+
         if limits.max_requests_out_of_order.is_exceeded(self.accepted.len() as u64)
             && let Some(oldest) = self.accepted.pop_first()
         {

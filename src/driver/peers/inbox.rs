@@ -26,7 +26,9 @@ impl Inbox for SharedNode {
             self.count(|counters| counters.misdirected += 1);
             return;
         }
-        if let Err(Rejected::Full(_)) = self.inbound.push(Inbound::Message(message)) {
+
+        let queued = self.inbound.push(Inbound::Message(message));
+        if let Err(Rejected::Full(_)) = queued {
             self.count(|counters| counters.overflowed += 1);
         }
     }
@@ -42,11 +44,14 @@ impl Inbox for SharedNode {
         let _ = self.inbound.push(Inbound::Gone(peer));
     }
 
+    /// Stores a snapshot of the leader, and passes it to the event loop, which installs it.
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {
         if !self.accepts_message(&head) {
             self.count(|counters| counters.misdirected += 1);
             return Err(StreamRejected::NotNeeded);
         }
+
+        // Only a snapshot beyond the commit index is of any use.
         let from = head.from;
         let MessageBody::Raft(message) = head.body else { return Err(StreamRejected::NotNeeded) };
         let Some(meta) = message.snapshot.clone() else { return Err(StreamRejected::NotNeeded) };
@@ -54,29 +59,38 @@ impl Inbox for SharedNode {
         if message.kind != RaftKind::Snapshot || !is_newer {
             return Err(StreamRejected::NotNeeded);
         }
+
         // The node may start from any stored snapshot, so this one is checked before it is stored.
         if !is_valid_snapshot(&message) {
             return Err(StreamRejected::Failed("the snapshot is invalid".to_owned()));
         }
+
+        // The permit excludes other snapshots until this one is installed and restored.
         let permit = self.reception.permit.try_lock_owned().ok_or(StreamRejected::Busy)?;
         self.receive_snapshot(from, &meta, message.snapshot_from, body).await?;
-        // There is only one at a time, and it would have to be sent again.
+
+        // Bypass the limit of the mailbox: there is only one snapshot at a time, and the leader
+        // would have to send a dropped one again.
         let reported = self.inbound.push_last(Inbound::Snapshot { from, message, permit });
         reported.map_err(|_| StreamRejected::Stopped)
     }
 
     fn accepts(&self, cluster: ClusterId, node: NodeId) -> Admission {
         let local = Self::local(self);
-        let uninitialized = cluster.is_nil() || local.cluster.is_nil();
-        if node == local.node || !uninitialized && cluster != local.cluster {
+        let both_initialized = !cluster.is_nil() && !local.cluster.is_nil();
+        let is_other_cluster = both_initialized && cluster != local.cluster;
+        if node == local.node || is_other_cluster {
             self.count(|counters| counters.misdirected += 1);
             return Admission::Rejected;
         }
-        match self.removal(node).filter(|_| !uninitialized) {
-            Some(_) if self.with_state(|it| it.withholds_removal(node)) => Admission::Accepted,
-            Some(removed) => Admission::Removed(removed),
-            None => Admission::Accepted,
+
+        if let Some(removed) = self.removal(node)
+            && both_initialized
+            && !self.with_state(|state| state.withholds_removal(node))
+        {
+            return Admission::Removed(removed);
         }
+        Admission::Accepted
     }
 
     fn is_name_of(&self, id: NodeId, name: &str) -> bool {
@@ -98,8 +112,8 @@ impl Inbox for SharedNode {
 }
 
 impl SharedNode {
-    /// Records a removal that this server finds in its own log. That of autopilot counts only when
-    /// a member reports it, because the log does not show whether a quorum knows of it.
+    /// Records a removal that this server finds in its own log. A removal by autopilot counts only
+    /// when a member reports it, because the log does not show whether a quorum knows of it.
     pub(in crate::driver) fn record_stored_removal(&self) {
         if let Some(removed) = self.removal(self.id()).filter(|removed| !removed.by_autopilot) {
             self.record_removal(removed);
@@ -126,6 +140,7 @@ impl SharedNode {
             }
             is_new
         });
+
         if is_new {
             self.record(EventKind::Removed(removed));
             // If the mailbox is full, the event loop runs soon anyway.
@@ -133,6 +148,7 @@ impl SharedNode {
         }
     }
 
+    /// Returns whether a message is meant for this server, and its sender may send it.
     fn accepts_message(&self, message: &Message) -> bool {
         let local = Self::local(self);
         let from_other_server = message.group == local.group && message.from != local.node;
@@ -140,21 +156,27 @@ impl SharedNode {
         if !from_other_server || !to_this_server {
             return false;
         }
-        // A server that does not know the cluster may only discover it and request to join it.
-        let route = match &message.body {
-            MessageBody::Request(request) if message.cluster.is_nil() => {
-                Some(request.body.properties().route)
-            }
-            _ => None,
-        };
-        let discovers = route == Some(Route::AnyToAny);
-        if local.cluster.is_nil() {
-            return discovers || matches!(message.body, MessageBody::Response(_));
+
+        // A sender that does not know the cluster may only discover it and request to join it.
+        if message.cluster.is_nil()
+            && let MessageBody::Request(request) = &message.body
+        {
+            return match request.body.properties().route {
+                Route::AnyToAny => true,
+                Route::AnyToLeader => !local.cluster.is_nil(),
+                Route::MemberToLeader => false,
+            };
         }
-        discovers
-            || message.cluster.is_nil() && is_introduction(&message.body)
-            || message.cluster == local.cluster
-            || route == Some(Route::AnyToLeader)
+
+        // Until this server belongs to a cluster, it otherwise accepts only responses.
+        if local.cluster.is_nil() {
+            return matches!(message.body, MessageBody::Response(_));
+        }
+
+        if message.cluster.is_nil() {
+            return is_introduction(&message.body);
+        }
+        message.cluster == local.cluster
     }
 }
 

@@ -23,10 +23,12 @@ use crate::core::Outgoing;
 use crate::transport::{MessageBody, RaftKind, Rejection, Reply, RequestId, Response};
 
 impl NodeContext {
+    /// Handles the transport's report that it could not reach `peer`.
     pub(super) fn handle_unreachable(&mut self, peer: NodeId) {
         self.network.peers.unreachable(peer.to_raft());
         self.core.observe().handle_attempt(peer.to_raft());
         self.core.handle_unreachable(peer.to_raft());
+
         let deadline = self.now + self.env.config.election_timeout;
         let leads = self.core.leader() == Some(peer.to_raft());
         self.requests.handle_unreachable(peer, deadline, leads);
@@ -37,8 +39,12 @@ impl NodeContext {
         if self.core.output().messages.is_empty() {
             return;
         }
+
         let mut messages = std::mem::take(&mut self.core.output().messages);
-        messages.drain(..).for_each(|outgoing| self.send(outgoing));
+        for outgoing in messages.drain(..) {
+            self.send(outgoing);
+        }
+
         // The next turn uses the same memory. A failure may have caused further messages.
         messages.append(&mut self.core.output().messages);
         self.core.output().messages = messages;
@@ -51,7 +57,9 @@ impl NodeContext {
         if let RaftKind::Heartbeat | RaftKind::PreVote | RaftKind::Vote = outgoing.message.kind {
             self.core.observe().handle_attempt(to);
         }
-        if !self.network.send(&peer, MessageBody::Raft(outgoing.message)) {
+
+        let is_sent = self.network.send(&peer, MessageBody::Raft(outgoing.message));
+        if !is_sent {
             self.core.handle_unreachable(to);
         }
     }
@@ -66,13 +74,17 @@ impl NodeContext {
     }
 
     pub(super) fn complete_all(&mut self, completions: impl IntoIterator<Item = Completion>) {
-        completions.into_iter().for_each(|completion| self.complete(completion));
+        for completion in completions {
+            self.complete(completion);
+        }
     }
 
+    /// Sends a result to a local caller, to a member, or to a server that wants to join.
     pub(super) fn respond<T: IntoReply>(&mut self, responder: Responder<T>, result: T) {
         let Responder::Remote(requester) = responder else {
             return responder.respond_locally(result);
         };
+
         let Requester { id, joiner_address } = *requester;
         match joiner_address {
             Some(address) => {

@@ -57,7 +57,8 @@ impl Network {
         let peer = Peer { id: accepted.then_some(id.origin), address };
         let mut message = self.envelope(peer.id, MessageBody::Response(Response { id, result }));
         if !accepted {
-            (message.cluster, message.from_address) = (ClusterId::NIL, "".into());
+            message.cluster = ClusterId::NIL;
+            message.from_address = "".into();
         }
         self.send_message(&peer, message);
     }
@@ -70,11 +71,12 @@ impl Network {
         from: NodeId,
         address: &Arc<str>,
     ) -> bool {
-        let known = self.peers.note_sender(membership, from, address);
-        if known {
-            (self.silent_ticks, self.has_contact) = (0, true);
+        let is_unambiguous = self.peers.note_sender(membership, from, address);
+        if is_unambiguous {
+            self.silent_ticks = 0;
+            self.has_contact = true;
         }
-        known
+        is_unambiguous
     }
 
     /// Returns whether a message of another server has arrived since the last call.
@@ -110,18 +112,21 @@ impl Network {
         &self.transport
     }
 
+    /// Passes a message to the transport. Records a failure, and returns `false` then.
     fn send_message(&mut self, peer: &Peer, message: Message) -> bool {
-        let sent = self.transport.send(peer, message);
-        if let Err(error) = &sent {
-            tracing::debug!(peer = %peer.address, %error, "message dropped");
-            if let (TransportError::Unreachable { .. }, Some(id)) = (error, peer.id) {
-                self.peers.unreachable(id.to_raft());
-                if !self.failed.contains(&id.to_raft()) {
-                    self.failed.push(id.to_raft());
-                }
+        let Err(error) = self.transport.send(peer, message) else { return true };
+        tracing::debug!(peer = %peer.address, %error, "message dropped");
+
+        if let TransportError::Unreachable { .. } = error
+            && let Some(id) = peer.id
+        {
+            let raft_id = id.to_raft();
+            self.peers.unreachable(raft_id);
+            if !self.failed.contains(&raft_id) {
+                self.failed.push(raft_id);
             }
-            self.shared.count(|counters| counters.send_failures += 1);
         }
-        sent.is_ok()
+        self.shared.count(|counters| counters.send_failures += 1);
+        false
     }
 }

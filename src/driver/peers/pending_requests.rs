@@ -113,8 +113,11 @@ impl PendingRequests {
     /// Waits for responses of `peer` only until `deadline`. They may have been lost with the
     /// connection.
     pub(crate) fn handle_unreachable(&mut self, peer: NodeId, deadline: Instant, leads: bool) {
-        let requests = self.pending.values_mut().filter(|request| request.to == Some(peer));
-        requests.for_each(|request| request.deadline = request.deadline.min(deadline));
+        for request in self.pending.values_mut() {
+            if request.to == Some(peer) {
+                request.deadline = request.deadline.min(deadline);
+            }
+        }
         if leads {
             self.reset_budget();
         }
@@ -122,8 +125,9 @@ impl PendingRequests {
 
     /// Waits for responses of the old leader only until `deadline`.
     pub(crate) fn handle_leader_change(&mut self, deadline: Instant) {
-        let requests = self.pending.values_mut();
-        requests.for_each(|request| request.deadline = request.deadline.min(deadline));
+        for request in self.pending.values_mut() {
+            request.deadline = request.deadline.min(deadline);
+        }
         self.reset_budget();
         self.backoff = Backoff::default();
     }
@@ -170,14 +174,16 @@ impl PendingRequests {
     /// Returns the limit that the leader has reached, if it is overloaded. This is also the case if
     /// earlier commands are still pending there.
     pub(crate) fn leader_limit(&self) -> Option<usize> {
-        let has_pending = self.budget.is_used();
-        self.backoff.overloaded().or_else(|| has_pending.then_some(self.max_command_bytes))
+        if let Some(limit) = self.backoff.overloaded() {
+            return Some(limit);
+        }
+        self.budget.is_used().then_some(self.max_command_bytes)
     }
 
     fn take_if(&mut self, filter: impl Fn(&PendingRequest) -> bool) -> Vec<RequestKind> {
-        let taken = self.pending.iter().filter(|(_, request)| filter(request));
-        let taken: Vec<u64> = taken.map(|(&number, _)| number).collect();
-        taken.into_iter().filter_map(|number| self.take(number)).collect()
+        let matching = self.pending.iter().filter(|(_, request)| filter(request));
+        let numbers: Vec<u64> = matching.map(|(&number, _)| number).collect();
+        numbers.into_iter().filter_map(|number| self.take(number)).collect()
     }
 
     /// Starts with an unused budget. The pending commands were sent to another leader, or were lost
@@ -190,10 +196,13 @@ impl PendingRequests {
 /// Returns whether the callers repeat these entries after an unknown outcome, because a second
 /// copy has no effect.
 fn is_repeatable(bundle: &Bundle) -> bool {
-    let registers = |entry: &Bytes| {
-        let entry = InternalEntry::decode(entry.clone());
-        matches!(entry, Some(InternalEntry::RegisterSession { .. }))
-    };
     let kind = bundle.kind();
-    kind.has_command_id() || kind == EntryKind::System && bundle.commands.iter().all(registers)
+    if kind.has_command_id() {
+        return true;
+    }
+    kind == EntryKind::System && bundle.commands.iter().all(registers_session)
+}
+
+fn registers_session(entry: &Bytes) -> bool {
+    matches!(InternalEntry::decode(entry.clone()), Some(InternalEntry::RegisterSession { .. }))
 }

@@ -22,13 +22,14 @@ impl NodeContext {
         if !silent || self.core.is_leader() || self.shared.check_member().is_err() {
             return false;
         }
+
         self.network.silent_ticks = 0;
         self.send_probes(MessageBody::Probe(Bytes::new()), |_| true);
         true
     }
 
-    /// Informs the leader, which informs the other voters. Otherwise, this server is removed
-    /// earlier if it does not return.
+    /// Tells the leader that this server shuts down, and the leader tells the other voters. Without
+    /// this announcement, a server that does not return is removed earlier.
     pub(crate) async fn announce_shutdown(&mut self) {
         if let Some(leader) = self.network.leader(&self.core) {
             self.network.send(&leader, ShutdownMessage::Own.into());
@@ -50,9 +51,8 @@ impl NodeContext {
 
     /// Tells the other voters that this server has no leader, if the core requests it.
     pub(crate) fn announce_vacancy(&mut self) {
-        if let Some(announcement) = self.core.output().vacancy.take()
-            && self.shared.check_member().is_ok()
-        {
+        let Some(announcement) = self.core.output().vacancy.take() else { return };
+        if self.shared.check_member().is_ok() {
             self.send_to_voters(FailoverMessage::Vacancy { announcement });
         }
     }
@@ -60,6 +60,7 @@ impl NodeContext {
     pub(crate) fn handle_failover_message(&mut self, from: NodeId, message: &FailoverMessage) {
         let FailoverMessage::Vacancy { announcement } = *message;
         self.core.handle_vacancy(from.to_raft(), announcement);
+
         // This server needs its own evidence, which some transports find only when they send.
         if let Some(leader) = self.network.leader(&self.core) {
             self.network.send(&leader, MessageBody::Probe(Bytes::new()));
@@ -72,9 +73,12 @@ impl NodeContext {
         probe: impl Into<MessageBody>,
         is_receiver: impl Fn(&Member) -> bool,
     ) {
-        let (body, membership) = (probe.into(), self.core.membership());
-        let others = membership.members().filter(|member| member.id != self.env.id);
-        for member in others.filter(|member| is_receiver(member)) {
+        let body = probe.into();
+        let membership = self.core.membership();
+        for member in membership.members() {
+            if member.id == self.env.id || !is_receiver(member) {
+                continue;
+            }
             if let Some(peer) = self.network.peers.find(membership, member.id.to_raft()) {
                 self.network.send(&peer, body.clone());
             }
@@ -103,16 +107,25 @@ impl NodeContext {
         if self.core.membership().member(from).is_none() {
             return;
         }
-        let (number, query) = match message {
-            QueryMessage::Query { number, content } => (number, content),
-            QueryMessage::Response { number, content } => {
-                return self.shared.queries.add_response(number, from, content);
+
+        match message {
+            QueryMessage::Query { number, content } => {
+                self.respond_to_query(from, number, &content);
             }
-        };
+            QueryMessage::Response { number, content } => {
+                self.shared.queries.add_response(number, from, content);
+            }
+        }
+    }
+
+    fn respond_to_query(&mut self, from: NodeId, number: u64, query: &[u8]) {
         let Some(companion) = &self.shared.companion else { return };
+
         // A panic of the application must not end the event loop.
-        let response = catch_unwind(AssertUnwindSafe(|| companion.respond(&query))).ok().flatten();
-        if let Some(content) = response.filter(|content| content.len() <= MAX_QUERY_BYTES) {
+        let response = catch_unwind(AssertUnwindSafe(|| companion.respond(query)));
+        if let Ok(Some(content)) = response
+            && content.len() <= MAX_QUERY_BYTES
+        {
             self.send_probe(from, QueryMessage::Response { number, content });
         }
     }

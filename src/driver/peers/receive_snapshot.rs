@@ -26,27 +26,46 @@ impl SharedNode {
     ) -> Result<(), StreamRejected> {
         let earlier = self.reception.take().filter(|part| part.meta == *meta);
         let part = match earlier {
+            // The sender has compared the part of an interrupted transfer, and resumes after it.
             Some(part) if from.is_some_and(|from| part.is_offered_to(sender, from)) => part,
+            // The sender does not know of that part yet.
             Some(part) if from.is_none() && part.bytes > 0 && part.offers() < MAX_OFFERS => {
-                let digest = part.hash.clone().finalize().into();
-                let received = ReceivedPart { bytes: part.bytes, digest };
-                let offered = Some((sender, part.offers() + 1));
-                self.keep(ReceivedSnapshot { offered, ..part });
+                let received = self.offer_part(sender, part);
                 return Err(StreamRejected::Partial(received));
             }
             _ if from.is_some_and(|from| from > 0) => {
                 return Err(StreamRejected::Failed("the beginning is missing".to_owned()));
             }
-            _ => {
-                let snapshots = self.snapshots().ok_or(StreamRejected::Stopped)?;
-                let sink = snapshots.create(meta.clone()).await.map_err(|error| failed(&error))?;
-                let (meta, hash) = (meta.clone(), Sha256::new());
-                ReceivedSnapshot { meta, sink, bytes: 0, hash, offered: None }
-            }
+            _ => self.create_part(meta).await?,
         };
-        let part = Receiving { shared: self, part: Some(part) }.copy(body).await?;
-        part.sink.commit().await.map_err(|error| failed(&error))?;
+
+        let receiving = Receiving { shared: self, part: Some(part) };
+        let snapshot = receiving.copy(body).await?;
+        snapshot.sink.commit().await.map_err(|error| failed(&error))?;
         Ok(())
+    }
+
+    /// Keeps `part` for the next attempt of `sender`, and returns its length and digest.
+    fn offer_part(&self, sender: NodeId, part: ReceivedSnapshot) -> ReceivedPart {
+        let digest = part.hash.clone().finalize().into();
+        let received = ReceivedPart { bytes: part.bytes, digest };
+
+        let offered = Some((sender, part.offers() + 1));
+        self.keep(ReceivedSnapshot { offered, ..part });
+        received
+    }
+
+    /// Begins a new, empty snapshot in the store.
+    async fn create_part(&self, meta: &SnapshotMeta) -> Result<ReceivedSnapshot, StreamRejected> {
+        let store = self.snapshots().ok_or(StreamRejected::Stopped)?;
+        let sink = store.create(meta.clone()).await.map_err(|error| failed(&error))?;
+        Ok(ReceivedSnapshot {
+            meta: meta.clone(),
+            sink,
+            bytes: 0,
+            hash: Sha256::new(),
+            offered: None,
+        })
     }
 
     /// Keeps the received part, unless the node has stopped.
@@ -78,18 +97,23 @@ impl Receiving<'_> {
         let limit = &self.shared.limits.max_stream_chunk_bytes;
         let mut chunk = vec![0; limit.max()];
         loop {
-            // After a failure here, the part is kept.
+            // If the read fails or is cancelled, `drop` keeps the part for the next transfer.
             let read = body.read(&mut chunk).await.map_err(|error| failed(&error))?;
             limit.count_if(read == chunk.len());
+
+            // Take the part out, so that a wrong length or an incomplete write discards it.
             let mut part = self.part.take().expect("it is taken only during a write");
-            let (total, size_bytes) = (part.bytes + read as u64, part.meta.size_bytes);
-            if total > size_bytes || read == 0 && total < size_bytes {
+            let total = part.bytes + read as u64;
+            let size_bytes = part.meta.size_bytes;
+            let has_ended = read == 0;
+            if total > size_bytes || (has_ended && total < size_bytes) {
                 let reason = format!("snapshot is {total} bytes long, expected {size_bytes}");
                 return Err(StreamRejected::Failed(reason));
             }
-            if read == 0 {
+            if has_ended {
                 return Ok(part);
             }
+
             part.sink.write_all(&chunk[..read]).await.map_err(|error| failed(&error))?;
             part.hash.update(&chunk[..read]);
             part.bytes = total;

@@ -60,7 +60,9 @@ pub(crate) fn transfer_result(reply: Result<Reply, Rejection>) -> TransferResult
 
 pub(crate) fn encode_progress(progress: &[Progress]) -> Bytes {
     let mut out = Encoder::default();
-    progress.iter().for_each(|peer| peer.write(&mut out));
+    for peer in progress {
+        peer.write(&mut out);
+    }
     out.into_bytes()
 }
 

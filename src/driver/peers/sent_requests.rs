@@ -20,13 +20,19 @@ impl NodeContext {
         if !body.properties().is_known_in(self.core.membership().version()) {
             return Err(kind);
         }
+
         let request = self.new_request(body, deadline);
-        if !self.requests.has_room_for(&kind)
-            || !self.network.send(peer, MessageBody::Request(request))
-        {
+        if !self.requests.has_room_for(&kind) {
             self.requests.pause();
             return Err(kind);
         }
+
+        let is_sent = self.network.send(peer, MessageBody::Request(request));
+        if !is_sent {
+            self.requests.pause();
+            return Err(kind);
+        }
+
         self.requests.sent(peer.id, self.core.term(), deadline, kind);
         Ok(())
     }
@@ -51,11 +57,11 @@ impl NodeContext {
         kind: RequestKind,
         deadline: Instant,
     ) {
-        let not_sent = match self.network.leader(&self.core) {
-            Some(leader) => self.send_request(&leader, body, kind, deadline).err(),
-            None => Some(kind),
+        let sent = match self.network.leader(&self.core) {
+            Some(leader) => self.send_request(&leader, body, kind, deadline),
+            None => Err(kind),
         };
-        if let Some(kind) = not_sent {
+        if let Err(kind) = sent {
             kind.respond(Err(Rejection::NotLeader));
         }
     }
@@ -64,11 +70,14 @@ impl NodeContext {
     pub(crate) fn new_request(&mut self, mut body: RequestBody, deadline: Instant) -> Request {
         let number = self.requests.next_number();
         let id = RequestId { origin: self.env.id, incarnation: self.env.incarnation, number };
+
+        // The proof for the join policy depends on the id, so it can only be added now.
         if let RequestBody::Discover { sender: member, proof }
         | RequestBody::Join { member, proof } = &mut body
         {
             *proof = self.env.config.join_policy.prove(self.env.group, id, member);
         }
+
         let timeout = deadline.saturating_duration_since(self.now);
         Request {
             id,
@@ -86,7 +95,7 @@ impl RequestKind {
     pub(crate) fn respond(self, result: Result<Reply, Rejection>) {
         match self {
             Self::Call(ResponseHandler(handle)) => handle(result),
-            // Their features repeat them.
+            // The components that send these requests retry them.
             Self::Discover { .. } | Self::FirstCommit | Self::Join | Self::ReadIndex(_) => {}
             Self::Propose { bundle, .. } => bundle.fail(&ProposeError::Unknown),
         }
