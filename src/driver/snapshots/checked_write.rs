@@ -30,13 +30,17 @@ pub(crate) async fn write_checked(
         let written = call_application(state.write_to(sink)).await;
         return written.map_err(|error| Chain(&*error).to_string());
     };
-    let (copies, bytes) = mpsc::channel(MAX_CHUNKS);
+
+    // The decoder reads a copy of each chunk while the state machine writes.
+    let (copies, received) = mpsc::channel(MAX_CHUNKS);
     let write = async move {
         let mut tee = Tee { sink, copies: Some(copies) };
         let written = call_application(state.write_to(&mut tee)).await;
         written.map_err(|error| Chain(&*error).to_string())
     };
-    try_join(write, check(&*decoder, Box::pin(bytes.into_async_read()))).await.map(|_| ())
+    let decode = check(&*decoder, Box::pin(received.into_async_read()));
+    try_join(write, decode).await?;
+    Ok(())
 }
 
 /// Returns the reason if `decoder` does not accept this state.
@@ -58,11 +62,13 @@ impl AsyncWrite for Tee<'_> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        // Wait until the decoder has room for another chunk.
         if let Some(copies) = &mut self.copies
             && ready!(copies.poll_ready(cx)).is_err()
         {
             self.copies = None;
         }
+
         let written = ready!(Pin::new(&mut *self.sink).poll_write(cx, bytes))?;
         if let Some(copies) = &mut self.copies {
             // There is space. If the decoder has stopped since, the next call notices it.

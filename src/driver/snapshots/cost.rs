@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::observed_bytes::ObservedBytes;
 use crate::config::{Config, DEFAULT_SNAPSHOT_ENTRIES};
 use crate::driver::messages::Cost;
 
@@ -17,8 +18,8 @@ pub(super) struct Costs {
     log: Cost,
     /// The part of `log` that the pending snapshot contains.
     captured: Cost,
-    /// The size of the commands at the last turn, and since when it is the same.
-    unchanged: Option<(u64, Instant)>,
+    /// The size of the commands at the last turn, and when that size last changed.
+    observed_log: Option<ObservedBytes>,
     /// Whether the next snapshot is due because commands have paused.
     has_paused: bool,
     /// The number of such snapshots in a row that have found no smaller state.
@@ -34,33 +35,49 @@ impl Costs {
         self.captured = self.log;
     }
 
+    /// Records a new snapshot, which has the cost `new_state`.
     pub(super) fn taken(&mut self, old_state: Cost, new_state: Cost) {
-        self.log.subtract(std::mem::take(&mut self.captured));
+        let captured = std::mem::take(&mut self.captured);
+        self.log.subtract(captured);
+
         let has_shrunk = new_state.bytes < old_state.bytes / 4 * 3;
-        let futile = self.futile_pauses + u32::from(std::mem::take(&mut self.has_paused));
-        self.futile_pauses = if has_shrunk { 0 } else { futile.min(u64::BITS - 1) };
+        if has_shrunk {
+            self.futile_pauses = 0;
+        } else if self.has_paused {
+            self.futile_pauses = (self.futile_pauses + 1).min(MAX_FUTILE_PAUSES);
+        }
+        self.has_paused = false;
     }
 
     /// Returns whether a postponed snapshot should be taken although its log is cheap. Only a
     /// snapshot shows the size of the state, so deleted data would otherwise stay on the disk until
-    /// the log is as large. `behind` commands have followed the last one, which has this `age`.
+    /// the log is as large. `new_commands` have followed the last snapshot, which has this `age`.
     pub(super) fn may_have_shrunk(
         &mut self,
-        behind: u64,
+        new_commands: u64,
         state: Cost,
         age: Duration,
         now: Instant,
         config: &Config,
     ) -> bool {
-        let min = config.limits.max_commands_after_snapshot.max() as u64;
-        if behind < min || config.snapshot_after_entries != DEFAULT_SNAPSHOT_ENTRIES {
+        let min_commands = config.limits.max_commands_after_snapshot.max() as u64;
+        if new_commands < min_commands || config.snapshot_after_entries != DEFAULT_SNAPSHOT_ENTRIES
+        {
             return false;
         }
-        self.unchanged.take_if(|(bytes, _)| *bytes != self.log.bytes);
-        let (_, since) = *self.unchanged.get_or_insert((self.log.bytes, now));
-        // Bursts of commands would otherwise cause one snapshot each.
-        self.has_paused = now >= since + MIN_PAUSE && behind >> self.futile_pauses >= min;
-        self.has_paused || age >= MIN_AGE.max(state.time.saturating_mul(AGE_FACTOR))
+
+        let log = self.observed_log.get_or_insert_with(|| ObservedBytes::new(self.log.bytes, now));
+        log.update(self.log.bytes, now);
+        let is_idle = now >= log.changed_at() + MIN_PAUSE;
+
+        // Each futile snapshot doubles the required number of commands. Without this backoff, each
+        // burst of commands would cause a snapshot.
+        self.has_paused = is_idle && (new_commands >> self.futile_pauses) >= min_commands;
+        if self.has_paused {
+            return true;
+        }
+
+        age >= MIN_AGE.max(state.time.saturating_mul(AGE_FACTOR))
     }
 
     /// Returns whether the log is still so cheap that a snapshot should wait. `state` is the
@@ -73,20 +90,31 @@ impl Costs {
         log_bytes: u64,
         config: &Config,
     ) -> bool {
-        let older = config.snapshots_to_keep as u64 - 1;
         // The stored responses of sessions take megabytes even beside an empty state. They have a
         // limit, and need no encoding, so they do not make a state large.
-        config.limits.max_small_state_bytes.is_exceeded(state.bytes)
-            // If all commands add data, the next snapshot has twice their size.
-            && self.log.bytes < snapshot_bytes
-            && self.log.time <= state.time.saturating_mul(REPLAY_FACTOR)
-            // The other half is for the commands that arrive until the snapshot is complete.
-            && log_bytes < config.max_log_bytes / 2
-            // An older snapshot is useless without all entries after it.
-            && log_bytes.saturating_mul(older) <= config.max_trailing_bytes / 2
+        let is_state_large = config.limits.max_small_state_bytes.is_exceeded(state.bytes);
+        if !is_state_large {
+            return false;
+        }
+
+        // If all commands add data, the next snapshot has twice their size.
+        let is_smaller = self.log.bytes < snapshot_bytes;
+        let replays_quickly = self.log.time <= state.time.saturating_mul(REPLAY_FACTOR);
+
+        // Half of the limit is left for the commands that arrive until the snapshot is complete.
+        let fits_log_limit = log_bytes < config.max_log_bytes / 2;
+
+        // An older snapshot is useless without all entries after it.
+        let older_snapshots = config.snapshots_to_keep as u64 - 1;
+        let trailing_bytes = log_bytes.saturating_mul(older_snapshots);
+        let fits_trailing_limit = trailing_bytes <= config.max_trailing_bytes / 2;
+
+        is_smaller && replays_quickly && fits_log_limit && fits_trailing_limit
     }
 }
 
+/// The largest valid shift of a `u64`.
+const MAX_FUTILE_PAUSES: u32 = u64::BITS - 1;
 /// How many times as long as its snapshot the log may take to apply.
 const REPLAY_FACTOR: u32 = 2;
 /// The documentation of `Config::snapshot_after_entries` states these three numbers.

@@ -38,10 +38,8 @@ impl Database {
 
     /// Lets the core remove old entries. The log stays much longer than with snapshot files,
     /// because a follower that needs a removed entry must receive the whole database.
-    pub(super) fn compact_log(
-        node: &mut NodeContext,
-        TakenSnapshot { meta, oldest, .. }: TakenSnapshot,
-    ) {
+    pub(super) fn compact_log(node: &mut NodeContext, taken: TakenSnapshot) {
+        let TakenSnapshot { meta, oldest, .. } = taken;
         node.core.handle_checkpoint_taken(meta, oldest.index, node.env.config.max_log_bytes);
     }
 
@@ -60,6 +58,7 @@ impl Database {
         node.core.snapshot().is_some_and(|newest| self.newest_checkpoint == Some(newest.log_id))
     }
 
+    /// Returns the size of the stored copy, while checkpoints are about to replace it.
     pub(super) fn copy_bytes(&self, node: &NodeContext) -> Option<u64> {
         let has_copy = self.checkpoints_due > 0 && self.copy_bytes > 0;
         (has_copy && takes_checkpoints(node)).then_some(self.copy_bytes)
@@ -73,6 +72,7 @@ impl Database {
         let is_log_long = self.is_at_checkpoint(node)
             && max_bytes > 0
             && node.core.bytes_since_snapshot() >= max_bytes;
+
         if is_log_long && takes_checkpoints(node) {
             SnapshotNeed::Requested
         } else if self.checkpoints_due > 0 && takes_checkpoints(node) {
@@ -85,9 +85,12 @@ impl Database {
     /// Returns the size of the log up to which the next file waits for a transfer, or `None` if the
     /// transfer reads no file.
     pub(super) fn max_log_during_transfer(&self, node: &NodeContext) -> Option<u64> {
+        if self.is_at_checkpoint(node) {
+            return None;
+        }
+
         let config = &node.env.config;
         match self.newest_checkpoint {
-            _ if self.is_at_checkpoint(node) => None,
             Some(_) => Some(config.max_trailing_bytes),
             // Two cheap checkpoints would delete the copy while a follower is reading it.
             None => Some(config.max_trailing_bytes.max(config.max_log_bytes)),

@@ -44,11 +44,18 @@ impl Snapshots {
         position: impl FnOnce(&NodeContext) -> Option<LogId>,
     ) -> Option<ApplyTask> {
         self.export_file(node);
-        if self.live.is_full(node.now) && !self.exports.skip_transfers() {
-            return None;
+
+        // While no further transfer may read the database, other requests go first.
+        if self.live.is_full(node.now) {
+            let has_other_request = self.exports.skip_transfers();
+            if !has_other_request {
+                return None;
+            }
         }
+
         let copies = self.exports.next_copies()?;
-        let meta = self.schedule.start_export(node, position(node)?)?;
+        let log_id = position(node)?;
+        let meta = self.schedule.start_export(node, log_id)?;
         self.exports.capture_started();
         Some(ApplyTask::Export(meta, copies))
     }
@@ -57,17 +64,21 @@ impl Snapshots {
     pub(in crate::driver) fn exported(&mut self, node: &mut NodeContext, captures: Captures) {
         self.schedule.end_capture();
         self.snapshots_succeed(node);
+
         match self.exports.take_captured() {
             Some(Request::Backup { responder, .. }) => {
                 responder.respond_locally(Ok(Export::Live(captures)));
             }
             Some(Request::Transfer { to }) => {
                 let Captures { meta, mut readers } = captures;
-                let Some(reader) = readers.pop().filter(|_| has_member(&meta, to)) else {
-                    return node.core.handle_snapshot_sent(to, false);
-                };
-                self.live.add(node, to, meta, reader);
-                self.send_database(node, to);
+                if let Some(reader) = readers.pop()
+                    && has_member(&meta, to)
+                {
+                    self.live.add(node, to, meta, reader);
+                    self.send_database(node, to);
+                } else {
+                    node.core.handle_snapshot_sent(to, false);
+                }
             }
             // The upload has ended before the file was written.
             Some(Request::File) | None => {}
@@ -80,6 +91,7 @@ impl Snapshots {
             return;
         }
         let Some(meta) = node.core.snapshot().cloned() else { return };
+
         for request in self.exports.take_all() {
             match request {
                 Request::Backup { responder, .. } => {
@@ -108,12 +120,13 @@ impl Snapshots {
     ) {
         for (to, meta) in sends {
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
-            if !self.source.has_state_in_file(node) || node.core.snapshot() != Some(&meta) {
-                self.send_database(node, to);
-                self.export_file(node);
-            } else {
+            let has_state = self.source.has_state_in_file(node);
+            if has_state && node.core.snapshot() == Some(&meta) {
                 let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
                 self.start_transfer(node, to, meta, body);
+            } else {
+                self.send_database(node, to);
+                self.export_file(node);
             }
         }
     }
@@ -126,6 +139,7 @@ impl Snapshots {
         }
     }
 
+    /// Spawns the job that streams a snapshot to the follower `to`.
     fn start_transfer(
         &mut self,
         node: &mut NodeContext,
@@ -133,11 +147,18 @@ impl Snapshots {
         meta: SnapshotMeta,
         body: TransferBody,
     ) {
-        let peer = node.network.peers.find(node.core.membership(), to);
-        if peer.is_none() || matches!(body, TransferBody::Stored(_)) {
+        let Some(peer) = node.network.peers.find(node.core.membership(), to) else {
+            self.live.cancel(to);
+            node.core.handle_snapshot_sent(to, false);
+            return;
+        };
+
+        // A snapshot file supersedes any state that was captured for this follower.
+        if matches!(body, TransferBody::Stored(_)) {
             self.live.cancel(to);
         }
-        let Some(peer) = peer else { return node.core.handle_snapshot_sent(to, false) };
+
+        // The stream begins with a Raft message that describes the snapshot.
         let raft = RaftMessage {
             kind: RaftKind::Snapshot,
             term: node.core.term(),
@@ -145,16 +166,19 @@ impl Snapshots {
             ..RaftMessage::default()
         };
         let head = node.network.envelope(peer.id, MessageBody::Raft(raft));
+
         let transport = Arc::clone(node.network.transport());
         let runtime = Arc::clone(&node.env.runtime);
         let transfer = self.transfers.start(to, &meta, runtime, node.now);
         let number = transfer.number;
         let sending = send_snapshot(body, transport, transfer, meta, peer, head);
         spawn_job(&*node.env.runtime, &node.shared, async move {
-            JobDone::SnapshotSent { peer: to, number, arrived: sending.await }
+            let arrived = sending.await;
+            JobDone::SnapshotSent { peer: to, number, arrived }
         });
     }
 
+    /// Handles the end of the transfer `number` to `peer`.
     pub(in crate::driver) fn sent(
         &mut self,
         node: &mut NodeContext,
@@ -163,28 +187,41 @@ impl Snapshots {
         arrived: bool,
     ) {
         let read_failure = self.transfers.read_failure(peer);
-        if self.transfers.end(peer, number, arrived, node.now) {
-            node.core.handle_snapshot_sent(peer, arrived);
-            let is_live = self.live.contains(peer);
-            self.live.attempt_ended(node, peer, arrived);
-            match read_failure {
-                Some((at, reason)) if is_live => {
-                    let reason = format!("the state at {at} cannot be read: {reason}");
-                    self.schedule.store_failed(node.now);
-                    node.shared.count_snapshot_failure();
-                    node.shared.record(EventKind::SnapshotFailed { reason });
-                }
-                Some((at, reason)) => self.snapshot_unreadable(node, at, &reason),
-                None if arrived => self.schedule.was_readable(),
-                None => {}
-            }
+        let is_current = self.transfers.end(peer, number, arrived, node.now);
+        if !is_current {
+            return;
         }
+
+        node.core.handle_snapshot_sent(peer, arrived);
+        let is_live = self.live.contains(peer);
+        self.live.attempt_ended(node, peer, arrived);
+
+        // The transfer may also have shown whether the database or the file is readable.
+        match read_failure {
+            Some((log_id, reason)) if is_live => self.database_unreadable(node, log_id, &reason),
+            Some((log_id, reason)) => self.snapshot_unreadable(node, log_id, &reason),
+            None if arrived => self.schedule.was_readable(),
+            None => {}
+        }
+    }
+
+    /// Reports a captured state that cannot be read, and delays the next capture.
+    fn database_unreadable(&mut self, node: &NodeContext, at: LogId, reason: &str) {
+        let reason = format!("the state at {at} cannot be read: {reason}");
+        self.schedule.store_failed(node.now);
+        node.shared.count_snapshot_failure();
+        node.shared.record(EventKind::SnapshotFailed { reason });
     }
 
     /// Replaces the newest snapshot if it cannot be read. Each transfer would fail in the same way.
     fn snapshot_unreadable(&mut self, node: &NodeContext, at: LogId, reason: &str) {
         let is_newest = node.core.snapshot().is_some_and(|newest| newest.log_id == at);
-        if is_newest && self.schedule.replace_unreadable(node.now) {
+        if !is_newest {
+            return;
+        }
+
+        let is_newly_scheduled = self.schedule.replace_unreadable(node.now);
+        if is_newly_scheduled {
             let reason = format!("the snapshot {at} cannot be read, and is replaced: {reason}");
             node.shared.count_snapshot_failure();
             node.shared.record(EventKind::SnapshotFailed { reason });

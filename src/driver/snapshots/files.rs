@@ -11,10 +11,9 @@ pub(super) struct Files {
 
 impl Files {
     /// Lets the core remove the entries that a new snapshot has made unnecessary.
-    pub(super) fn compact_log(
-        node: &mut NodeContext,
-        TakenSnapshot { meta, oldest, .. }: TakenSnapshot,
-    ) {
+    pub(super) fn compact_log(node: &mut NodeContext, taken: TakenSnapshot) {
+        let TakenSnapshot { meta, oldest, .. } = taken;
+
         // If the newer files are corrupt, the node starts from the oldest one, and then needs all
         // entries after it.
         let since_oldest = node.core.commands_between(oldest.index, meta.log_id.index);

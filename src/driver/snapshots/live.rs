@@ -38,14 +38,18 @@ pub(super) fn read_captured(
         let mut sink = Inspect(write);
         sink.write_all(&head).await.map_err(|error| error.to_string())?;
         write_checked(state, &mut sink, decoder).await?;
+
         match size - lock(&shared).total {
             0 => Ok(()),
             missing => Err(format!("the state is {missing} bytes shorter than its `size`")),
         }
     };
-    Box::pin(ChunkStream { writing: Some(Box::pin(writing)), written, size }.into_async_read())
+
+    let chunks = ChunkStream { writing: Some(Box::pin(writing)), written, size };
+    Box::pin(chunks.into_async_read())
 }
 
+/// Drives the write of a snapshot, and yields the written bytes in chunks.
 struct ChunkStream {
     /// The future in which the state machine writes the snapshot. `None` once it has finished.
     writing: Option<BoxFuture<'static, Result<(), String>>>,
@@ -60,17 +64,20 @@ struct WriteBuffer {
 }
 
 impl WriteBuffer {
+    /// Appends as many bytes as fit in the chunk. `size` is the size of the whole snapshot.
     fn add(&mut self, cx: &Context<'_>, bytes: &[u8], size: u64) -> Poll<io::Result<usize>> {
         // The size was announced in advance, so the receiver would get a truncated state.
         if self.total + bytes.len() as u64 > size {
             return Poll::Ready(Err(io::Error::other("the state is longer than its `size`")));
         }
+
         let len = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         if len == 0 && !bytes.is_empty() {
             // The chunk is full. Yield, so that `poll_next` hands it out before the next write.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         self.chunk.extend_from_slice(&bytes[..len]);
         self.total += len as u64;
         Poll::Ready(Ok(len))
@@ -86,13 +93,16 @@ impl Stream for ChunkStream {
             self.writing = None;
             result.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
         }
+
         let mut written = lock(&self.written);
         // Hold back the last chunk until the state machine has returned success. A reader that
         // knows the size stops at the last byte, and would accept a snapshot that fails afterwards.
         if self.writing.is_some() && (written.chunk.is_empty() || written.total == self.size) {
             return Poll::Pending;
         }
-        Poll::Ready(Some(Ok(std::mem::take(&mut written.chunk).freeze())))
+
+        let chunk = std::mem::take(&mut written.chunk);
+        Poll::Ready(Some(Ok(chunk.freeze())))
     }
 }
 
@@ -122,15 +132,14 @@ struct ResendBuffer {
 
 impl LiveState {
     pub(super) fn new(unread: ByteReader, limits: Arc<Limits>) -> Self {
-        let (chunks, hash, waker) = Default::default();
         let buffer = ResendBuffer {
             unread,
-            chunks,
+            chunks: VecDeque::new(),
             start: 0,
             end: 0,
-            hash,
+            hash: Sha256::new(),
             current_reader: 0,
-            waker,
+            waker: AtomicWaker::new(),
             cannot_resume: false,
             limits,
         };
@@ -163,8 +172,12 @@ impl LiveSource {
         let mut buffer = lock(&buffer);
         buffer.current_reader += 1;
         buffer.waker.wake();
+
+        if !(buffer.start..=buffer.end).contains(&from) {
+            return None;
+        }
         let reader = LiveReader { source: self.clone(), id: buffer.current_reader, offset: from };
-        (buffer.start..=buffer.end).contains(&from).then(|| Box::pin(reader) as ByteReader)
+        Some(Box::pin(reader))
     }
 
     /// Returns whether a transfer can resume after `part`, the prefix that the receiver already
@@ -172,6 +185,8 @@ impl LiveSource {
     pub(super) fn begins_with(&self, part: ReceivedPart) -> bool {
         let Some(buffer) = self.0.upgrade() else { return false };
         let buffer = lock(&buffer);
+
+        // Hash the same number of bytes: the evicted ones, and then a part of the buffer.
         let Some(mut rest) = part.bytes.checked_sub(buffer.start) else { return false };
         let mut hash = buffer.hash.clone();
         for chunk in &buffer.chunks {
@@ -179,6 +194,7 @@ impl LiveSource {
             hash.update(&chunk[..len]);
             rest -= len as u64;
         }
+
         // The prefix may come from another snapshot, whose bytes can differ even at the same log
         // position. Without the digest, the receiver would join parts of two database files.
         rest == 0 && hash.finalize() == part.digest.into()
@@ -205,15 +221,19 @@ impl AsyncRead for LiveReader {
         cx: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let ended = || Poll::Ready(Err(io::Error::other("the transfer has ended")));
-        let Some(buffer) = self.source.0.upgrade() else { return ended() };
+        let Some(buffer) = self.source.0.upgrade() else {
+            return Poll::Ready(Err(transfer_ended()));
+        };
         let mut buffer = lock(&buffer);
+
         // A superseded reader could evict chunks that the current reader still needs. After a read
         // error, the stream would appear to end normally, although it is incomplete.
         if buffer.current_reader != self.id || buffer.cannot_resume {
-            return ended();
+            return Poll::Ready(Err(transfer_ended()));
         }
         buffer.waker.register(cx.waker());
+
+        // At the end of the buffer, read new bytes, and keep a copy for a later attempt.
         if self.offset == buffer.end {
             let len = into.len().min(CHUNK_BYTES);
             let read = ready!(buffer.unread.as_mut().poll_read(cx, &mut into[..len]));
@@ -223,6 +243,8 @@ impl AsyncRead for LiveReader {
             self.offset = buffer.end;
             return Poll::Ready(Ok(len));
         }
+
+        // A resumed transfer first repeats the buffered bytes.
         let len = buffer.copy(self.offset, into);
         self.offset += len as u64;
         Poll::Ready(Ok(len))
@@ -244,8 +266,11 @@ impl ResendBuffer {
             self.hash.update(&oldest);
             self.start += oldest.len() as u64;
         }
+
         self.end += bytes.len() as u64;
-        self.chunks.extend((!bytes.is_empty()).then(|| Bytes::copy_from_slice(bytes)));
+        if !bytes.is_empty() {
+            self.chunks.push_back(Bytes::copy_from_slice(bytes));
+        }
     }
 
     /// Copies bytes from the offset `offset` on, up to the end of their chunk.
@@ -262,6 +287,10 @@ impl ResendBuffer {
         }
         unreachable!("only the last reader drops chunks, and only those that it has read")
     }
+}
+
+fn transfer_ended() -> io::Error {
+    io::Error::other("the transfer has ended")
 }
 
 const CHUNK_BYTES: usize = 64 << 10;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::live::LiveState;
+use super::observed_bytes::ObservedBytes;
 use super::send::TransferBody;
 use crate::common::id::RaftId;
 use crate::driver::context::NodeContext;
@@ -29,7 +30,7 @@ struct LiveTransfer {
     /// The time at which the state is dropped, unless another attempt makes progress.
     expires_at: Instant,
     /// The bytes that the database had delivered at the last tick, and since when.
-    progress: (u64, Instant),
+    progress: ObservedBytes,
 }
 
 impl LiveTransfers {
@@ -41,10 +42,14 @@ impl LiveTransfers {
         meta: SnapshotMeta,
         state: ByteReader,
     ) {
-        let state = LiveState::new(state, node.shared.limits.clone());
-        let (expires_at, progress) = (node.now + RESUME_TIMEOUT, (0, node.now));
-        let transfer =
-            LiveTransfer { meta, state, is_paused: true, delivered_bytes: 0, expires_at, progress };
+        let transfer = LiveTransfer {
+            meta,
+            state: LiveState::new(state, node.shared.limits.clone()),
+            is_paused: true,
+            delivered_bytes: 0,
+            expires_at: node.now + RESUME_TIMEOUT,
+            progress: ObservedBytes::new(0, node.now),
+        };
         self.transfers.insert(to, transfer);
     }
 
@@ -54,11 +59,13 @@ impl LiveTransfers {
         node: &mut NodeContext,
         to: RaftId,
     ) -> Option<(SnapshotMeta, TransferBody)> {
-        let Some(transfer) = self.transfers.get_mut(&to).filter(|it| it.is_paused) else {
+        let Some(transfer) = self.transfers.get_mut(&to).filter(|transfer| transfer.is_paused)
+        else {
             // A captured state has only one read position, so two attempts cannot share it.
             self.cancel(to);
             return None;
         };
+
         transfer.is_paused = false;
         // Checkpoints continue during the transfer. If they compacted the log past the captured
         // state, the follower would need the whole database again after each transfer.
@@ -70,10 +77,13 @@ impl LiveTransfers {
     /// log after it. Otherwise, a large database would never arrive over an unreliable link.
     pub(super) fn attempt_ended(&mut self, node: &mut NodeContext, to: RaftId, arrived: bool) {
         let Some(mut transfer) = self.transfers.remove(&to) else { return };
+
+        // Each attempt that made progress extends the deadline.
         if transfer.state.written() > transfer.delivered_bytes {
             transfer.delivered_bytes = transfer.state.written();
             transfer.expires_at = node.now + RESUME_TIMEOUT;
         }
+
         if !arrived && !transfer.state.cannot_resume() && node.now < transfer.expires_at {
             transfer.is_paused = true;
             node.core.keep_log_for(to, transfer.meta.log_id.index);
@@ -85,9 +95,9 @@ impl LiveTransfers {
     /// database from reusing space, so its files would grow without a limit.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
         self.transfers.retain(|&to, transfer| {
-            if transfer.state.written() != transfer.progress.0 {
-                transfer.progress = (transfer.state.written(), node.now);
-            }
+            transfer.progress.update(transfer.state.written(), node.now);
+
+            // The follower cannot catch up from a state whose following entries were compacted.
             let at = transfer.meta.log_id;
             let is_log_compacted = at.index < node.core.base().index;
             if is_log_compacted {
@@ -97,12 +107,15 @@ impl LiveTransfers {
                 );
                 node.shared.record(EventKind::SnapshotFailed { reason });
             }
+
+            // A paused transfer ends at its deadline, or when the follower no longer needs it.
             let is_needed =
                 node.core.progress(to).is_some_and(|progress| progress.matched < at.index);
             let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);
             if is_unused {
                 node.core.release_log(to);
             }
+
             !is_log_compacted && !is_unused
         });
     }
@@ -118,8 +131,9 @@ impl LiveTransfers {
     /// Returns whether another transfer must wait. A stalled one does not count, because the quorum
     /// may need the follower that waits.
     pub(super) fn is_full(&self, now: Instant) -> bool {
-        let active = self.transfers.values().filter(|it| now < it.progress.1 + STALL_TIMEOUT);
-        active.count() >= MAX_TRANSFERS
+        let is_active =
+            |transfer: &&LiveTransfer| now < transfer.progress.changed_at() + STALL_TIMEOUT;
+        self.transfers.values().filter(is_active).count() >= MAX_TRANSFERS
     }
 
     pub(super) fn contains(&self, to: RaftId) -> bool {

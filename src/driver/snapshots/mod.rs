@@ -20,6 +20,7 @@ mod files;
 mod live;
 mod live_transfers;
 mod need;
+mod observed_bytes;
 mod pending_exports;
 mod read_back;
 mod reclaim;
@@ -65,14 +66,14 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    /// `first` is the position of the state with which the node starts, and `kind` that of its
-    /// snapshot, whose restore had this `cost`.
+    /// Creates the component for a node that starts with the state at the position `first`.
+    /// `kind` and `cost` describe the snapshot from which the node has restored that state.
     pub(super) fn new(node: &NodeContext, first: u64, kind: SnapshotKind, cost: Cost) -> Self {
         let seed = node.env.seed ^ node.core.raft_id().0;
-        let at = node.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id);
+        let newest = node.core.snapshot().map_or_else(LogId::default, |meta| meta.log_id);
         Self {
             exports: PendingExports::default(),
-            source: Source::at_start(at, kind, cost),
+            source: Source::at_start(newest, kind, cost),
             live: LiveTransfers::default(),
             problem: None,
             upkeep: Upkeep::new(node, seed),
@@ -93,12 +94,15 @@ impl Snapshots {
 
     /// Records the cost of the snapshot with which a new cluster begins.
     pub(super) fn first_taken(&mut self, node: &NodeContext, taken: &TakenSnapshot) {
-        self.upkeep.snapshot_taken(node, false);
+        self.upkeep.snapshot_taken(node);
+        self.upkeep.has_older = false;
         self.source = Source::at_start(taken.meta.log_id, taken.kind, taken.cost);
     }
 
     pub(super) fn fail_all(&mut self, error: &SnapshotError) {
-        self.callers.drain(..).for_each(|(_, responder)| responder.fail(error.clone()));
+        for (_, responder) in self.callers.drain(..) {
+            responder.fail(error.clone());
+        }
         self.exports.fail_all(error);
     }
 
@@ -115,33 +119,47 @@ impl Snapshots {
         node: &NodeContext,
         will_sleep: bool,
     ) -> Option<SnapshotMeta> {
+        let need = self.need(node, will_sleep);
+        let meta = self.schedule.start_due(node, &self.source, need)?;
+
+        // The groups of a host share a limit on concurrent snapshots.
+        if let Some(host) = &node.env.host {
+            let Some(permit) = host.begin_snapshot_of(&node.shared) else {
+                // Retry in a later turn.
+                self.schedule.end_capture();
+                return None;
+            };
+            self.schedule.keep_permit(permit);
+        }
+        Some(meta)
+    }
+
+    /// Returns whether the next snapshot should be taken earlier or later than the schedule says.
+    fn need(&mut self, node: &NodeContext, will_sleep: bool) -> SnapshotNeed {
         // Commands may be rejected until a failed snapshot succeeds, so the log may not grow enough
         // for the next one.
         let must_retry = self.problem.is_some() && node.shared.takes_snapshots();
-        let need = self.source.need(node);
+        let source_need = self.source.need(node);
         let is_urgent = must_retry || self.upkeep.wants_snapshot;
-        let need = if !self.callers.is_empty() || is_urgent || need == SnapshotNeed::Requested {
-            SnapshotNeed::Requested
-        } else if self.transfers.is_active(node.now)
+        if !self.callers.is_empty() || is_urgent || source_need == SnapshotNeed::Requested {
+            return SnapshotNeed::Requested;
+        }
+
+        // A new snapshot would replace the file that a follower is receiving.
+        self.transfers.observe_progress(node.now);
+        if self.transfers.is_active(node.now)
             && let Some(max_bytes) = self.source.max_log_during_transfer(node)
         {
-            SnapshotNeed::Postponed(max_bytes)
-        } else if will_sleep && self.must_shorten_log(node) {
-            SnapshotNeed::Due
-        } else {
-            need
-        };
-        let due = self.schedule.start_due(node, &self.source, need)?;
-        match &node.env.host {
-            Some(host) => {
-                let permit = host.begin_snapshot_of(&node.shared);
-                self.schedule.keep_permit(permit).then_some(due)
-            }
-            None => Some(due),
+            return SnapshotNeed::Postponed(max_bytes);
         }
+
+        if will_sleep && self.must_shorten_log(node) {
+            return SnapshotNeed::Due;
+        }
+        source_need
     }
 
-    /// Returns whether a snapshot is pending or due, on this server or to another one.
+    /// Returns whether a snapshot is pending or due, or is being sent to another server.
     pub(super) fn is_busy(&self, node: &NodeContext, will_sleep: bool) -> bool {
         !self.callers.is_empty()
             || self.problem.is_some()
@@ -150,7 +168,7 @@ impl Snapshots {
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
             || !self.live.is_empty()
-            || will_sleep && self.must_shorten_log(node)
+            || (will_sleep && self.must_shorten_log(node))
             || self.time_to_snapshot(node) == Some(Duration::ZERO)
     }
 
@@ -160,22 +178,32 @@ impl Snapshots {
     }
 
     /// Returns whether the entries since the last snapshot are worth another one before a sleep.
-    fn must_shorten_log(&self, NodeContext { core, env, .. }: &NodeContext) -> bool {
+    fn must_shorten_log(&self, node: &NodeContext) -> bool {
+        let core = &node.core;
+        let config = &node.env.config;
+        if config.snapshot_after_entries == 0 || core.commands_since_snapshot() == 0 {
+            return false;
+        }
+
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
-        let (config, entries) = (&env.config, env.config.snapshot_after_entries);
-        entries > 0
-            && core.commands_since_snapshot() > 0
-            && core.bytes_since_snapshot() > MAX_LOG_BYTES.max(snapshot_bytes / MAX_LOG_PART)
-            // A large group would otherwise write its whole state after each burst of commands.
-            && !(entries == DEFAULT_SNAPSHOT_ENTRIES
-                && self.schedule.is_log_cheap(&self.source, core, config))
+        let max_bytes = MAX_LOG_BYTES.max(snapshot_bytes / MAX_LOG_PART);
+        if core.bytes_since_snapshot() <= max_bytes {
+            return false;
+        }
+
+        // A large group keeps a cheap log, or it would write its whole state after each burst of
+        // commands.
+        let keeps_log = config.snapshot_after_entries == DEFAULT_SNAPSHOT_ENTRIES
+            && self.schedule.is_log_cheap(&self.source, core, config);
+        !keeps_log
     }
 
     /// Returns the time until a snapshot is due because the last one is old, if one will be.
     pub(super) fn time_to_snapshot(&self, node: &NodeContext) -> Option<Duration> {
-        let has_changed = node.core.commands_since_snapshot() > 0;
-        let time = self.schedule.time_to_next(node.now, &node.env.config);
-        time.filter(|_| has_changed)
+        if node.core.commands_since_snapshot() == 0 {
+            return None;
+        }
+        self.schedule.time_to_next(node.now, &node.env.config)
     }
 
     /// Takes a snapshot with all entries that are applied now, unless there already is one.
@@ -187,41 +215,57 @@ impl Snapshots {
         self.complete_requests(node);
     }
 
+    /// Handles a new, durable snapshot: compacts the log, and serves the pending requests.
     pub(super) fn taken(&mut self, node: &mut NodeContext, taken: TakenSnapshot) {
-        let TakenSnapshot { ref meta, kind, cost, .. } = taken;
+        let TakenSnapshot { kind, cost, oldest, .. } = taken;
+        let log_id = taken.meta.log_id;
+        let bytes = taken.meta.size_bytes;
+
         self.schedule.taken(node.now, &node.core, &node.env.config);
-        self.upkeep.snapshot_taken(node, taken.oldest < meta.log_id);
+        self.upkeep.snapshot_taken(node);
+        self.upkeep.has_older = oldest < log_id;
+
+        // Report the success, which also clears an earlier failure.
         self.snapshots_succeed(node);
-        let (log_id, bytes) = (meta.log_id, meta.size_bytes);
-        let details = match taken.kind {
+        let details = match kind {
             SnapshotKind::Checkpoint => "only a checkpoint; the state is in the database",
             SnapshotKind::Copy | SnapshotKind::State => "",
         };
         node.shared.record_with(EventKind::SnapshotTaken { log_id, bytes }, details.to_owned());
+
         Source::compact_log(node, taken);
+
         // The leader's snapshot may have been installed since this one was started.
         let newest = node.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
-            let before = self.source.snapshot_cost();
+            let old_cost = self.source.snapshot_cost();
             self.source.file_stored(log_id, kind, cost);
-            self.schedule.costs.taken(before, cost);
+            self.schedule.costs.taken(old_cost, cost);
         }
+
+        // Drop the transfers that can no longer help, and serve those who wait for a snapshot.
         self.expire_transfers(node);
         self.export_file(node);
         self.complete_requests(node);
+
         node.shared.status.publish(|state, status| {
             status.counters.snapshots_taken += 1;
-            state.snapshot = newest.unwrap_or(state.snapshot);
+            if let Some(newest) = newest {
+                state.snapshot = newest;
+            }
             true
         });
     }
 
     /// Handles a failed snapshot. The log still has all entries, so the node continues.
     pub(super) fn not_taken(&mut self, node: &mut NodeContext, error: SaveError) {
-        for peer in self.exports.fail_all(&error.clone().into()) {
+        let caller_error = SnapshotError::from(error.clone());
+        let waiting_followers = self.exports.fail_all(&caller_error);
+        for peer in waiting_followers {
             node.core.handle_snapshot_sent(peer, false);
         }
-        self.fail_all(&error.clone().into());
+        self.fail_all(&caller_error);
+
         self.schedule.not_taken(node.now);
         self.upkeep.snapshot_failed(node);
         self.snapshots_fail(node, error);
@@ -230,7 +274,8 @@ impl Snapshots {
     /// Handles a checkpoint that must wait until the database has synced the position
     /// `last_change`.
     pub(super) fn not_synced(&mut self, node: &mut NodeContext, synced: LogId, last_change: LogId) {
-        if !self.schedule.wait_for_sync(node.now) {
+        let may_wait = self.schedule.wait_for_sync(node.now);
+        if !may_wait {
             let reason = format!("the database has synced only {synced}, and not {last_change}");
             self.not_taken(node, SaveError::State(reason));
         }
@@ -248,17 +293,20 @@ impl Snapshots {
     /// Reports that no snapshot can be taken.
     fn snapshots_fail(&mut self, node: &NodeContext, error: SaveError) {
         node.shared.count_snapshot_failure();
-        let (reason, is_of_state) = (error.to_string(), matches!(error, SaveError::State(_)));
-        let known = self.problem.replace(error);
-        let is_new = known.is_none_or(|known| known.to_string() != reason);
-        // Each attempt fails in the same way until a command corrects the state.
-        if is_new || !is_of_state {
-            let reason = reason.clone();
-            node.shared.record(match is_of_state {
-                true => EventKind::StateNotSaved { reason },
-                false => EventKind::SnapshotFailed { reason },
-            });
+
+        let reason = error.to_string();
+        let is_state_error = matches!(error, SaveError::State(_));
+        let previous = self.problem.replace(error);
+        let is_new = previous.is_none_or(|previous| previous.to_string() != reason);
+
+        // An error of the state is recorded only once, because each attempt fails in the same way
+        // until a command corrects the state.
+        if !is_state_error {
+            node.shared.record(EventKind::SnapshotFailed { reason: reason.clone() });
+        } else if is_new {
+            node.shared.record(EventKind::StateNotSaved { reason: reason.clone() });
         }
+
         if is_new {
             node.shared.show(|status| status.snapshot_error = Some(reason));
         }
@@ -266,7 +314,8 @@ impl Snapshots {
 
     /// Reports that the state can be saved.
     fn snapshots_succeed(&mut self, node: &NodeContext) {
-        if self.problem.take().is_some() {
+        if self.problem.is_some() {
+            self.problem = None;
             node.shared.record(EventKind::SnapshotsWork);
             node.shared.show(|status| status.snapshot_error = None);
         }
@@ -286,13 +335,15 @@ impl Snapshots {
 
     /// Handles an installed snapshot of the leader. The state machine restores it next.
     pub(super) fn installed(&mut self, node: &NodeContext, meta: &SnapshotMeta) {
-        let (log_id, bytes) = (meta.log_id, meta.size_bytes);
+        let log_id = meta.log_id;
+        let bytes = meta.size_bytes;
         node.shared.record(EventKind::SnapshotInstalled { log_id, bytes });
         node.shared.status.publish(|state, status| {
             status.counters.snapshots_installed += 1;
             state.snapshot = meta.log_id;
             true
         });
+
         // The store has just succeeded, even if it failed before.
         self.schedule.store_succeeded();
     }
@@ -329,9 +380,10 @@ impl Snapshots {
     /// the last one has reached its limit. Otherwise, the log would fill the disk. If
     /// only the store of this server fails, the others can continue without it.
     pub(super) fn full_log(&self, node: &NodeContext) -> Option<String> {
-        let (problem, NodeContext { core, env, .. }) = (self.problem.as_ref()?, node);
-        let is_full = env.config.snapshot_after_entries > 0
-            && core.bytes_since_snapshot() >= env.config.max_log_bytes;
+        let problem = self.problem.as_ref()?;
+        let config = &node.env.config;
+        let is_full = config.snapshot_after_entries > 0
+            && node.core.bytes_since_snapshot() >= config.max_log_bytes;
         let stops_others = matches!(problem, SaveError::State(_)) || !node.is_replaceable();
         (is_full && stops_others).then(|| problem.to_string())
     }

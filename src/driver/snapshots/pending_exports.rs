@@ -40,9 +40,13 @@ impl PendingExports {
 
     /// Moves the first request that is no transfer to the front. Returns `false` if none can begin.
     pub(super) fn skip_transfers(&mut self) -> bool {
-        let at = self.requests.iter().position(|it| !matches!(it, Request::Transfer { .. }));
-        let Some(at) = at.filter(|_| !self.is_capturing_first) else { return false };
-        self.requests.make_contiguous()[..=at].rotate_right(1);
+        if self.is_capturing_first {
+            return false;
+        }
+
+        let is_local = |request: &Request| !matches!(request, Request::Transfer { .. });
+        let Some(index) = self.requests.iter().position(is_local) else { return false };
+        self.requests.make_contiguous()[..=index].rotate_right(1);
         true
     }
 
@@ -52,7 +56,11 @@ impl PendingExports {
 
     /// Removes the request for which the state was captured, if it is still pending.
     pub(super) fn take_captured(&mut self) -> Option<Request> {
-        std::mem::take(&mut self.is_capturing_first).then(|| self.requests.pop_front())?
+        if !self.is_capturing_first {
+            return None;
+        }
+        self.is_capturing_first = false;
+        self.requests.pop_front()
     }
 
     pub(super) fn take_all(&mut self) -> VecDeque<Request> {

@@ -25,9 +25,11 @@ pub(super) async fn check_written(
     shared: &SharedNode,
 ) -> Result<(), SaveError> {
     // The decoder never sees an error of the store, which it would report as a fault of the state.
-    // Such a fault stops all commands when the log is full, and that of one disk does not.
+    // A faulty state stops all commands when the log is full, but one faulty disk does not.
     let (mut chunks, received) = mpsc::channel(0);
     let checking = pin!(check(decoder, Box::pin(received.into_async_read())));
+
+    // Feed the decoder until the state ends, or until the decoder returns early.
     let checked = match select(pin!(copy(state, &mut chunks, shared)), checking).await {
         Either::Left((copied, checking)) => {
             copied.map_err(StorageError::io("checking a snapshot"))?;
@@ -44,19 +46,30 @@ async fn copy(
     to: &mut mpsc::Sender<io::Result<Vec<u8>>>,
     shared: &SharedNode,
 ) -> io::Result<()> {
-    // A shutdown does not wait for the check of a large state.
-    while shared.stop_reason().is_none() {
+    loop {
+        // A shutdown does not wait for the check of a large state.
+        if shared.stop_reason().is_some() {
+            return Err(io::Error::other("the node is shutting down"));
+        }
+
         let mut chunk = vec![0; CHUNK_BYTES];
         shared.note_store_call(true);
         let read = state.read(&mut chunk).await;
         shared.note_store_call(false);
-        chunk.truncate(read?);
-        if chunk.is_empty() || to.send(Ok(chunk)).await.is_err() {
-            to.close_channel();
-            return Ok(());
+        let len = read?;
+        if len == 0 {
+            break;
+        }
+
+        chunk.truncate(len);
+        let sent = to.send(Ok(chunk)).await;
+        if sent.is_err() {
+            break;
         }
     }
-    Err(io::Error::other("the node is shutting down"))
+
+    to.close_channel();
+    Ok(())
 }
 
 const CHUNK_BYTES: usize = 64 << 10;

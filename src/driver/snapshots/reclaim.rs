@@ -19,103 +19,154 @@ use crate::driver::pressure::{Pressure, Shortage, SnapshotUse};
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore};
 
 impl Snapshots {
+    /// Estimates the disk space that the next snapshot needs, and that older snapshots occupy.
     pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
-        let newest = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
-        let written = node.shared.written_bytes.load(Ordering::Relaxed);
-        // Each command may add its size to the state. A log that took this space during a slow
-        // snapshot could never be compacted. A host also needs it to copy entries.
-        let (compacts, is_shared) =
-            (node.env.config.snapshot_after_entries > 0, node.env.host.is_some());
+        let config = &node.env.config;
+        let is_log_shared = node.env.host.is_some();
+
+        // Checkpoints replace the copy of a database, and fit in the margin of the disk.
         if let Some(older_bytes) = self.source.copy_bytes(node) {
-            // Checkpoints replace the copy of a database, and fit in the margin of the disk.
-            return SnapshotUse {
-                needed_bytes: 0,
-                written_growth: is_shared.then_some(0),
-                older_bytes,
-            };
+            let written_growth = is_log_shared.then_some(0);
+            return SnapshotUse { needed_bytes: 0, written_growth, older_bytes };
         }
-        let older = if self.upkeep.has_older { node.env.config.snapshots_to_keep - 1 } else { 0 };
-        let may_grow = compacts && (is_shared || self.source.has_state_in_file(node));
+
+        // Reserve space for growth, because each command may add its size to the state. A log that
+        // took this space during a slow snapshot could never be compacted. A host also needs the
+        // space to copy entries.
+        let is_automatic = config.snapshot_after_entries > 0;
+        let may_grow = is_automatic && (is_log_shared || self.source.has_state_in_file(node));
         let growth = if may_grow { node.core.bytes_after_snapshot() } else { 0 };
-        let without_growth = newest.max(self.upkeep.failed_bytes.saturating_sub(growth));
+
+        // Apart from that growth, expect the size of the newest snapshot, unless a failed attempt
+        // has shown that the state is larger.
+        let newest_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
+        let expected_bytes = newest_bytes.max(self.upkeep.failed_bytes.saturating_sub(growth));
+
+        let written_bytes = node.shared.written_bytes.load(Ordering::Relaxed);
+        let older_snapshots = if self.upkeep.has_older { config.snapshots_to_keep - 1 } else { 0 };
         SnapshotUse {
-            needed_bytes: without_growth.saturating_sub(written),
-            written_growth: may_grow.then(|| written.saturating_sub(without_growth)),
-            older_bytes: newest.saturating_mul(older as u64),
+            needed_bytes: expected_bytes.saturating_sub(written_bytes),
+            written_growth: may_grow.then(|| written_bytes.saturating_sub(expected_bytes)),
+            older_bytes: newest_bytes.saturating_mul(older_snapshots as u64),
         }
     }
 
     /// Takes the next step towards a shorter log, if one is needed. Call this once per tick.
     pub(in crate::driver) fn reclaim(&mut self, node: &mut NodeContext, pressure: Pressure) {
-        let Pressure { max_new_bytes, max_kept_bytes, shortage } = pressure;
+        let Pressure { max_kept_bytes, shortage, .. } = pressure;
         node.core.limit_kept_log(max_kept_bytes);
-        if std::mem::replace(&mut self.upkeep.was_short, shortage.is_some()) && shortage.is_none() {
-            // The log would take the new space while a failed snapshot waits for its retry.
+
+        // When a shortage ends, retry a failed snapshot before the log takes the new space.
+        if self.upkeep.was_short && shortage.is_none() {
             self.schedule.retry_soon(node.now);
         }
-        let is_corrupt = node.env.maintenance.as_ref().is_some_and(|log| log.blocks_healing());
-        self.upkeep.must_compact = is_corrupt || shortage == Some(Shortage::UntilCompaction);
+        self.upkeep.was_short = shortage.is_some();
+
+        // Remove what the newest snapshot already replaces.
+        let is_log_corrupt = node.env.maintenance.as_ref().is_some_and(|log| log.blocks_healing());
+        self.upkeep.must_compact = is_log_corrupt || shortage == Some(Shortage::UntilCompaction);
         if self.upkeep.must_compact || self.upkeep.corrupt.is_some() {
             self.drop_older(node);
         }
-        // Internal entries continue on a full disk, and must not cause one snapshot after another.
-        let (config, age) = (&node.env.config, self.schedule.age(node.now));
-        let is_due = self.upkeep.must_compact && age >= config.election_timeout
-            // The last commands may have made the state smaller.
-            || shortage.is_some() && age >= LASTING_SHORTAGE_INTERVAL
-            || max_new_bytes < u64::MAX && node.core.bytes_since_snapshot() >= max_new_bytes;
-        self.upkeep.wants_snapshot = is_due
-            && (is_corrupt || config.snapshot_after_entries > 0)
+
+        // Only another snapshot can free the later entries.
+        let is_permitted = is_log_corrupt || node.env.config.snapshot_after_entries > 0;
+        self.upkeep.wants_snapshot = self.is_early_snapshot_due(node, pressure)
+            && is_permitted
             && self.upkeep.pruning != Pruning::Running
             && node.core.commands_since_snapshot() > 0;
     }
 
+    /// Handles the result of the job that removes the snapshots before `kept`.
     pub(in crate::driver) fn pruned(
         &mut self,
         node: &mut NodeContext,
-        at: LogId,
+        kept: LogId,
         result: Result<(), PruneError>,
     ) {
         self.upkeep.pruning = Pruning::NotBefore(node.now + node.env.config.election_timeout);
         match result {
-            Err(PruneError::Corrupt(error)) => self.note_corrupt(node, at, &error),
-            // Scrubbing may have found this snapshot corrupt in the meantime.
-            Ok(()) if !self.schedule.must_replace() => {
-                // The older snapshots may have freed enough. Without the entries, a follower that
-                // is slightly behind would get one snapshot after another.
-                let may_suffice = self.upkeep.has_older
-                    && !self.upkeep.is_reported
-                    && self.disk_use(node).older_bytes > node.core.log_bytes();
-                self.upkeep.pruning = Pruning::Done(at);
-                self.upkeep.corrupt.take_if(|corrupt| *corrupt <= at);
-                self.upkeep.has_older &= node.core.snapshot().is_some_and(|new| new.log_id > at);
-                if may_suffice {
-                    self.upkeep.pruning = Pruning::NotBefore(node.now + MEASURING_TIME);
-                } else if self.upkeep.must_compact {
-                    node.core.compact_fully(at.index);
-                }
-            }
-            Ok(()) | Err(PruneError::Failed) => {}
+            // Scrubbing may have found the kept snapshot corrupt in the meantime.
+            Ok(()) if self.schedule.must_replace() => {}
+            Ok(()) => self.older_removed(node, kept),
+            Err(PruneError::Corrupt(error)) => self.note_corrupt(node, kept, &error),
+            Err(PruneError::Failed) => {}
         }
+    }
+
+    /// Records that no snapshot before `kept` exists, and compacts the log if that is still needed.
+    fn older_removed(&mut self, node: &mut NodeContext, kept: LogId) {
+        let may_have_freed_enough = self.upkeep.has_older
+            && !self.upkeep.reports_corruption
+            && self.disk_use(node).older_bytes > node.core.log_bytes();
+
+        if self.upkeep.corrupt.is_some_and(|corrupt| corrupt <= kept) {
+            self.upkeep.corrupt = None;
+        }
+        let has_newer = node.core.snapshot().is_some_and(|newest| newest.log_id > kept);
+        if !has_newer {
+            self.upkeep.has_older = false;
+        }
+
+        // Keep the entries until the freed space is measured. Without them, a follower that is
+        // slightly behind would get one snapshot after another.
+        if may_have_freed_enough {
+            self.upkeep.pruning = Pruning::NotBefore(node.now + MEASURING_TIME);
+            return;
+        }
+
+        self.upkeep.pruning = Pruning::Done(kept);
+        if self.upkeep.must_compact {
+            node.core.compact_fully(kept.index);
+        }
+    }
+
+    /// Returns whether a lack of space or a corrupt log calls for a snapshot now.
+    fn is_early_snapshot_due(&self, node: &NodeContext, pressure: Pressure) -> bool {
+        // Internal entries continue on a full disk, and must not cause one snapshot after another.
+        let age = self.schedule.age(node.now);
+        if self.upkeep.must_compact && age >= node.env.config.election_timeout {
+            return true;
+        }
+
+        // Even if the state did not fit, the last commands may have made it smaller.
+        if pressure.shortage.is_some() && age >= LASTING_SHORTAGE_INTERVAL {
+            return true;
+        }
+
+        let is_log_limited = pressure.max_new_bytes < u64::MAX;
+        is_log_limited && node.core.bytes_since_snapshot() >= pressure.max_new_bytes
     }
 
     /// Removes the snapshots before the newest one, and then the entries if necessary.
     fn drop_older(&mut self, node: &mut NodeContext) {
-        let Some(newest) = node.core.snapshot().filter(|_| !self.schedule.must_replace()) else {
+        // The older files must stay while the newest snapshot is unreadable.
+        if self.schedule.must_replace() {
             return;
-        };
-        match self.upkeep.pruning {
-            Pruning::Done(at) if at == newest.log_id => return self.pruned(node, at, Ok(())),
-            Pruning::NotBefore(at) if node.now < at => return,
-            Pruning::Running => return,
-            Pruning::Done(_) | Pruning::NotBefore(_) => self.upkeep.pruning = Pruning::Running,
         }
+        let Some(newest) = node.core.snapshot() else { return };
+
+        match self.upkeep.pruning {
+            // The snapshots are already removed, so only the entries can remain.
+            Pruning::Done(kept) if kept == newest.log_id => self.pruned(node, kept, Ok(())),
+            Pruning::NotBefore(earliest) if node.now < earliest => {}
+            Pruning::Running => {}
+            Pruning::Done(_) | Pruning::NotBefore(_) => self.start_pruning(node, newest.clone()),
+        }
+    }
+
+    /// Spawns the job that removes the snapshots before `newest`.
+    fn start_pruning(&mut self, node: &NodeContext, newest: SnapshotMeta) {
+        self.upkeep.pruning = Pruning::Running;
+
+        let store = Arc::clone(&node.env.snapshots);
         // Commands may be waiting for the space, so the rate has no limit.
-        let (store, pace) = (Arc::clone(&node.env.snapshots), pace(node, u64::MAX));
+        let pace = pace(node, u64::MAX);
         let has_corrupt_log = node.env.maintenance.as_ref().is_some_and(|log| log.is_corrupt());
-        let (newest, is_suspect) = (newest.clone(), self.upkeep.is_reported || has_corrupt_log);
+        let is_suspect = self.upkeep.reports_corruption || has_corrupt_log;
         spawn_job(&*node.env.runtime, &node.shared, async move {
-            JobDone::Pruned(newest.log_id, prune(&*store, &newest, is_suspect, &pace).await)
+            let result = prune(&*store, &newest, is_suspect, &pace).await;
+            JobDone::Pruned(newest.log_id, result)
         });
     }
 }
@@ -127,15 +178,22 @@ async fn prune(
     is_suspect: bool,
     pace: &Pace,
 ) -> Result<(), PruneError> {
-    // An older snapshot may be the last good one.
-    if is_suspect || !store.list().await.is_ok_and(|all| all == std::slice::from_ref(newest)) {
+    // Verify the newest snapshot first, because an older one may be the last intact copy.
+    let must_verify = is_suspect || !is_only_snapshot(store, newest).await;
+    if must_verify {
         match verify(store, newest, pace).await {
             Verdict::Corrupt(error) => return Err(PruneError::Corrupt(error)),
             Verdict::Intact => {}
             Verdict::Unknown => return Err(PruneError::Failed),
         }
     }
+
     store.remove_older(newest.log_id).await.map_err(|_| PruneError::Failed)
+}
+
+/// Returns whether the store lists exactly this snapshot. Returns `false` after an error.
+async fn is_only_snapshot(store: &dyn SnapshotStore, meta: &SnapshotMeta) -> bool {
+    store.list().await.is_ok_and(|stored| stored == std::slice::from_ref(meta))
 }
 
 /// The time between two snapshots while the state does not seem to fit.

@@ -49,7 +49,8 @@ pub(crate) async fn write_snapshot(
     state: Box<dyn Snapshot>,
     kind: SnapshotKind,
 ) -> Result<TakenSnapshot, SaveError> {
-    let head = [Bytes::copy_from_slice(&(sessions.len() as u64).to_le_bytes()), sessions];
+    let sessions_len = (sessions.len() as u64).to_le_bytes();
+    let head = [Bytes::copy_from_slice(&sessions_len), sessions];
     write_file(store, shared, meta, head, Some(state), kind).await
 }
 
@@ -79,25 +80,33 @@ pub(crate) async fn export(
     sessions: Bytes,
     mut states: Vec<Box<dyn Snapshot>>,
 ) -> JobDone {
+    // A stream must announce its size in advance.
     let size = match size_until_stop(shared, &mut *states[0]).await {
         Ok(Some(size)) => size,
         Ok(None) => {
-            let (state, kind) = (states.swap_remove(0), SnapshotKind::Copy);
+            // A file can be read repeatedly, so one captured state is enough.
+            let state = states.swap_remove(0);
             drop(states);
+            let kind = SnapshotKind::Copy;
             let written = write_snapshot(store, shared, meta, sessions, state, kind).await;
             return JobDone::SnapshotTaken(written);
         }
         Err(error) => {
-            return JobDone::SnapshotTaken(Err(SaveError::State(Chain(&*error).to_string())));
+            let reason = Chain(&*error).to_string();
+            return JobDone::SnapshotTaken(Err(SaveError::State(reason)));
         }
     };
+
+    // Like a snapshot file, each stream begins with the sessions.
     let mut head = Encoder::default();
     head.put(&sessions.len()).raw(&sessions);
     let head = head.into_bytes();
     meta.size_bytes = size.saturating_add(head.len() as u64);
-    let read =
-        |state| read_captured(head.clone(), state, meta.size_bytes, shared.snapshot_decoder());
-    let readers = states.into_iter().map(read).collect();
+
+    let readers = states
+        .into_iter()
+        .map(|state| read_captured(head.clone(), state, meta.size_bytes, shared.snapshot_decoder()))
+        .collect();
     JobDone::Exported(Captures { meta, readers })
 }
 
@@ -118,6 +127,8 @@ async fn size_until_stop(
     watched.await
 }
 
+/// Writes and commits a snapshot file that consists of `head` and the state, if there is one.
+/// Then removes the snapshots that are no longer needed.
 async fn write_file(
     store: &dyn SnapshotStore,
     shared: &SharedNode,
@@ -129,23 +140,29 @@ async fn write_file(
     shared.note_store_call(true);
     let created = store.create(meta).await;
     shared.note_store_call(false);
-    let mut sink = WatchedSink { sink: created?, shared, failure: None };
+    let mut sink = WatchedSink { inner: created?, shared, failure: None };
+
+    // Write the content. The sink records its first I/O error, which is checked at the end.
     let head_bytes = head.iter().map(|part| part.len() as u64).sum();
-    // A failure is recorded in the sink.
     for part in head {
         let _ = sink.write_all(&part).await;
     }
-    if let Some(state) = state.filter(|_| sink.failure.is_none()) {
+    if let Some(state) = state
+        && sink.failure.is_none()
+    {
         sink.write_state(state, head_bytes).await?;
         let _ = sink.flush().await;
     }
     if let Some(error) = sink.failure {
         return Err(StorageError::io("writing a snapshot")(error).into());
     }
+
+    // Make the snapshot durable before any older one is removed.
     shared.note_store_call(true);
-    let committed = sink.sink.commit().await;
+    let committed = sink.inner.commit().await;
     shared.note_store_call(false);
     let meta = committed?;
+
     let keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
     let oldest = prune(store, shared, meta.log_id, keep).await;
     let cost = Cost { bytes: meta.size_bytes.saturating_sub(head_bytes), ..Cost::default() };
@@ -166,23 +183,28 @@ pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<Sessi
 pub(super) async fn read_head(
     snapshot: &mut ByteReader,
 ) -> io::Result<(SessionTable, Option<LogId>)> {
-    let mut len = [0; 8];
-    snapshot.read_exact(&mut len).await?;
-    let (mut len, mut last_change) = (u64::from_le_bytes(len), None);
-    if len == IS_CHECKPOINT {
+    let mut prefix = [0; 8];
+    snapshot.read_exact(&mut prefix).await?;
+    let mut sessions_len = u64::from_le_bytes(prefix);
+
+    // A checkpoint has a marker in place of the length, which then follows its other fields.
+    let mut last_change = None;
+    if sessions_len == IS_CHECKPOINT {
         let mut fields = vec![0; CHECKPOINT_FIELDS_BYTES];
         snapshot.read_exact(&mut fields).await?;
         let mut fields = Bytes::from(fields);
         read_version(&mut fields, CHECKPOINT_VERSION).map_err(invalid)?;
         last_change = Some(read(&mut fields).map_err(invalid)?);
-        len = read(&mut fields).map_err(invalid)?;
+        sessions_len = read(&mut fields).map_err(invalid)?;
     }
-    let mut sessions = Vec::new();
-    snapshot.as_mut().take(len).read_to_end(&mut sessions).await?;
-    if (sessions.len() as u64) < len {
+
+    let mut encoded = Vec::new();
+    snapshot.as_mut().take(sessions_len).read_to_end(&mut encoded).await?;
+    if (encoded.len() as u64) < sessions_len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok((SessionTable::decode(sessions.into()).map_err(invalid)?, last_change))
+    let sessions = SessionTable::decode(encoded.into()).map_err(invalid)?;
+    Ok((sessions, last_change))
 }
 
 /// Returns the cost of a snapshot that contained these sessions, and was restored in `time`.
@@ -208,8 +230,9 @@ pub(crate) async fn prune(
 ) -> LogId {
     let oldest = match keep {
         1 => Ok(newest),
-        _ => store.list().await.map(|all| oldest_to_keep(&all, newest, keep)),
+        _ => store.list().await.map(|stored| oldest_to_keep(&stored, newest, keep)),
     };
+
     let removed = match &oldest {
         Ok(oldest) => store.remove_older(*oldest).await,
         Err(error) => Err(error.clone()),
@@ -219,14 +242,16 @@ pub(crate) async fn prune(
         tracing::warn!(%error, "old snapshots stay until the next snapshot is taken");
         shared.count_snapshot_failure();
     }
+
     // If the position is unknown, the whole log stays.
     oldest.unwrap_or_default()
 }
 
 /// Returns the position of the oldest of the `keep` snapshots before and including `newest`.
-fn oldest_to_keep(all: &[SnapshotMeta], newest: LogId, keep: usize) -> LogId {
+fn oldest_to_keep(stored: &[SnapshotMeta], newest: LogId, keep: usize) -> LogId {
     let is_earlier = |at: &LogId| at.index <= newest.index && at.term <= newest.term;
-    let mut earlier: Vec<LogId> = all.iter().map(|meta| meta.log_id).filter(is_earlier).collect();
+    let mut earlier: Vec<LogId> =
+        stored.iter().map(|meta| meta.log_id).filter(is_earlier).collect();
     earlier.sort_by_key(|at| Reverse(*at));
     earlier.truncate(keep);
     earlier.last().copied().unwrap_or(newest)
@@ -235,7 +260,7 @@ fn oldest_to_keep(all: &[SnapshotMeta], newest: LogId, keep: usize) -> LogId {
 /// Records the first failure of a sink. An error that [`Snapshot::write_to`] returns does not show
 /// whether the sink or the state machine failed.
 struct WatchedSink<'a> {
-    sink: Box<dyn SnapshotSink>,
+    inner: Box<dyn SnapshotSink>,
     shared: &'a SharedNode,
     failure: Option<io::Error>,
 }
@@ -243,38 +268,51 @@ struct WatchedSink<'a> {
 impl WatchedSink<'_> {
     /// Writes and checks the state, which begins at byte `from`. A failed write is only recorded.
     async fn write_state(&mut self, state: Box<dyn Snapshot>, from: u64) -> Result<(), SaveError> {
-        // A check during the write needs a third copy of the state, and a second core.
-        let (during, afterwards) = match self.shared.snapshot_decoder() {
-            Some(decoder) if self.read_back(from).await?.is_some() => (None, Some(decoder)),
-            decoder => (decoder, None),
-        };
-        let written = write_checked(state, self, during).await;
+        // Prefer to check the state after the write, if the store can read it back. A check during
+        // the write needs a third copy of the state, and a second CPU core.
+        let mut concurrent_decoder = None;
+        let mut later_decoder = None;
+        if let Some(decoder) = self.shared.snapshot_decoder() {
+            let can_read_back = self.read_back(from).await?.is_some();
+            if can_read_back {
+                later_decoder = Some(decoder);
+            } else {
+                concurrent_decoder = Some(decoder);
+            }
+        }
+
+        // If the sink has failed, the state is not at fault. The caller reports the sink's error.
+        let written = write_checked(state, self, concurrent_decoder).await;
         if self.failure.is_some() {
             return Ok(());
         }
         written.map_err(SaveError::State)?;
-        let Some(decoder) = afterwards else { return Ok(()) };
-        let lost = || StorageError::io("checking a snapshot")(io::ErrorKind::Unsupported.into());
-        let state = self.read_back(from).await?.ok_or_else(lost)?;
+
+        let Some(decoder) = later_decoder else { return Ok(()) };
+        let Some(state) = self.read_back(from).await? else {
+            let error = io::ErrorKind::Unsupported.into();
+            return Err(StorageError::io("checking a snapshot")(error).into());
+        };
         check_written(state, &*decoder, self.shared).await
     }
 
     async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
         self.shared.note_store_call(true);
-        let reader = self.sink.read_back(from).await;
+        let reader = self.inner.read_back(from).await;
         self.shared.note_store_call(false);
         reader
     }
 
+    /// Records the result of a call of the sink. Keeps the first error, and returns a copy of it.
     fn watch<T>(&mut self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         self.shared.note_store_call(result.is_pending());
-        result.map_err(|error| {
-            let copy = io::Error::new(error.kind(), error.to_string());
-            if error.kind() != io::ErrorKind::Interrupted {
-                self.failure.get_or_insert(error);
-            }
-            copy
-        })
+        let Poll::Ready(Err(error)) = result else { return result };
+
+        let copy = io::Error::new(error.kind(), error.to_string());
+        if error.kind() != io::ErrorKind::Interrupted {
+            self.failure.get_or_insert(error);
+        }
+        Poll::Ready(Err(copy))
     }
 }
 
@@ -288,25 +326,26 @@ impl AsyncWrite for WatchedSink<'_> {
         if self.shared.stop_reason().is_some() {
             return self.watch(Poll::Ready(Err(io::Error::other("the node is shutting down"))));
         }
-        let written = match Pin::new(&mut *self.sink).poll_write(cx, bytes) {
+
+        let written = match Pin::new(&mut *self.inner).poll_write(cx, bytes) {
             Poll::Ready(Ok(0)) if !bytes.is_empty() => {
                 Poll::Ready(Err(io::ErrorKind::WriteZero.into()))
             }
             written => written,
         };
-        if let Poll::Ready(Ok(bytes)) = written {
-            self.shared.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if let Poll::Ready(Ok(len)) = written {
+            self.shared.written_bytes.fetch_add(len as u64, Ordering::Relaxed);
         }
         self.watch(written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut *self.sink).poll_flush(cx);
+        let flushed = Pin::new(&mut *self.inner).poll_flush(cx);
         self.watch(flushed)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let closed = Pin::new(&mut *self.sink).poll_close(cx);
+        let closed = Pin::new(&mut *self.inner).poll_close(cx);
         self.watch(closed)
     }
 }

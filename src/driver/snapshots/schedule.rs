@@ -29,9 +29,8 @@ pub(crate) struct SnapshotSchedule {
     not_before: Instant,
     /// Differs between servers, so that they do not write their snapshots at the same moment.
     seed: u64,
-    /// The snapshot and the minimum interval for which the jitter was drawn, and the jitter. Each
-    /// turn needs it.
-    jitter: ((u64, Duration), Duration),
+    /// Cached, because each turn needs the jitter.
+    jitter: Jitter,
     /// The position of the state with which the node started. If it is in the middle of an entry,
     /// this entry must be applied completely before a snapshot is taken.
     first: u64,
@@ -42,8 +41,16 @@ pub(crate) struct SnapshotSchedule {
     /// The time since which the database has not synced what the next checkpoint needs.
     unsynced_since: Option<Instant>,
     /// The size of the log since the newest snapshot when the pending transfers began.
-    transfer_began_at: Option<u64>,
+    log_bytes_before_transfer: Option<u64>,
     pub(super) costs: Costs,
+}
+
+/// A random delay of the next snapshot, and the inputs from which it was drawn.
+#[derive(Debug, Default)]
+struct Jitter {
+    snapshot_index: u64,
+    min_interval: Duration,
+    delay: Duration,
 }
 
 impl SnapshotSchedule {
@@ -56,55 +63,50 @@ impl SnapshotSchedule {
             taken_at: now,
             not_before: now,
             seed,
-            jitter: Default::default(),
+            jitter: Jitter::default(),
             first,
             replace_at: None,
             unreadable: 0,
             unsynced_since: None,
-            transfer_began_at: None,
+            log_bytes_before_transfer: None,
             costs: Costs::default(),
         }
     }
 
-    /// Returns the position of the snapshot to take now, if one is due.
+    /// Begins a snapshot if one is requested or due, and returns its metadata.
     pub(super) fn start_due(
         &mut self,
         node: &NodeContext,
         source: &Source,
         need: SnapshotNeed,
     ) -> Option<SnapshotMeta> {
-        let (now, core, config) = (node.now, &node.core, &node.env.config);
-        let applied = core.applied();
-        let last = core.snapshot().map_or(0, |meta| meta.log_id.index);
-        let behind = core.commands_since_snapshot();
-        let wanted = behind > 0 && (core.take_wants_snapshot() || need == SnapshotNeed::Requested);
-        let wanted = wanted || self.replace_at.is_some_and(|at| at <= now);
-        let wanted = wanted || behind > 0 && self.unsynced_since.is_some();
-        let blocked = self.capturing || self.must_wait(now) || applied.index < self.first;
-        if blocked || core.is_installing() || last == 0 {
+        let core = &node.core;
+        let config = &node.env.config;
+        let new_commands = core.commands_since_snapshot();
+
+        let is_requested = self.take_request(node, need, new_commands);
+        let is_initialized = core.snapshot().is_some_and(|meta| meta.log_id.index > 0);
+        if !is_initialized || !self.can_capture(node) {
             return None;
         }
-        let is_old = !config.snapshot_after_time.is_zero()
-            && now.saturating_duration_since(self.taken_at) >= config.snapshot_after_time;
-        let due = behind > 0 && (is_old || need == SnapshotNeed::Due)
-            || self.is_threshold_reached(behind, source, core, config)
-            || self.costs.may_have_shrunk(
-                behind,
-                source.snapshot_cost(),
-                self.age(now),
-                now,
-                config,
-            );
-        if !due {
-            // All servers reach the threshold together, so the jitter starts at that time.
+
+        // All servers reach the threshold together. Restart the random delay until then, so that
+        // they do not write their snapshots at the same moment.
+        let is_due = self.check_due(node, source, need, new_commands);
+        if !is_due {
             let jitter = self.jitter(core, config);
-            self.not_before = self.not_before.max(now + jitter);
+            self.not_before = self.not_before.max(node.now + jitter);
         }
+
+        // Only a requested snapshot skips that delay, and the wait for transfers.
         let is_postponed = self.is_postponed(need, core, config);
-        if !wanted && (!due || is_postponed || now < self.not_before) {
+        let is_scheduled = is_due && !is_postponed && node.now >= self.not_before;
+        if !is_requested && !is_scheduled {
             return None;
         }
+
         self.capturing = true;
+        let applied = core.applied();
         let system = core.membership_at(applied.index).encode();
         self.costs.capture_started();
         Some(SnapshotMeta { log_id: applied, system, size_bytes: 0 })
@@ -116,17 +118,18 @@ impl SnapshotSchedule {
         node: &NodeContext,
         log_id: LogId,
     ) -> Option<SnapshotMeta> {
-        let is_complete = node.core.applied().index >= self.first && !node.core.is_installing();
-        if self.capturing || self.must_wait(node.now) || !is_complete {
+        if !self.can_capture(node) {
             return None;
         }
+
         self.capturing = true;
         let system = node.core.membership_at(log_id.index).encode();
         Some(SnapshotMeta { log_id, system, size_bytes: 0 })
     }
 
     pub(super) fn end_capture(&mut self) {
-        (self.capturing, self.permit) = (false, None);
+        self.capturing = false;
+        self.permit = None;
     }
 
     /// Schedules another attempt to write a checkpoint. Returns `false` instead if the database has
@@ -140,36 +143,46 @@ impl SnapshotSchedule {
 
     /// Returns the time until the last snapshot is too old, and another one is permitted.
     pub(super) fn time_to_next(&self, now: Instant, config: &Config) -> Option<Duration> {
-        let max_age = Some(config.snapshot_after_time).filter(|max_age| !max_age.is_zero())?;
-        let time = max_age.saturating_sub(now.saturating_duration_since(self.taken_at));
-        Some(time.max(self.not_before.saturating_duration_since(now)))
+        let max_age = config.snapshot_after_time;
+        if max_age.is_zero() {
+            return None;
+        }
+
+        let until_old = max_age.saturating_sub(self.age(now));
+        let until_permitted = self.not_before.saturating_duration_since(now);
+        Some(until_old.max(until_permitted))
     }
 
-    /// Keeps the permission for the current snapshot until it is taken. Without one, the snapshot
-    /// is postponed to a later turn, and this returns `false`.
-    pub(super) fn keep_permit(&mut self, permit: Option<SnapshotPermit>) -> bool {
-        self.capturing = permit.is_some();
-        self.permit = permit;
-        self.capturing
+    /// Keeps the host's permit until the current snapshot has ended.
+    pub(super) fn keep_permit(&mut self, permit: SnapshotPermit) {
+        self.permit = Some(permit);
     }
 
     /// Schedules the next snapshot. `core` does not know the last one yet.
     pub(super) fn taken(&mut self, now: Instant, core: &Core, config: &Config) {
         self.end_capture();
-        (self.taken_at, self.replace_at, self.transfer_began_at) = (now, None, None);
+        self.taken_at = now;
+        self.replace_at = None;
+        self.log_bytes_before_transfer = None;
         self.store_succeeded();
-        self.not_before = now + config.min_snapshot_interval + self.jitter(core, config);
+
+        let jitter = self.jitter(core, config);
+        self.not_before = now + config.min_snapshot_interval + jitter;
     }
 
     /// Schedules a snapshot that replaces an unreadable one, also without new commands. The first
-    /// one is due at once. The pauses then grow, because the disk may damage all of them. Returns
+    /// one is due at once. The pauses then grow, because the disk may corrupt all of them. Returns
     /// `false` if one is scheduled already.
     pub(super) fn replace_unreadable(&mut self, now: Instant) -> bool {
         if self.must_replace() {
             return false;
         }
-        let pause = (self.unreadable > 0).then(|| retry_delay(self.seed, self.unreadable));
-        self.replace_at = Some(now + pause.unwrap_or_default());
+
+        let pause = match self.unreadable {
+            0 => Duration::ZERO,
+            failures => retry_delay(self.seed, failures),
+        };
+        self.replace_at = Some(now + pause);
         self.unreadable = self.unreadable.saturating_add(1);
         true
     }
@@ -214,7 +227,9 @@ impl SnapshotSchedule {
     }
 
     pub(crate) fn store_succeeded(&mut self) {
-        (self.failures, self.retry_at, self.unsynced_since) = (0, None, None);
+        self.failures = 0;
+        self.retry_at = None;
+        self.unsynced_since = None;
     }
 
     /// Returns whether the store has failed and may not be used again yet.
@@ -233,56 +248,107 @@ impl SnapshotSchedule {
         )
     }
 
-    /// Returns whether `behind` commands since the newest snapshot are enough for another one. The
-    /// default of each threshold is only a minimum, while any other value is obeyed.
+    /// Returns whether the state is complete, and no other capture or retry delay is pending.
+    fn can_capture(&self, node: &NodeContext) -> bool {
+        let is_complete = node.core.applied().index >= self.first && !node.core.is_installing();
+        is_complete && !self.capturing && !self.must_wait(node.now)
+    }
+
+    /// Returns whether a snapshot is needed at once, regardless of the schedule. If there are new
+    /// commands, this consumes the request of the core.
+    fn take_request(&self, node: &NodeContext, need: SnapshotNeed, new_commands: u64) -> bool {
+        let must_replace = self.replace_at.is_some_and(|due| due <= node.now);
+        if new_commands == 0 {
+            return must_replace;
+        }
+
+        let is_wanted_by_core = node.core.take_wants_snapshot();
+        let retries_checkpoint = self.unsynced_since.is_some();
+        must_replace || is_wanted_by_core || retries_checkpoint || need == SnapshotNeed::Requested
+    }
+
+    /// Returns whether the age of the last snapshot, or the commands after it, call for a new one.
+    fn check_due(
+        &mut self,
+        node: &NodeContext,
+        source: &Source,
+        need: SnapshotNeed,
+        new_commands: u64,
+    ) -> bool {
+        let config = &node.env.config;
+        let age = self.age(node.now);
+        let is_old = !config.snapshot_after_time.is_zero() && age >= config.snapshot_after_time;
+        if new_commands > 0 && (is_old || need == SnapshotNeed::Due) {
+            return true;
+        }
+
+        if self.is_threshold_reached(new_commands, source, &node.core, config) {
+            return true;
+        }
+        self.costs.may_have_shrunk(new_commands, source.snapshot_cost(), age, node.now, config)
+    }
+
+    /// Returns whether the log since the newest snapshot has enough commands or bytes for another
+    /// snapshot. A configured threshold is exact. A default threshold is only a minimum: a large
+    /// state also waits until its log is no longer cheap in comparison.
     fn is_threshold_reached(
         &self,
-        behind: u64,
+        new_commands: u64,
         source: &Source,
         core: &Core,
         config: &Config,
     ) -> bool {
-        let has_enough_entries = match config.snapshot_after_entries {
+        let has_enough_commands = match config.snapshot_after_entries {
+            // Zero disables both thresholds.
             0 => return false,
             DEFAULT_SNAPSHOT_ENTRIES => {
-                config.limits.max_commands_after_snapshot.is_exceeded(behind + 1)
+                config.limits.max_commands_after_snapshot.is_exceeded(new_commands + 1)
                     && !self.is_log_cheap(source, core, config)
             }
-            entries => behind >= entries,
+            max_commands => new_commands >= max_commands,
         };
-        has_enough_entries
-            || match config.snapshot_after_bytes {
-                0 => false,
-                DEFAULT_SNAPSHOT_BYTES => {
-                    // Each turn passes here, and the size of the whole log needs no search.
-                    core.log_bytes() >= DEFAULT_SNAPSHOT_BYTES
-                        && core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
-                        && !self.is_log_cheap(source, core, config)
-                }
-                bytes => core.bytes_since_snapshot() >= bytes,
+        if has_enough_commands {
+            return true;
+        }
+
+        match config.snapshot_after_bytes {
+            0 => false,
+            DEFAULT_SNAPSHOT_BYTES => {
+                // This runs in each turn, so check the total size first, which needs no search.
+                core.log_bytes() >= DEFAULT_SNAPSHOT_BYTES
+                    && core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
+                    && !self.is_log_cheap(source, core, config)
             }
+            max_bytes => core.bytes_since_snapshot() >= max_bytes,
+        }
     }
 
-    /// Returns whether the next snapshot waits for a transfer. The limit counts from its start,
-    /// because a large state may have a longer log already then.
+    /// Returns whether the next snapshot waits for a transfer. The limit applies to the growth of
+    /// the log during the transfer, because the log of a large state may be longer from the start.
     fn is_postponed(&mut self, need: SnapshotNeed, core: &Core, config: &Config) -> bool {
-        let SnapshotNeed::Postponed(max) = need else {
-            self.transfer_began_at = None;
+        let SnapshotNeed::Postponed(max_growth) = need else {
+            self.log_bytes_before_transfer = None;
             return false;
         };
-        let bytes = core.bytes_since_snapshot();
-        let began_at = *self.transfer_began_at.get_or_insert(bytes);
-        bytes < began_at.min(config.max_log_bytes / 2).saturating_add(max)
+
+        let log_bytes = core.bytes_since_snapshot();
+        let initial_bytes = *self.log_bytes_before_transfer.get_or_insert(log_bytes);
+        let max_bytes = initial_bytes.min(config.max_log_bytes / 2).saturating_add(max_growth);
+        log_bytes < max_bytes
     }
 
+    /// Returns a random part of the minimum interval, which is drawn anew for each snapshot.
     fn jitter(&mut self, core: &Core, config: &Config) -> Duration {
-        let taken = core.snapshot().map_or(0, |meta| meta.log_id.index);
-        let interval = config.min_snapshot_interval;
-        if self.jitter.0 != (taken, interval) {
-            let part = fastrand::Rng::with_seed(self.seed ^ taken).f64();
-            self.jitter = ((taken, interval), interval.mul_f64(part));
+        let snapshot_index = core.snapshot().map_or(0, |meta| meta.log_id.index);
+        let min_interval = config.min_snapshot_interval;
+        let is_current = self.jitter.snapshot_index == snapshot_index
+            && self.jitter.min_interval == min_interval;
+        if !is_current {
+            let fraction = fastrand::Rng::with_seed(self.seed ^ snapshot_index).f64();
+            let delay = min_interval.mul_f64(fraction);
+            self.jitter = Jitter { snapshot_index, min_interval, delay };
         }
-        self.jitter.1
+        self.jitter.delay
     }
 }
 

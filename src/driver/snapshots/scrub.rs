@@ -14,27 +14,25 @@ use crate::driver::context::NodeContext;
 use crate::driver::jobs::spawn_job;
 use crate::driver::messages::JobDone;
 use crate::results::event::EventKind;
-use crate::storage::StorageError;
+use crate::storage::{Pace, SnapshotMeta, SnapshotStore, StorageError};
 
 impl Snapshots {
     /// Starts a pass if one is due, and reports corruption. Call this once per tick.
     pub(in crate::driver) fn scrub(&mut self, node: &NodeContext) {
         self.report_corruption(node);
-        if self.upkeep.next_scrub.take_if(|at| *at <= node.now).is_none() {
+
+        let is_due = self.upkeep.next_scrub.is_some_and(|due| due <= node.now);
+        if !is_due {
             return;
         }
-        let (store, log) = (Arc::clone(&node.env.snapshots), node.env.own_maintenance().cloned());
-        let (newest, pace) = (node.core.snapshot().cloned(), pace(node, BYTES_PER_SECOND));
+        self.upkeep.next_scrub = None;
+
+        let store = Arc::clone(&node.env.snapshots);
+        let log = node.env.own_maintenance().cloned();
+        let newest = node.core.snapshot().cloned();
+        let pace = pace(node, BYTES_PER_SECOND);
         spawn_job(&*node.env.runtime, &node.shared, async move {
-            // The list lacks a snapshot whose metadata is corrupt, or whose file is gone.
-            let mut all = store.list().await.unwrap_or_default();
-            all.retain(|meta| newest.as_ref().is_some_and(|newest| meta.log_id < newest.log_id));
-            let mut corrupt = Vec::new();
-            for meta in all.into_iter().rev().chain(newest) {
-                if let Verdict::Corrupt(error) = verify(&*store, &meta, &pace).await {
-                    corrupt.push((meta.log_id, error));
-                }
-            }
+            let corrupt = find_corrupt_snapshots(&*store, newest, &pace).await;
             if let Some(log) = log {
                 log.scrub(&pace).await;
             }
@@ -42,13 +40,17 @@ impl Snapshots {
         });
     }
 
+    /// Handles the findings of a pass, and schedules the next one.
     pub(in crate::driver) fn scrubbed(
         &mut self,
         node: &NodeContext,
         corrupt: Vec<(LogId, StorageError)>,
     ) {
-        corrupt.into_iter().for_each(|(at, error)| self.note_corrupt(node, at, &error));
+        for (log_id, error) in corrupt {
+            self.note_corrupt(node, log_id, &error);
+        }
         self.report_corruption(node);
+
         self.upkeep.schedule_scrub(node);
         node.shared.count(|counters| counters.scrubs += 1);
     }
@@ -65,21 +67,28 @@ impl Snapshots {
         if let Pruning::Done(_) = self.upkeep.pruning {
             self.upkeep.pruning = Pruning::NotBefore(node.now);
         }
-        if self.upkeep.corrupt < Some(at) {
+
+        if self.upkeep.corrupt.is_none_or(|known| known < at) {
             self.upkeep.corrupt = Some(at);
             self.report_finding(node, error);
         }
     }
 
+    /// Reports new corruption in the log, and reports when no corrupt file is left.
     fn report_corruption(&mut self, node: &NodeContext) {
         let log = node.env.own_maintenance();
-        for error in log.into_iter().flat_map(|log| log.take_findings()) {
-            self.report_finding(node, &error);
+        if let Some(log) = log {
+            for error in log.take_findings() {
+                self.report_finding(node, &error);
+            }
         }
-        let is_corrupt =
-            || self.upkeep.corrupt.is_some() || log.is_some_and(|log| log.is_corrupt());
-        if self.upkeep.is_reported && !is_corrupt() {
-            self.upkeep.is_reported = false;
+        if !self.upkeep.reports_corruption {
+            return;
+        }
+
+        let is_corrupt = self.upkeep.corrupt.is_some() || log.is_some_and(|log| log.is_corrupt());
+        if !is_corrupt {
+            self.upkeep.reports_corruption = false;
             self.schedule.was_readable();
             node.shared.show(|status| status.has_corrupt_files = false);
             node.shared.record(EventKind::CorruptionHealed);
@@ -87,13 +96,33 @@ impl Snapshots {
     }
 
     fn report_finding(&mut self, node: &NodeContext, error: &StorageError) {
-        self.upkeep.is_reported = true;
+        self.upkeep.reports_corruption = true;
         node.shared.show(|status| {
             status.has_corrupt_files = true;
             status.counters.corrupt_files += 1;
         });
         node.shared.record(EventKind::CorruptionFound { reason: Chain(error).to_string() });
     }
+}
+
+/// Verifies `newest` and all snapshots before it, and returns the corrupt ones.
+async fn find_corrupt_snapshots(
+    store: &dyn SnapshotStore,
+    newest: Option<SnapshotMeta>,
+    pace: &Pace,
+) -> Vec<(LogId, StorageError)> {
+    // The store does not list a snapshot whose metadata is corrupt, or whose file is gone, so the
+    // newest one is verified whether it is listed or not.
+    let mut older = store.list().await.unwrap_or_default();
+    older.retain(|meta| newest.as_ref().is_some_and(|newest| meta.log_id < newest.log_id));
+
+    let mut corrupt = Vec::new();
+    for meta in older.into_iter().rev().chain(newest) {
+        if let Verdict::Corrupt(error) = verify(store, &meta, pace).await {
+            corrupt.push((meta.log_id, error));
+        }
+    }
+    corrupt
 }
 
 /// The documentation of `Config::scrub_every` states this number.

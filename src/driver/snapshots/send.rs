@@ -12,6 +12,7 @@ use futures::io::{AsyncRead, AsyncReadExt as _};
 use sha2::{Digest as _, Sha256};
 
 use super::live::LiveSource;
+use super::observed_bytes::ObservedBytes;
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, RaftId};
 use crate::common::lock::lock;
@@ -43,7 +44,7 @@ struct TransferProgress {
     log_id: LogId,
     size_bytes: u64,
     /// The last observed number of sent bytes, and since when it has been the same.
-    last: (u64, Instant),
+    observed: ObservedBytes,
 }
 
 impl SnapshotTransfers {
@@ -66,7 +67,9 @@ impl SnapshotTransfers {
 
     /// Cancels all transfers: another server leads, or this one stops.
     pub(crate) fn cancel(&mut self) {
-        std::mem::take(&mut self.is_cancelled).store(true, Ordering::Relaxed);
+        self.is_cancelled.store(true, Ordering::Relaxed);
+        // Later transfers get a new flag.
+        self.is_cancelled = Arc::default();
         self.progress.clear();
     }
 
@@ -87,9 +90,13 @@ impl SnapshotTransfers {
             sent: Arc::default(),
             read_failure: Arc::default(),
         };
-        let (log_id, size_bytes) = (meta.log_id, meta.size_bytes);
-        let progress =
-            TransferProgress { transfer: transfer.clone(), log_id, size_bytes, last: (0, now) };
+
+        let progress = TransferProgress {
+            transfer: transfer.clone(),
+            log_id: meta.log_id,
+            size_bytes: meta.size_bytes,
+            observed: ObservedBytes::new(0, now),
+        };
         self.progress.insert(peer, progress);
         transfer
     }
@@ -100,19 +107,35 @@ impl SnapshotTransfers {
     pub(crate) fn read_failure(&mut self, peer: RaftId) -> Option<(LogId, String)> {
         let progress = self.progress.get(&peer)?;
         let failure = progress.transfer.read_failure.get()?;
-        let is_repeated = self.last_unreadable.replace(progress.log_id) == Some(progress.log_id);
-        (is_repeated || !failure.may_be_temporary)
-            .then(|| (progress.log_id, failure.reason.clone()))
+
+        let is_repeated = self.last_unreadable == Some(progress.log_id);
+        self.last_unreadable = Some(progress.log_id);
+        if failure.may_be_temporary && !is_repeated {
+            return None;
+        }
+        Some((progress.log_id, failure.reason.clone()))
     }
 
     /// Records the end of a transfer. Returns `false` if it was cancelled before.
     pub(crate) fn end(&mut self, peer: RaftId, number: u64, arrived: bool, now: Instant) -> bool {
-        let is_current = self.progress.get(&peer).is_some_and(|one| one.transfer.number == number);
-        if is_current {
-            self.progress.remove(&peer);
-            self.failed_at = if arrived { self.failed_at } else { Some(now) };
+        let current = self.progress.get(&peer).map(|progress| progress.transfer.number);
+        if current != Some(number) {
+            return false;
         }
-        is_current
+
+        self.progress.remove(&peer);
+        if !arrived {
+            self.failed_at = Some(now);
+        }
+        true
+    }
+
+    /// Records which transfers have sent further bytes, for [`is_active`](Self::is_active).
+    pub(crate) fn observe_progress(&mut self, now: Instant) {
+        for progress in self.progress.values_mut() {
+            let sent_bytes = progress.transfer.sent.load(Ordering::Relaxed);
+            progress.observed.update(sent_bytes, now);
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -121,23 +144,16 @@ impl SnapshotTransfers {
 
     /// Returns whether a snapshot is being sent, or will soon be sent again. A newer snapshot would
     /// replace it, and its receiver could not continue.
-    pub(crate) fn is_active(&mut self, now: Instant) -> bool {
-        let is_recent = |at| now.saturating_duration_since(at) < RETRY_TIME;
-        let mut is_active = self.failed_at.is_some_and(is_recent);
-        for TransferProgress { transfer, last, .. } in self.progress.values_mut() {
-            let sent = transfer.sent.load(Ordering::Relaxed);
-            if sent != last.0 {
-                *last = (sent, now);
-            }
-            is_active |= is_recent(last.1);
-        }
-        is_active
+    pub(crate) fn is_active(&self, now: Instant) -> bool {
+        let is_recent = |time| now.saturating_duration_since(time) < RETRY_TIME;
+        self.failed_at.is_some_and(is_recent)
+            || self.progress.values().any(|progress| is_recent(progress.observed.changed_at()))
     }
 
     /// Returns the number of sent bytes and the size of the snapshot, or zeros without a transfer.
     pub(crate) fn progress(&self, peer: RaftId) -> (u64, u64) {
-        let progress = self.progress.get(&peer);
-        progress.map_or((0, 0), |one| (one.transfer.sent.load(Ordering::Relaxed), one.size_bytes))
+        let Some(progress) = self.progress.get(&peer) else { return (0, 0) };
+        (progress.transfer.sent.load(Ordering::Relaxed), progress.size_bytes)
     }
 }
 
@@ -158,7 +174,7 @@ pub(crate) struct SnapshotTransfer {
     limit: Arc<RateLimit>,
     is_cancelled: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
-    /// The transport reports such a failure like one of its own.
+    /// Recorded here, because the error of the transport does not distinguish a failed read.
     read_failure: Arc<OnceLock<ReadFailure>>,
 }
 
@@ -183,6 +199,7 @@ impl SnapshotTransfer {
         if max_rate == 0 {
             return None;
         }
+
         let time = Duration::from_secs_f64(len as f64 / max_rate as f64);
         let mut next = lock(&self.limit.next);
         *next = (*next).max(self.runtime.now()) + time;
@@ -203,6 +220,7 @@ impl AsyncRead for SentSnapshot {
         cx: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
+        // Wait until the rate limit permits further bytes.
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
@@ -210,12 +228,18 @@ impl AsyncRead for SentSnapshot {
         if self.transfer.is_cancelled.load(Ordering::Relaxed) {
             return Poll::Ready(Err(io::Error::other("another server leads")));
         }
-        let read = ready!(self.body.as_mut().poll_read(cx, into));
-        let len = read.inspect_err(|error| {
-            self.transfer.read_failed(error, error.kind() != io::ErrorKind::InvalidData);
-        })?;
-        self.pause = self.transfer.sent(len);
-        Poll::Ready(Ok(len))
+
+        match ready!(self.body.as_mut().poll_read(cx, into)) {
+            Ok(len) => {
+                self.pause = self.transfer.sent(len);
+                Poll::Ready(Ok(len))
+            }
+            Err(error) => {
+                let may_be_temporary = error.kind() != io::ErrorKind::InvalidData;
+                self.transfer.read_failed(&error, may_be_temporary);
+                Poll::Ready(Err(error))
+            }
+        }
     }
 }
 
@@ -234,63 +258,126 @@ pub(super) async fn send_snapshot(
     peer: Peer,
     head: Message,
 ) -> bool {
-    let send_from = async |from: Option<u64>| {
-        let at = from.unwrap_or_default();
-        let (body, is_missing) = match &source {
-            TransferBody::Live(state) => match state.open(at) {
-                Some(body) => (body, false),
-                // The receiver offers its part before it reads anything, or rejects this body.
-                None => (Box::pin(futures::io::empty()) as ByteReader, true),
-            },
-            TransferBody::Stored(snapshots) => {
-                let body = snapshots.open(&meta, at).await.inspect_err(|error| {
-                    if !error.is_out_of_files() {
-                        transfer.read_failed(error, false);
-                    }
-                });
-                (body?, false)
-            }
-        };
-        transfer.sent.store(at, Ordering::Relaxed);
-        let body = SentSnapshot { body, transfer: transfer.clone(), pause: None };
-        let mut head = head.clone();
-        if let MessageBody::Raft(message) = &mut head.body {
-            message.snapshot_from = from;
-        }
-        let sent = transport.send_stream(&peer, head, Box::pin(body)).await;
-        if let TransferBody::Live(state) = &source
-            && matches!(sent, Err(TransportError::Rejected(StreamRejected::Failed(_))))
-            && is_missing
-        {
-            state.abandon();
-        }
-        Ok::<_, StorageError>(sent)
+    let sender = Sender {
+        source: &source,
+        transport: &*transport,
+        transfer: &transfer,
+        meta: &meta,
+        peer: &peer,
+        head: &head,
     };
-    let mut result = send_from(None).await;
-    if let Ok(Err(TransportError::Rejected(StreamRejected::Partial(part)))) = result {
-        let is_same = match &source {
-            TransferBody::Live(state) => state.begins_with(part),
-            TransferBody::Stored(snapshots) => {
-                begins_with(&**snapshots, &meta, part, &transfer).await
-            }
-        };
-        result = send_from(Some(if is_same { part.bytes } else { 0 })).await;
-    }
-    match result {
-        Ok(Ok(())) => {
-            let (to, at) = (&peer.address, meta.log_id);
-            tracing::info!(%to, %at, "a snapshot was sent");
+
+    match sender.send().await {
+        Ok(()) => {
+            tracing::info!(to = %peer.address, at = %meta.log_id, "a snapshot was sent");
             true
         }
-        Ok(Err(TransportError::Rejected(StreamRejected::NotNeeded))) => true,
-        Ok(Err(error)) => {
+        Err(SendError::Transport(TransportError::Rejected(StreamRejected::NotNeeded))) => true,
+        Err(SendError::Transport(error)) => {
             tracing::info!(peer = peer.address, %error, "a snapshot could not be sent");
             false
         }
-        Err(error) => {
+        Err(SendError::Open(error)) => {
             tracing::warn!(error = %Chain(&error), "a snapshot could not be read for sending");
             false
         }
+    }
+}
+
+/// Sends one snapshot to one peer.
+struct Sender<'a> {
+    source: &'a TransferBody,
+    transport: &'a dyn Transport,
+    transfer: &'a SnapshotTransfer,
+    meta: &'a SnapshotMeta,
+    peer: &'a Peer,
+    head: &'a Message,
+}
+
+enum SendError {
+    Open(StorageError),
+    Transport(TransportError),
+}
+
+impl Sender<'_> {
+    /// Sends the snapshot, or only its rest if the receiver has a part from an earlier transfer.
+    async fn send(&self) -> Result<(), SendError> {
+        let part = match self.send_from(None).await {
+            Err(SendError::Transport(TransportError::Rejected(StreamRejected::Partial(part)))) => {
+                part
+            }
+            result => return result,
+        };
+
+        // Resume only after identical bytes. The same state can have several encodings.
+        let can_resume = match self.source {
+            TransferBody::Live(state) => state.begins_with(part),
+            TransferBody::Stored(store) => {
+                begins_with(&**store, self.meta, part, self.transfer).await
+            }
+        };
+        let offset = if can_resume { part.bytes } else { 0 };
+        self.send_from(Some(offset)).await
+    }
+
+    /// Sends the bytes from the offset `from` on. `None` starts at the beginning, but permits the
+    /// receiver to offer a part that it already has.
+    async fn send_from(&self, from: Option<u64>) -> Result<(), SendError> {
+        let offset = from.unwrap_or(0);
+        let sent = match self.source {
+            TransferBody::Live(state) => match state.open(offset) {
+                Some(body) => self.stream(from, body).await,
+                None => self.stream_empty(from, state).await,
+            },
+            TransferBody::Stored(store) => {
+                let body = self.open_file(&**store, offset).await.map_err(SendError::Open)?;
+                self.stream(from, body).await
+            }
+        };
+        sent.map_err(SendError::Transport)
+    }
+
+    /// Opens the snapshot file. A failure marks it as unreadable, unless the process is only out of
+    /// file descriptors.
+    async fn open_file(
+        &self,
+        store: &dyn SnapshotStore,
+        offset: u64,
+    ) -> Result<ByteReader, StorageError> {
+        let opened = store.open(self.meta, offset).await;
+        if let Err(error) = &opened
+            && !error.is_out_of_files()
+        {
+            let may_be_temporary = false;
+            self.transfer.read_failed(error, may_be_temporary);
+        }
+        opened
+    }
+
+    /// Sends an empty body in place of bytes that are no longer buffered. The receiver offers its
+    /// part before it reads anything. If it rejects the body instead, the state is useless.
+    async fn stream_empty(
+        &self,
+        from: Option<u64>,
+        state: &LiveSource,
+    ) -> Result<(), TransportError> {
+        let sent = self.stream(from, Box::pin(futures::io::empty())).await;
+        if matches!(sent, Err(TransportError::Rejected(StreamRejected::Failed(_)))) {
+            state.abandon();
+        }
+        sent
+    }
+
+    /// Passes `body`, which begins at the offset `from`, to the transport.
+    async fn stream(&self, from: Option<u64>, body: ByteReader) -> Result<(), TransportError> {
+        self.transfer.sent.store(from.unwrap_or(0), Ordering::Relaxed);
+        let body = SentSnapshot { body, transfer: self.transfer.clone(), pause: None };
+
+        let mut head = self.head.clone();
+        if let MessageBody::Raft(message) = &mut head.body {
+            message.snapshot_from = from;
+        }
+        self.transport.send_stream(self.peer, head, Box::pin(body)).await
     }
 }
 
@@ -302,12 +389,15 @@ async fn begins_with(
     transfer: &SnapshotTransfer,
 ) -> bool {
     let Ok(snapshot) = store.open(meta, 0).await else { return false };
-    let (mut snapshot, mut hash) = (snapshot.take(part.bytes), Sha256::new());
+    let mut prefix = snapshot.take(part.bytes);
+
     // The first attempt has sent bytes that the receiver has ignored.
     transfer.sent.store(0, Ordering::Relaxed);
+
+    let mut hash = Sha256::new();
     let mut chunk = vec![0; READ_BYTES];
     while !transfer.is_cancelled.load(Ordering::Relaxed) {
-        match snapshot.read(&mut chunk).await {
+        match prefix.read(&mut chunk).await {
             Ok(0) => return hash.finalize() == part.digest.into(),
             Ok(read) => {
                 // This counts as progress, so that no newer snapshot replaces this one.

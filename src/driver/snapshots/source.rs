@@ -73,7 +73,7 @@ impl Source {
         }
     }
 
-    /// Returns the expected cost of the next snapshot. That of a checkpoint is negligible.
+    /// Returns the expected cost of the next snapshot. A checkpoint costs almost nothing.
     pub(super) fn snapshot_cost(&self) -> Cost {
         match self {
             Self::Database(_) => Cost::default(),

@@ -21,7 +21,7 @@ pub(super) struct Upkeep {
     /// The newest corrupt snapshot that may still exist.
     pub(super) corrupt: Option<LogId>,
     /// Whether the status shows corrupt files.
-    pub(super) is_reported: bool,
+    pub(super) reports_corruption: bool,
     /// `None` during a pass, and if scrubbing is off.
     pub(super) next_scrub: Option<Instant>,
     rng: fastrand::Rng,
@@ -46,7 +46,7 @@ impl Upkeep {
             has_older: true,
             failed_bytes: 0,
             corrupt: None,
-            is_reported: false,
+            reports_corruption: false,
             next_scrub: None,
             rng: fastrand::Rng::with_seed(seed),
         };
@@ -56,13 +56,15 @@ impl Upkeep {
 
     /// Draws the time of the next pass, so that servers and groups do not read at the same moment.
     pub(super) fn schedule_scrub(&mut self, node: &NodeContext) {
-        let pause = node.env.config.scrub_every.mul_f64(1.0 - self.rng.f64() / 2.0);
+        let jitter = self.rng.f64() / 2.0;
+        let pause = node.env.config.scrub_every.mul_f64(1.0 - jitter);
         self.next_scrub = (!pause.is_zero()).then(|| node.now + pause);
     }
 
-    pub(super) fn snapshot_taken(&mut self, node: &NodeContext, has_older: bool) {
+    pub(super) fn snapshot_taken(&mut self, node: &NodeContext) {
         node.shared.written_bytes.store(0, Ordering::Relaxed);
-        (self.wants_snapshot, self.has_older, self.failed_bytes) = (false, has_older, 0);
+        self.wants_snapshot = false;
+        self.failed_bytes = 0;
     }
 
     pub(super) fn snapshot_failed(&mut self, node: &NodeContext) {
@@ -71,10 +73,11 @@ impl Upkeep {
     }
 
     pub(super) fn snapshot_restored(&mut self) {
-        (self.has_older, self.failed_bytes) = (false, 0);
+        self.has_older = false;
+        self.failed_bytes = 0;
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.wants_snapshot || self.must_compact || self.is_reported
+        self.wants_snapshot || self.must_compact || self.reports_corruption
     }
 }
