@@ -17,12 +17,20 @@ pub(super) struct Succession {
     blocked_since: Option<Instant>,
 }
 
+/// Whether the leader itself counts towards a quorum with space.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Leader {
+    Full,
+    HasSpace,
+}
+
 impl Succession {
     /// Returns an obstacle if full followers keep this leader from committing in its term.
     pub(super) fn find_obstacle(&mut self, node: &NodeContext) -> Option<Obstacle> {
         let awaits_first_commit = node.core.is_leader() && !node.core.can_serve();
-        let is_blocked = awaits_first_commit && !quorum_has_space(node, true);
-        // The wait counts only while enough followers respond, because they need it to store.
+        let is_blocked = awaits_first_commit && !quorum_has_space(node, Leader::HasSpace);
+        // The wait counts only while enough followers respond, because they need the time to store
+        // the rest of the log.
         if !is_blocked || !node.is_replaceable() {
             self.blocked_since = None;
             return None;
@@ -42,11 +50,14 @@ impl Succession {
         // A new leader may not have heard of all full disks yet.
         let knows_followers = core.can_serve() && !core.is_new_leader();
         let is_due = self.next_transfer.is_none_or(|at| at <= node.now);
-        if !knows_followers || !is_due || !node.is_replaceable() || !quorum_has_space(node, false) {
+        if !knows_followers || !is_due {
+            return None;
+        }
+        if !node.is_replaceable() || !quorum_has_space(node, Leader::Full) {
             return None;
         }
 
-        self.next_transfer = Some(node.now + 3 * node.env.config.election_timeout);
+        self.next_transfer = Some(node.now + TRANSFER_TIMEOUTS * node.env.config.election_timeout);
         core.successor(|voter| core.health().full_disk(voter.id.to_raft()).is_none())
     }
 }
@@ -71,23 +82,23 @@ pub(super) fn complete_log(node: &mut NodeContext, follower: NodeId, spare_bytes
 }
 
 /// Returns `false` if full disks prevent a quorum.
-pub(super) fn quorum_has_space(node: &NodeContext, leader_has_space: bool) -> bool {
-    let all_have_space = leader_has_space && !node.core.health().has_full_peer();
-    all_have_space || has_quorum(node, leader_has_space, |_| false)
+pub(super) fn quorum_has_space(node: &NodeContext, leader: Leader) -> bool {
+    let all_have_space = leader == Leader::HasSpace && !node.core.health().has_full_peer();
+    all_have_space || has_quorum(node, leader, |_| false)
 }
 
 /// Like [`quorum_has_space`], after the pending compactions.
-pub(super) fn quorum_will_have_space(node: &NodeContext, leader_will: bool) -> bool {
-    has_quorum(node, leader_will, |disk| disk.is_compacting)
+pub(super) fn quorum_will_have_space(node: &NodeContext, leader: Leader) -> bool {
+    has_quorum(node, leader, |disk| disk.is_compacting)
 }
 
 /// Returns whether a quorum can store commands. `counts` decides this for each full follower.
-fn has_quorum(node: &NodeContext, with_leader: bool, counts: fn(FullDisk) -> bool) -> bool {
+fn has_quorum(node: &NodeContext, leader: Leader, counts: fn(FullDisk) -> bool) -> bool {
     let core = &node.core;
     let witness = core.membership().witness();
     core.membership().has_majority(|id| {
         if id == core.raft_id() {
-            return with_leader;
+            return leader == Leader::HasSpace;
         }
         match core.health().full_disk(id) {
             Some(disk) => counts(disk),
@@ -99,3 +110,5 @@ fn has_quorum(node: &NodeContext, with_leader: bool, counts: fn(FullDisk) -> boo
 
 /// The election timeouts that a new leader leaves to [`complete_log`].
 const BLOCKED_TIMEOUTS: u32 = 3;
+/// The election timeouts between two attempts of a full leader to find a successor.
+const TRANSFER_TIMEOUTS: u32 = 3;

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 mod followers;
 
-use self::followers::Succession;
+use self::followers::{Leader, Succession};
 use super::context::NodeContext;
 use super::messages::Obstacle;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
@@ -27,7 +27,7 @@ pub(super) struct Space {
     claim: Claim,
     /// See [`SnapshotUse`].
     written_growth: Option<u64>,
-    /// What a store has reported whose free space is unknown.
+    /// Whether the log store has reported that it is full. Used if its free space is unknown.
     is_store_full: bool,
     is_restoring: bool,
     refusal: Option<Refusal>,
@@ -47,8 +47,17 @@ pub(super) struct Space {
 struct Refusal {
     /// The space for commands with which it would have fitted.
     bytes: i64,
-    is_of_leader: bool,
+    origin: Origin,
     expires_at: Instant,
+}
+
+/// Where a refused entry came from.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Origin {
+    /// This server has received it as a follower.
+    Append,
+    /// This server wanted to propose it as the leader.
+    Proposal,
 }
 
 impl Space {
@@ -74,48 +83,59 @@ impl Space {
 
     /// Returns the space for the commands that this leader proposes now.
     pub(super) fn allowance(&mut self, node: &NodeContext) -> Allowance {
-        let room = self.room(node);
-        let bytes = match room {
-            _ if !followers::quorum_has_space(node, true) => 0,
-            Some(Room { for_commands: ..=0, .. }) => 0,
-            Some(room) => room.for_commands.unsigned_abs() / self.copies() + room.margin / 4,
-            None => u64::MAX,
+        let room = self.claim_room(node);
+        let quorum_has_space = followers::quorum_has_space(node, Leader::HasSpace);
+        let Some(room) = room else {
+            let bytes = if quorum_has_space { u64::MAX } else { 0 };
+            return Allowance { bytes, burst_bytes: u64::MAX, refused: None };
         };
-        // Otherwise, one burst could take the space for the growth of the state. Each host could
-        // also fill its disk with commands that no other one can store, and so commit.
-        let burst_bytes = room.map_or(u64::MAX, |room| {
-            (bytes / UNCOMMITTED_PART).saturating_sub(room.uncommitted_bytes)
-        });
+
+        // A leader may exceed its space by a quarter of the margin.
+        let bytes = if quorum_has_space && room.for_commands > 0 {
+            room.for_commands.unsigned_abs() / self.copies() + room.margin / 4
+        } else {
+            0
+        };
+
+        // Limit the uncommitted commands, or one burst could take the space for the growth of the
+        // state. Each host could also fill its disk with commands that never commit, because no
+        // other host can store them.
+        let burst_bytes = (bytes / UNCOMMITTED_PART).saturating_sub(room.uncommitted_bytes);
         Allowance { bytes, burst_bytes, refused: None }
     }
 
     /// Records that this leader could not append a proposal of `bytes`.
     pub(super) fn proposal_refused(&mut self, node: &NodeContext, bytes: u64) {
-        if let Some(room) = self.room(node) {
-            self.refuse(node, self.copies() * bytes, self.copies() * room.margin / 4, true);
-        }
+        let Some(room) = self.claim_room(node) else { return };
+        let needed_bytes = self.copies() * bytes;
+        let excess = self.copies() * room.margin / 4;
+        self.refuse(node, needed_bytes, excess, Origin::Proposal);
     }
 
     /// Removes the entries from an append for which this follower has no space.
     pub(super) fn limit_append(&mut self, node: &NodeContext, append: &mut RaftMessage) {
-        let Some(room) = self.room(node) else { return };
-        let max_bytes = room.for_commands.saturating_add_unsigned(room.margin / 2).max(0);
-        // The groups of a host have all offered the same spare bytes.
-        let bytes = || append.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
-        let is_needed = self.needed.term == append.term && bytes() <= room.total / 2;
-        let needed = if is_needed { self.needed.index } else { 0 };
-        if let Some(bytes) = node.core.shorten_append(append, max_bytes.unsigned_abs(), needed) {
-            self.refuse(node, bytes, room.margin / 2, false);
+        let Some(room) = self.claim_room(node) else { return };
+
+        // A follower may exceed its space by half of the margin.
+        let excess = room.margin / 2;
+        let max_bytes = room.for_commands.saturating_add_unsigned(excess).max(0).unsigned_abs();
+
+        // Entries that the leader needs may use the spare bytes that this server has offered. Check
+        // that they still fit, because all groups of a host have offered the same bytes.
+        let is_needed = self.needed.term == append.term && entry_bytes(append) <= spare_bytes(room);
+        let keep_up_to = if is_needed { self.needed.index } else { 0 };
+
+        let refused_bytes = node.core.shorten_append(append, max_bytes, keep_up_to);
+        if let Some(bytes) = refused_bytes {
+            self.refuse(node, bytes, excess, Origin::Append);
         }
     }
 
     /// Lets the other groups of a host count the entries that this one will write.
     pub(super) fn publish_claim(&mut self, node: &NodeContext) {
-        if node.env.host.is_some()
-            && node.env.maintenance.is_some()
-            && self.claim != self.current_claim(node)
-        {
-            self.room(node);
+        let shares_disk = node.env.host.is_some() && node.env.maintenance.is_some();
+        if shares_disk && self.claim != self.current_claim(node) {
+            self.claim_room(node);
         }
     }
 
@@ -129,30 +149,29 @@ impl Space {
     ) -> Pressure {
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
-        let room = self.room(node);
-        let left = room.map_or(i64::MAX, |room| room.for_commands);
-        self.refusal.take_if(|refusal| refusal.bytes <= left || refusal.expires_at <= node.now);
-        let wanted = self.refusal.map_or(1, |refusal| refusal.bytes.max(1));
-        let used = room
-            .map_or(0, |room| room.log_bytes + room.unsaved_bytes)
-            .saturating_add(self.claim.pending_bytes);
-        // Only the application takes the next snapshot then.
-        let is_manual = node.env.config.snapshot_after_entries == 0;
-        let used =
-            used.saturating_sub(if is_manual { node.core.bytes_after_snapshot() } else { 0 });
-        let compacted = left.saturating_add_unsigned(used.saturating_add(snapshots.older_bytes));
-        let shortage = (left < wanted).then_some(match compacted < wanted {
-            true => Shortage::Lasting,
-            false => Shortage::UntilCompaction,
-        });
-        let since = self.shortage.map(|(_, since)| since);
-        self.shortage = shortage.map(|shortage| (shortage, since.unwrap_or(node.now)));
-        self.update_level(node, compacted, room.map_or(0, |room| room.recommended));
         self.is_restoring = is_restoring;
-        self.inform_leader(node, room, since.is_some());
-        room.map_or(Pressure::NONE, |room| pressure(room, shortage))
+
+        // Measure the space for commands, now and after a full compaction.
+        let room = self.claim_room(node);
+        let free_bytes = room.map_or(i64::MAX, |room| room.for_commands);
+        let reclaimable_bytes = self.reclaimable_bytes(node, room, snapshots);
+        let free_after_compaction = free_bytes.saturating_add_unsigned(reclaimable_bytes);
+
+        let was_short = self.shortage.is_some();
+        let shortage = self.update_shortage(node.now, free_bytes, free_after_compaction);
+
+        // Inform the operator and the leader.
+        let recommended_bytes = room.map_or(0, |room| room.recommended);
+        self.update_level(node, free_after_compaction, recommended_bytes);
+        self.inform_leader(node, room, was_short);
+
+        match room {
+            Some(room) => pressure(room, shortage),
+            None => Pressure::NONE,
+        }
     }
 
+    /// Handles a follower's report about its disk, or the leader's request to store more entries.
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -163,7 +182,8 @@ impl Space {
             SpaceMessage::Available => followers::resume(node, from),
             SpaceMessage::Full { is_compacting, spare_bytes } => {
                 node.core.observe().handle_disk_full(from.to_raft(), is_compacting);
-                if !followers::quorum_has_space(node, self.shortage.is_none()) {
+                let leader = if self.shortage.is_some() { Leader::Full } else { Leader::HasSpace };
+                if !followers::quorum_has_space(node, leader) {
                     followers::complete_log(node, from, spare_bytes);
                 }
             }
@@ -178,7 +198,10 @@ impl Space {
 
     /// Returns the voter that should lead instead of this full leader, if a quorum has space.
     pub(super) fn successor(&mut self, node: &NodeContext) -> Option<NodeId> {
-        (self.level == DiskSpace::Full).then(|| self.succession.successor(node)).flatten()
+        if self.level != DiskSpace::Full {
+            return None;
+        }
+        self.succession.successor(node)
     }
 
     /// Returns whether a voter is full that would otherwise be a better leader.
@@ -194,16 +217,19 @@ impl Space {
     /// Returns whether this follower has stopped storing the log. It could not apply its own
     /// commands, so their outcome would stay unknown.
     pub(super) fn refuses_appends(&self) -> bool {
-        self.level == DiskSpace::Full && self.refusal.is_some_and(|refusal| !refusal.is_of_leader)
+        self.level == DiskSpace::Full
+            && self.refusal.is_some_and(|refusal| refusal.origin == Origin::Append)
     }
 
     /// Returns whether a compaction or another leader may end the wait of commands.
     pub(super) fn may_recover(&self, node: &NodeContext) -> bool {
         let will_have_space = !matches!(self.shortage, Some((Shortage::Lasting, _)));
-        match node.core.is_leader() {
-            true => followers::quorum_will_have_space(node, will_have_space),
-            false => will_have_space,
+        if !node.core.is_leader() {
+            return will_have_space;
         }
+
+        let leader = if will_have_space { Leader::HasSpace } else { Leader::Full };
+        followers::quorum_will_have_space(node, leader)
     }
 
     /// Returns whether commands have no space, and this will not end within a moment.
@@ -215,25 +241,31 @@ impl Space {
         self.shortage.is_some()
     }
 
+    /// Tells the log how much space this node will need, and returns the space that is left.
     /// Returns `None` if nothing is known that limits the log.
-    fn room(&mut self, node: &NodeContext) -> Option<Room> {
-        let known = node.env.maintenance.as_ref().and_then(|maintenance| {
+    fn claim_room(&mut self, node: &NodeContext) -> Option<Room> {
+        if let Some(maintenance) = &node.env.maintenance {
             self.claim = self.current_claim(node);
-            maintenance.claim(self.claim)
-        });
-        known.or_else(|| self.is_store_full.then_some(FULL_STORE))
+            let room = maintenance.claim(self.claim);
+            if room.is_some() {
+                return room;
+            }
+        }
+        self.is_store_full.then_some(FULL_STORE)
     }
 
     /// Returns how often a command must fit: in the log, and perhaps in the next snapshot.
     fn copies(&self) -> u64 {
-        1 + u64::from(self.written_growth.is_some())
+        if self.written_growth.is_some() { 2 } else { 1 }
     }
 
     fn current_claim(&self, node: &NodeContext) -> Claim {
-        let (core, uncommitted) = (&node.core, node.core.uncommitted_bytes());
+        let core = &node.core;
+        let uncommitted = core.uncommitted_bytes();
         let unsaved = core.bytes_after_snapshot().max(uncommitted);
+
         // A group whose followers are full must not keep the others from writing.
-        let can_commit = core.is_leader() && followers::quorum_has_space(node, true);
+        let can_commit = core.is_leader() && followers::quorum_has_space(node, Leader::HasSpace);
         Claim {
             snapshot_bytes: self.claim.snapshot_bytes,
             pending_bytes: core.pending_disk_bytes(),
@@ -242,68 +274,158 @@ impl Space {
         }
     }
 
-    fn refuse(&mut self, node: &NodeContext, bytes: u64, excess: u64, is_of_leader: bool) {
-        let bytes = bytes.cast_signed().saturating_sub_unsigned(excess);
-        let expires_at = node.now + REFUSAL_TIMEOUTS * node.env.config.election_timeout;
-        self.refusal = Some(Refusal { bytes, is_of_leader, expires_at });
+    /// Returns the space that a new snapshot and a full compaction would free.
+    fn reclaimable_bytes(
+        &self,
+        node: &NodeContext,
+        room: Option<Room>,
+        snapshots: SnapshotUse,
+    ) -> u64 {
+        let used_bytes = room.map_or(0, |room| room.log_bytes + room.unsaved_bytes);
+        let mut log_bytes = used_bytes.saturating_add(self.claim.pending_bytes);
+
+        // Without automatic snapshots, the newest entries stay until the application takes one.
+        if node.env.config.snapshot_after_entries == 0 {
+            log_bytes = log_bytes.saturating_sub(node.core.bytes_after_snapshot());
+        }
+        log_bytes.saturating_add(snapshots.older_bytes)
     }
 
-    fn update_level(&mut self, node: &NodeContext, compacted: i64, recommended: u64) {
-        // Most shortages end with the next snapshot, and need neither an operator nor an election.
+    /// Records that an entry of `bytes` did not fit, although it may exceed the space by `excess`.
+    fn refuse(&mut self, node: &NodeContext, bytes: u64, excess: u64, origin: Origin) {
+        let bytes = bytes.cast_signed().saturating_sub_unsigned(excess);
+        let expires_at = node.now + REFUSAL_TIMEOUTS * node.env.config.election_timeout;
+        self.refusal = Some(Refusal { bytes, origin, expires_at });
+    }
+
+    /// Records and returns why commands have no space, or `None` if they have.
+    fn update_shortage(
+        &mut self,
+        now: Instant,
+        free_bytes: i64,
+        free_after_compaction: i64,
+    ) -> Option<Shortage> {
+        // Any free byte is enough, unless a recently refused entry still does not fit.
+        if let Some(refusal) = self.refusal
+            && (refusal.bytes <= free_bytes || refusal.expires_at <= now)
+        {
+            self.refusal = None;
+        }
+        let wanted_bytes = self.refusal.map_or(1, |refusal| refusal.bytes.max(1));
+        if free_bytes >= wanted_bytes {
+            self.shortage = None;
+            return None;
+        }
+
+        let shortage = if free_after_compaction < wanted_bytes {
+            Shortage::Lasting
+        } else {
+            Shortage::UntilCompaction
+        };
+        let since = self.shortage.map_or(now, |(_, since)| since);
+        self.shortage = Some((shortage, since));
+        Some(shortage)
+    }
+
+    /// Decides whether the disk is full, is low on space or has enough, and publishes a change.
+    fn update_level(&mut self, node: &NodeContext, free_after_compaction: i64, recommended: u64) {
+        // The disk counts as full only after an election timeout. Most shortages end with the next
+        // snapshot, and need neither an operator nor an election.
         let timeout = node.env.config.election_timeout;
         let is_full = self.shortage.is_some_and(|(_, since)| since + timeout <= node.now);
-        let is_low = compacted.max(0).unsigned_abs() < recommended.max(self.enough_bytes);
-        // The space varies with each snapshot, and the level must not follow it.
+
+        // Hysteresis: the space varies with each snapshot, so a low disk stays low until it has a
+        // quarter more than is recommended.
+        let usable_bytes = free_after_compaction.max(0).unsigned_abs();
+        let is_low = usable_bytes < recommended.max(self.enough_bytes);
         self.enough_bytes = if is_low { self.enough_bytes.max(recommended / 4 * 5) } else { 0 };
-        let level = match (is_full, is_low) {
-            (true, _) => DiskSpace::Full,
-            (false, true) => DiskSpace::Low,
-            (false, false) => DiskSpace::Enough,
+
+        let level = if is_full {
+            DiskSpace::Full
+        } else if is_low {
+            DiskSpace::Low
+        } else {
+            DiskSpace::Enough
         };
-        if std::mem::replace(&mut self.level, level) != level {
-            node.shared.status.publish(|state, status| {
-                (state.is_disk_full, status.disk_space) = (is_full, level);
-                true
-            });
-            if node.env.host.is_none() {
-                node.shared.record(EventKind::DiskSpace(level));
-            }
+        if level == self.level {
+            return;
+        }
+
+        self.level = level;
+        node.shared.status.publish(|state, status| {
+            state.is_disk_full = is_full;
+            status.disk_space = level;
+            true
+        });
+        if node.env.host.is_none() {
+            node.shared.record(EventKind::DiskSpace(level));
         }
     }
 
+    /// Tells the leader when a shortage begins and ends, and once per heartbeat interval between.
     fn inform_leader(&mut self, node: &mut NodeContext, room: Option<Room>, was_short: bool) {
-        let message = match self.shortage.zip(room) {
-            Some(_) if was_short && node.now < self.next_report => return,
-            Some(((shortage, _), room)) => {
-                let is_compacting = shortage == Shortage::UntilCompaction;
-                // These bytes are those of the next snapshot, so a compaction must come first.
-                // During a restore, it cannot: it waits for an entry that this server lacks.
-                let is_compacted = self.is_restoring || node.core.commands_since_snapshot() == 0;
-                // New entries would keep the whole segment, and leave no snapshot that frees it.
-                let is_idle = !is_compacting || is_compacted && !room.needs_new_segment;
-                let may_spare = self.level == DiskSpace::Full && is_idle;
-                let spare_bytes = if may_spare { room.total / 2 } else { 0 };
-                SpaceMessage::Full { is_compacting, spare_bytes }
+        let message = if let Some((shortage, _)) = self.shortage
+            && let Some(room) = room
+        {
+            if was_short && node.now < self.next_report {
+                return;
             }
-            None if was_short => SpaceMessage::Available,
-            None => return,
+            self.describe_shortage(node, shortage, room)
+        } else if was_short {
+            SpaceMessage::Available
+        } else {
+            return;
         };
+
         self.next_report = node.now + node.env.config.heartbeat_interval;
         let leader = node.core.leader();
         node.send_probes(message, |member| leader == Some(member.id.to_raft()));
     }
+
+    /// Returns the report of a full disk, which may offer space for entries that the leader needs.
+    fn describe_shortage(
+        &self,
+        node: &NodeContext,
+        shortage: Shortage,
+        room: Room,
+    ) -> SpaceMessage {
+        let is_compacting = shortage == Shortage::UntilCompaction;
+
+        // The spare bytes are reserved for the next snapshot, so a compaction must come first. That
+        // is impossible during a restore, where it waits for an entry that this server lacks.
+        let awaits_snapshot = !self.is_restoring && node.core.commands_since_snapshot() > 0;
+        // If the current segment must end first, new entries would keep all of it on the disk, and
+        // leave no snapshot that frees it.
+        let must_compact_first = is_compacting && (awaits_snapshot || room.needs_new_segment);
+
+        let may_spare = self.level == DiskSpace::Full && !must_compact_first;
+        let spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
+        SpaceMessage::Full { is_compacting, spare_bytes }
+    }
 }
 
+/// Returns the space that a full follower can still use for entries that its leader needs.
+fn spare_bytes(room: Room) -> u64 {
+    room.total / 2
+}
+
+fn entry_bytes(append: &RaftMessage) -> u64 {
+    append.entries.iter().map(|entry| entry.data.len() as u64).sum()
+}
+
+/// Returns how the log must shrink for the space on its disk.
+///
 /// Leaves most of the space to the commands that arrive during a snapshot, and to a state that has
 /// grown. The groups of a host get equal shares, once their common log is long.
 fn pressure(room: Room, shortage: Option<Shortage>) -> Pressure {
-    let left = room.for_commands.max(0).unsigned_abs();
-    if room.log_bytes < left / 3 || room.margin == 0 {
+    let free_bytes = room.for_commands.max(0).unsigned_abs();
+    if room.log_bytes < free_bytes / 3 || room.margin == 0 {
         return Pressure { shortage, ..Pressure::NONE };
     }
+
     Pressure {
-        max_new_bytes: (left / 3).max(room.margin / 4) / room.nodes,
-        max_kept_bytes: (left / 4).max(room.margin) / room.nodes,
+        max_new_bytes: (free_bytes / 3).max(room.margin / 4) / room.nodes,
+        max_kept_bytes: (free_bytes / 4).max(room.margin) / room.nodes,
         shortage,
     }
 }
