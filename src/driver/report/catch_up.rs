@@ -8,7 +8,7 @@
 //! has. The index comes from a ReadIndex request instead. It is not requested again afterwards: a
 //! server that always lags a little would never reach a target that moves.
 
-use super::reporter::CatchUp;
+use super::reporter::{CatchUp, CommitRequest};
 use crate::driver::context::NodeContext;
 use crate::driver::messages::RequestKind;
 use crate::transport::{Rejection, Reply, RequestBody};
@@ -24,7 +24,8 @@ impl CatchUp {
 impl NodeContext {
     /// Makes this server unready until it has caught up with the next leader that it reaches.
     pub(crate) fn restart_catch_up(&mut self) {
-        (self.reporter.catch_up.is_done, self.reporter.catch_up.target) = (false, None);
+        self.reporter.catch_up.is_done = false;
+        self.reporter.catch_up.target = None;
         self.shared.update(|node| {
             node.is_catching_up = node.has_joined;
             node.interruptions += 1;
@@ -33,29 +34,43 @@ impl NodeContext {
 
     /// Requests the commit index of the leader if it is unknown, and publishes when it is applied.
     pub(super) fn track_catch_up(&mut self) {
-        let state = &mut self.reporter.catch_up;
-        state.is_done = state.is_done || !self.shared.with_state(|node| node.is_catching_up);
-        if state.is_done {
+        let catch_up = &mut self.reporter.catch_up;
+        if catch_up.is_done {
             return;
         }
-        match state.target.or_else(|| self.core.can_serve().then(|| self.core.commit())) {
-            Some(target) if self.core.applied().index >= target => {
-                self.shared.announce(|node| node.is_catching_up = false);
-            }
-            Some(target) => state.target = Some(target),
-            None => self.request_commit_index(),
+        if !self.shared.with_state(|node| node.is_catching_up) {
+            catch_up.is_done = true;
+            return;
+        }
+
+        let target = match catch_up.target {
+            Some(target) => target,
+            // A leader knows the commit index itself.
+            None if self.core.can_serve() => self.core.commit(),
+            None => return self.request_commit_index(),
+        };
+        if self.core.applied().index >= target {
+            self.shared.announce(|node| node.is_catching_up = false);
+        } else {
+            catch_up.target = Some(target);
         }
     }
 
     /// Sends a request to each new leader, and repeats it after each election timeout.
     fn request_commit_index(&mut self) {
-        let (term, now) = (self.core.term(), self.core.now());
-        let is_due = self.reporter.catch_up.asked.is_none_or(|(old, at)| old != term || now >= at);
-        if is_due && self.core.leader().is_some() && !self.core.is_leader() {
-            self.reporter.catch_up.asked = Some((term, now + self.env.ticks.election as u64));
-            // On a slow link, the response arrives after all entries that were sent before it.
-            let deadline = self.now + self.env.config.request_timeout;
-            self.send_to_leader(RequestBody::ReadIndex, RequestKind::FirstCommit, deadline);
+        let term = self.core.term();
+        let now = self.core.now();
+        let last_request = self.reporter.catch_up.last_request;
+        let is_due = last_request.is_none_or(|last| last.term != term || now >= last.retry_at);
+        if !is_due || self.core.leader().is_none() || self.core.is_leader() {
+            return;
         }
+
+        let retry_at = now + self.env.ticks.election as u64;
+        self.reporter.catch_up.last_request = Some(CommitRequest { term, retry_at });
+
+        // On a slow link, the response arrives after all entries that were sent before it.
+        let deadline = self.now + self.env.config.request_timeout;
+        self.send_to_leader(RequestBody::ReadIndex, RequestKind::FirstCommit, deadline);
     }
 }

@@ -11,26 +11,40 @@ impl NodeContext {
     /// Replaces the entries of the status that the feature `source` has reported before. Records an
     /// event if a server reaches another step, but not if only its remaining time has changed.
     pub(crate) fn report_lost_disks(&mut self, source: Source, lost: Vec<LostDisk>) {
-        let all = &mut self.reporter.lost_disks;
-        let before = all.iter().filter(|(from, _)| *from == source).map(|(_, one)| one);
-        if before.clone().eq(&lost) {
+        let reports = &mut self.reporter.lost_disks;
+        let previous = reports.iter().filter(|(from, _)| *from == source).map(|(_, disk)| disk);
+        if previous.clone().eq(&lost) {
             return;
         }
-        let is_same = |old: &LostDisk, new: &LostDisk| {
-            old.server == new.server && discriminant(&old.step) == discriminant(&new.step)
-        };
-        let new = lost.iter().filter(|new| !before.clone().any(|old| is_same(old, new)));
-        let new: Vec<LostDisk> = new.cloned().collect();
-        let has_changed = !new.is_empty() || before.count() != lost.len();
-        all.retain(|(from, _)| *from != source);
-        all.extend(lost.into_iter().map(|one| (source, one)));
-        all.sort_by_key(|(from, _)| *from);
+
+        // Find the servers that are new in the list, or have reached another step.
+        let new_steps: Vec<LostDisk> = lost
+            .iter()
+            .filter(|disk| !previous.clone().any(|old| is_same_step(old, disk)))
+            .cloned()
+            .collect();
+        let notifies_watchers = !new_steps.is_empty() || previous.count() != lost.len();
+
+        // Replace the reports of this source.
+        reports.retain(|(from, _)| *from != source);
+        reports.extend(lost.into_iter().map(|disk| (source, disk)));
+        reports.sort_by_key(|(from, _)| *from);
+
+        // Publish the reports of all sources.
         self.shared.status.publish(|node, status| {
-            let waiting = all.iter().filter(|(_, one)| one.step == LostDiskStep::GroupsNeedIt);
-            node.waiting_for_groups = waiting.filter_map(|(_, one)| one.old_id).collect();
-            status.lost_disks = all.iter().map(|(_, one)| one.clone()).collect();
-            has_changed
+            let disks = reports.iter().map(|(_, disk)| disk);
+            let waiting = disks.clone().filter(|disk| disk.step == LostDiskStep::GroupsNeedIt);
+            node.waiting_for_groups = waiting.filter_map(|disk| disk.old_id).collect();
+            status.lost_disks = disks.cloned().collect();
+            notifies_watchers
         });
-        new.into_iter().for_each(|one| self.shared.record(EventKind::LostDisk(one)));
+        for disk in new_steps {
+            self.shared.record(EventKind::LostDisk(disk));
+        }
     }
+}
+
+/// Returns whether two reports name the same server and step, regardless of the step's details.
+fn is_same_step(old: &LostDisk, new: &LostDisk) -> bool {
+    old.server == new.server && discriminant(&old.step) == discriminant(&new.step)
 }

@@ -86,11 +86,13 @@ impl Metrics {
     /// Counts changes of the role.
     pub(crate) fn turn_ended(&mut self, core: &Core) {
         let role = core.role();
-        if std::mem::replace(&mut self.role, role) == role {
+        if role == self.role {
             return;
         }
+        self.role = role;
+
         let name = match role {
-            // Each attempt counts, also without a change of the role.
+            // `Counters::elections` counts each attempt, also without a change of the role.
             RaftRole::Candidate => return,
             RaftRole::Follower => FOLLOWER,
             RaftRole::Leader => LEADER,
@@ -106,29 +108,42 @@ impl Metrics {
         transport: &dyn Transport,
         is_in_contact: &dyn Fn(NodeId) -> bool,
     ) {
-        let new = shared.status.with_status(|status| status.counters);
-        let old = std::mem::replace(&mut self.counters, new);
-        if !self.is_shared || new != old {
-            for ((name, new), (_, old)) in new.named().into_iter().zip(old.named()) {
-                counter!(name, Arc::clone(&self.labels)).increment(new.saturating_sub(old));
-            }
-        }
+        self.publish_counters(shared);
+
+        // The groups of a host share their labels, so they have no gauges.
         if self.is_shared {
             return;
         }
+
+        // The gauges of peers are expensive to collect, so they are updated less often.
         if self.peers_published.is_none_or(|last| now >= last + PEERS_INTERVAL) {
             self.peers_published = Some(now);
-            let (status, connections) =
-                (shared.status.with_status(Status::clone), transport.stats().peers);
+            let status = shared.status.with_status(Status::clone);
+            let connections = transport.stats().peers;
             let values = self.peers.measure(now, &status, &connections, is_in_contact);
             self.peers.publish(values, &self.labels);
         }
+
         for (name, value) in shared.status.with_status(Status::gauges) {
             gauge!(name, Arc::clone(&self.labels)).set(value);
         }
+
         // A counter that first appears with the value 1 would hide the first election.
         for name in [FOLLOWER, LEADER] {
             counter!(name, Arc::clone(&self.labels)).increment(0);
+        }
+    }
+
+    /// Adds to each counter what the node has counted since the last call.
+    fn publish_counters(&mut self, shared: &SharedNode) {
+        let current = shared.status.with_status(|status| status.counters);
+        let previous = std::mem::replace(&mut self.counters, current);
+        if self.is_shared && current == previous {
+            return;
+        }
+
+        for ((name, new), (_, old)) in current.named().into_iter().zip(previous.named()) {
+            counter!(name, Arc::clone(&self.labels)).increment(new.saturating_sub(old));
         }
     }
 }

@@ -25,6 +25,7 @@ use crate::results::event::EventKind;
 use crate::results::status::Progress;
 
 impl NodeContext {
+    /// Publishes the state of the core to the handles, and records its changes as events.
     pub(super) fn publish(&mut self) {
         let leader =
             self.core.leader().and_then(|id| self.network.peers.id(self.core.membership(), id));
@@ -32,6 +33,8 @@ impl NodeContext {
         let changed = publish_status(&self.core, leader, malformed, self.now, &self.shared);
         self.reporter.report_leader(leader, &self.core, &self.shared);
         self.track_catch_up();
+
+        // Disconnect removed members, and check whether this server is one of them.
         for id in changed.unwrap_or_default() {
             if self.core.membership().member(id).is_none() {
                 self.network.transport().disconnect(self.env.group, id);
@@ -51,23 +54,26 @@ impl NodeContext {
 
     /// Publishes which members do not respond, and reports the changes. Called at every tick.
     pub(super) fn report_silence(&mut self) {
-        self.network.failed.drain(..).for_each(|id| self.core.observe().handle_attempt(id));
+        for id in self.network.failed.drain(..) {
+            self.core.observe().handle_attempt(id);
+        }
+
         let is_removed = self.shared.check_member().is_err();
         let events = self.core.take_health_events(is_removed, self.witness_vote);
-        let (membership, silent) = (self.core.membership(), self.core.health().silent().collect());
+        let silent = self.core.health().silent().collect();
         self.shared.show_quietly(|status| status.silent = silent);
-        // The cluster of the servers reports a failed server once for all groups.
+
+        // On a host, the catalog reports a failed server once for all groups.
         if self.env.host.is_some() {
             return;
         }
         for event in events {
-            let EventKind::MajorityLost { silent } = &event else {
+            if let EventKind::MajorityLost { silent } = &event {
+                let names = self.member_names(silent);
+                self.shared.record_with(event, names);
+            } else {
                 self.shared.record(event);
-                continue;
-            };
-            let name = |id: &NodeId| membership.by_raft_id(id.to_raft()).map(Member::label);
-            let names: Vec<&str> = silent.iter().filter_map(name).collect();
-            self.shared.record_with(event, names.join(", "));
+            }
         }
     }
 
@@ -79,14 +85,24 @@ impl NodeContext {
             if is_confirmed && !node.membership.is_joint() {
                 node.confirmed_membership = node.membership.index();
             }
+
             let working = progress.iter().filter(|member| health.of(member.id.to_raft()).works());
             node.working_members.clear();
             node.working_members.extend(working.map(|member| member.id));
+
             status.progress = progress;
             timings.publish(&mut status.counters);
             false
         });
+
         let is_in_contact = |id: NodeId| health.is_heard(id.to_raft());
         self.metrics.publish(self.now, &self.shared, &**self.network.transport(), &is_in_contact);
+    }
+
+    /// Returns the display names of these members, separated by commas.
+    fn member_names(&self, ids: &[NodeId]) -> String {
+        let membership = self.core.membership();
+        let members = ids.iter().filter_map(|id| membership.by_raft_id(id.to_raft()));
+        members.map(Member::label).collect::<Vec<_>>().join(", ")
     }
 }

@@ -19,7 +19,12 @@ pub(super) struct PeerGauges {
     /// The gauges that have a value.
     values: Values,
     /// The last round trip to each member, and the time at which it has changed.
-    round_trips: BTreeMap<NodeId, (Duration, Instant)>,
+    round_trips: BTreeMap<NodeId, RoundTrip>,
+}
+
+struct RoundTrip {
+    time: Duration,
+    changed_at: Instant,
 }
 
 /// Values by the name of their gauge and the label of the peer.
@@ -35,21 +40,32 @@ impl PeerGauges {
         connections: &[PeerStats],
         is_in_contact: &dyn Fn(NodeId) -> bool,
     ) -> Values {
-        let (mut values, before) = (Values::new(), std::mem::take(&mut self.round_trips));
-        let others = status.membership.members().filter(|member| member.id != status.id);
-        for member in others.filter(|_| status.removed.is_none()) {
+        let mut values = Values::new();
+        let previous_round_trips = std::mem::take(&mut self.round_trips);
+        if status.removed.is_some() {
+            return values;
+        }
+
+        for member in status.membership.members().filter(|member| member.id != status.id) {
+            // Wait until a responding member has announced its name and its version, because its
+            // label changes then.
             let is_silent = status.silent.contains(&member.id);
-            // It announces its name and its version together, and its label changes then.
-            if member.name.is_empty() && member.version.is_unknown() && !is_silent {
+            let is_unannounced = member.name.is_empty() && member.version.is_unknown();
+            if is_unannounced && !is_silent {
                 continue;
             }
             let peer = label(member.id, &member.name);
-            values.insert((IS_SILENT, peer.clone()), f64::from(u8::from(is_silent)));
+            values.insert((IS_SILENT, peer.clone()), f64::from(is_silent));
+
             let Some(time) = round_trip(member, connections) else { continue };
-            let same = before.get(&member.id).filter(|(last, _)| *last == time);
-            let changed_at = same.map_or(now, |(_, changed_at)| *changed_at);
-            self.round_trips.insert(member.id, (time, changed_at));
-            // A transport keeps its last measurement, also of a connection that is idle or lost.
+            let changed_at = match previous_round_trips.get(&member.id) {
+                Some(previous) if previous.time == time => previous.changed_at,
+                _ => now,
+            };
+            self.round_trips.insert(member.id, RoundTrip { time, changed_at });
+
+            // Omit a stale value: a transport keeps the last measurement of a connection that is
+            // idle or lost.
             if !is_silent && (is_in_contact(member.id) || now < changed_at + MAX_AGE) {
                 values.insert((ROUND_TRIP, peer), time.as_secs_f64() * 1_000.0);
             }
@@ -59,12 +75,13 @@ impl PeerGauges {
 
     /// Sets these gauges, and ends all others. `labels` are those of this node.
     pub(super) fn publish(&mut self, values: Values, labels: &[Label]) {
-        let before = std::mem::replace(&mut self.values, values);
-        let ended = before.keys().filter(|key| !self.values.contains_key(key));
-        for ((name, peer), value) in ended.map(|key| (key, &f64::NAN)).chain(&self.values) {
-            let mut labels = labels.to_vec();
-            labels.push(Label::new("peer", peer.clone()));
-            gauge!(*name, labels).set(*value);
+        let previous = std::mem::replace(&mut self.values, values);
+        let ended = previous.keys().filter(|key| !self.values.contains_key(key));
+        for (name, peer) in ended {
+            set_gauge(name, labels, peer, f64::NAN);
+        }
+        for ((name, peer), value) in &self.values {
+            set_gauge(name, labels, peer, *value);
         }
     }
 }
@@ -74,10 +91,16 @@ pub(super) fn label(id: NodeId, name: &str) -> String {
     if name.is_empty() { id.to_string() } else { name.to_owned() }
 }
 
+fn set_gauge(name: &'static str, node_labels: &[Label], peer: &str, value: f64) {
+    let mut labels = node_labels.to_vec();
+    labels.push(Label::new("peer", peer.to_owned()));
+    gauge!(name, labels).set(value);
+}
+
 fn round_trip(member: &Member, connections: &[PeerStats]) -> Option<Duration> {
-    // The transport may also have a connection to an earlier address.
-    let all = connections.iter().filter(|peer| peer.id == Some(member.id));
-    let measured = all.filter(|peer| peer.round_trip.is_some());
+    // The transport may also have a connection to an earlier address. Prefer the current one.
+    let to_member = connections.iter().filter(|peer| peer.id == Some(member.id));
+    let measured = to_member.filter(|peer| peer.round_trip.is_some());
     measured.max_by_key(|peer| peer.address == member.address)?.round_trip
 }
 

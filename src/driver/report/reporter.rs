@@ -7,9 +7,9 @@ use crate::common::tick::Tick;
 use crate::core::Core;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::node_state::NodeState;
-use crate::membership::{LostDisk, Member, Membership, Role};
+use crate::membership::{LostDisk, Membership, Role};
 use crate::results::event::{EventKind, StepDownReason};
-use crate::results::status::Status;
+use crate::results::status::{RaftRole, Status};
 
 /// Compares the state of the core with that at the end of the last turn.
 #[derive(Debug, Default)]
@@ -36,8 +36,15 @@ pub(crate) struct CatchUp {
     pub(super) is_done: bool,
     /// The commit index of the leader.
     pub(super) target: Option<u64>,
-    /// The term of the last request, and the tick at which the next one is due in this term.
-    pub(super) asked: Option<(u64, Tick)>,
+    pub(super) last_request: Option<CommitRequest>,
+}
+
+/// A request for the commit index of the leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CommitRequest {
+    pub(super) term: u64,
+    /// The time at which the next request is due in this term.
+    pub(super) retry_at: Tick,
 }
 
 /// The feature that reports some of the lost disks.
@@ -52,13 +59,17 @@ impl Reporter {
     /// Returns whether the term or the leader has changed since the last call.
     pub(crate) fn has_leader_changed(&mut self, core: &Core) -> bool {
         let leadership = (core.term(), core.leader());
-        std::mem::replace(&mut self.leadership, leadership) != leadership
+        let has_changed = leadership != self.leadership;
+        self.leadership = leadership;
+        has_changed
     }
 
     /// Returns whether the membership has changed since the last call.
     pub(crate) fn has_membership_changed(&mut self, core: &Core) -> bool {
         let index = core.membership().index();
-        std::mem::replace(&mut self.membership_index, index) != index
+        let has_changed = index != self.membership_index;
+        self.membership_index = index;
+        has_changed
     }
 
     /// Records that the leader `from` wants this server to replace it.
@@ -85,45 +96,60 @@ impl Reporter {
         core: &Core,
         shared: &SharedNode,
     ) {
-        let (own, term) = (shared.id(), core.term());
-        let new = leader.map(|leader| (leader, term));
-        if new == self.leader {
+        let local_id = shared.id();
+        let term = core.term();
+        let current = leader.map(|leader| (leader, term));
+        if current == self.leader {
             return;
         }
-        match std::mem::replace(&mut self.leader, new) {
-            Some((id, old_term)) if id == own => {
+        let previous = std::mem::replace(&mut self.leader, current);
+
+        // Report the end of the previous leadership. A leader that hands over to this server does
+        // not count as lost, because this server starts the election itself.
+        if let Some((old_leader, old_term)) = previous {
+            if old_leader == local_id {
                 let reason = self.step_down_reason(old_term, core);
                 shared.record(EventKind::SteppedDown { term: old_term, reason });
-            }
-            // This server itself starts the election.
-            Some(_) if self.transferred_by.is_some() => {}
-            Some((leader, old_term)) if new.is_none() => {
+            } else if leader.is_none() && self.transferred_by.is_none() {
                 let is_replaced = term > old_term;
-                shared.record(EventKind::LeaderLost { leader, is_replaced });
+                shared.record(EventKind::LeaderLost { leader: old_leader, is_replaced });
             }
-            _ => {}
         }
-        let Some((leader, _)) = new else { return };
-        let transferred_by = self.transferred_by.take();
-        shared.record(if leader == own {
-            let is_last = |(_, old_term): &(NodeId, u64)| old_term + 1 == term;
-            let transferred_by = transferred_by.filter(is_last).map(|(id, _)| id);
-            EventKind::Elected { term, transferred_by }
+
+        // Report the new leader. A transfer explains only the election of the very next term.
+        let Some(leader) = leader else { return };
+        let transfer = self.transferred_by.take();
+        if leader == local_id {
+            let transferred_by = match transfer {
+                Some((old_leader, old_term)) if old_term + 1 == term => Some(old_leader),
+                _ => None,
+            };
+            shared.record(EventKind::Elected { term, transferred_by });
         } else {
-            EventKind::Following { term, leader }
-        });
+            shared.record(EventKind::Following { term, leader });
+        }
     }
 
+    /// Returns why the leadership of `old_term` has ended, and clears the recorded causes.
     fn step_down_reason(&mut self, old_term: u64, core: &Core) -> StepDownReason {
+        let transfer = self.transferred_to.take();
+        let is_disk_stalled = std::mem::take(&mut self.is_disk_stalled);
         let is_replaced = core.term() > old_term;
-        let transferred_to = self.transferred_to.take().filter(|(_, term)| *term == old_term);
-        let is_voter = core.membership().voters().any(|one| one.id.to_raft() == core.raft_id());
-        match transferred_to {
-            _ if std::mem::take(&mut self.is_disk_stalled) => StepDownReason::DiskStalled,
-            Some((to, _)) if is_replaced => StepDownReason::Transferred { to },
-            _ if !is_voter => StepDownReason::NoVoter,
-            _ if is_replaced => StepDownReason::Replaced,
-            _ => StepDownReason::NoMajority,
+        let is_voter = core.membership().voters().any(|voter| voter.id.to_raft() == core.raft_id());
+
+        if is_disk_stalled {
+            StepDownReason::DiskStalled
+        } else if let Some((to, term)) = transfer
+            && term == old_term
+            && is_replaced
+        {
+            StepDownReason::Transferred { to }
+        } else if !is_voter {
+            StepDownReason::NoVoter
+        } else if is_replaced {
+            StepDownReason::Replaced
+        } else {
+            StepDownReason::NoMajority
         }
     }
 }
@@ -146,65 +172,130 @@ pub(crate) fn publish_status(
     now: Instant,
     shared: &SharedNode,
 ) -> Option<Vec<NodeId>> {
-    let (mut changed, mut details) = (None, String::new());
-    let observed = |node: &NodeState, status: &Status| {
-        (status.role, node.term, node.leader, node.can_serve, node.has_joined)
-    };
+    let mut changed_members = None;
+    let mut details = String::new();
     shared.status.publish(|node, status| {
-        let before = observed(node, status);
-        status.role = core.role();
-        node.term = core.term();
-        node.leader = leader;
-        status.no_leader_since =
-            if leader.is_some() { None } else { status.no_leader_since.or(Some(now)) };
-        node.can_serve = core.can_serve();
-        status.positions = core.positions();
-        (status.base, status.last, status.log_bytes) = (core.base(), core.last(), core.log_bytes());
-        node.commit = core.commit();
-        node.applied = shared.readable(core.applied().index);
-        node.lag = core.lag();
-        if let Some(meta) = core.snapshot() {
-            (node.snapshot, status.snapshot_bytes) = (meta.log_id, meta.size_bytes);
-        }
+        let before = WatchedFields::of(node, status);
+
+        copy_leadership(core, leader, now, node, status);
+        copy_log_positions(core, shared, node, status);
         node.cluster = shared.local().cluster;
         status.counters.elections = core.elections();
         status.counters.malformed += malformed;
+
+        // Publish a membership only when this server would remember it after a restart.
         let is_new = node.membership.index() != core.membership().index();
         if is_new && core.is_membership_durable() {
             let old = std::mem::replace(&mut node.membership, core.membership().clone());
-            let is_current =
-                |old: &&Member| node.membership.all_members().any(|member| member == *old);
-            let left = old.all_members().filter(|member| !is_current(member));
-            changed = Some(left.map(|member| member.id).collect());
+            changed_members = Some(removed_or_changed(&old, &node.membership));
             details = differences(&old, &node.membership);
         }
         node.update_joined();
-        changed.is_some() || before != observed(node, status)
+
+        // Progress of the log alone does not count as a change for watchers.
+        changed_members.is_some() || before != WatchedFields::of(node, status)
     });
-    if changed.is_some() {
+
+    if changed_members.is_some() {
         shared.record_with(membership_changed(core.membership()), details);
     }
-    changed
+    changed_members
+}
+
+/// The fields whose changes notify the watchers of the status.
+#[derive(PartialEq)]
+struct WatchedFields {
+    role: RaftRole,
+    term: u64,
+    leader: Option<NodeId>,
+    can_serve: bool,
+    has_joined: bool,
+}
+
+impl WatchedFields {
+    fn of(node: &NodeState, status: &Status) -> Self {
+        Self {
+            role: status.role,
+            term: node.term,
+            leader: node.leader,
+            can_serve: node.can_serve,
+            has_joined: node.has_joined,
+        }
+    }
+}
+
+fn copy_leadership(
+    core: &Core,
+    leader: Option<NodeId>,
+    now: Instant,
+    node: &mut NodeState,
+    status: &mut Status,
+) {
+    status.role = core.role();
+    node.term = core.term();
+    node.leader = leader;
+    node.can_serve = core.can_serve();
+
+    if leader.is_some() {
+        status.no_leader_since = None;
+    } else {
+        status.no_leader_since.get_or_insert(now);
+    }
+}
+
+fn copy_log_positions(core: &Core, shared: &SharedNode, node: &mut NodeState, status: &mut Status) {
+    status.positions = core.positions();
+    status.base = core.base();
+    status.last = core.last();
+    status.log_bytes = core.log_bytes();
+
+    node.commit = core.commit();
+    node.applied = shared.readable(core.applied().index);
+    node.lag = core.lag();
+
+    if let Some(meta) = core.snapshot() {
+        node.snapshot = meta.log_id;
+        status.snapshot_bytes = meta.size_bytes;
+    }
+}
+
+/// Returns the members of `old` that are missing or different in `new`.
+fn removed_or_changed(old: &Membership, new: &Membership) -> Vec<NodeId> {
+    old.all_members()
+        .filter(|&before| !new.all_members().any(|member| member == before))
+        .map(|member| member.id)
+        .collect()
 }
 
 /// Describes how the members have changed, for example "added n4, updated n1".
 fn differences(old: &Membership, new: &Membership) -> String {
-    let removed = old.members().filter(|member| new.member(member.id).is_none());
-    let removed = removed.map(|member| ("removed", member));
-    let others = new.members().filter_map(|member| match old.member(member.id) {
-        None => Some(("added", member)),
-        Some(before) if before.role != member.role => Some(match member.role {
-            Role::Learner => ("demoted", member),
-            Role::Voter => ("promoted", member),
-        }),
-        Some(before) => (before != member).then_some(("updated", member)),
-    });
-    let all = removed.chain(others).map(|(verb, member)| format!("{verb} {}", member.label()));
-    let witness = match (old.voting_witness(), new.voting_witness()) {
-        (old, new) if old == new => None,
-        (None, _) => Some("added the witness"),
-        (_, None) => Some("removed the witness"),
-        _ => Some("replaced the witness"),
-    };
-    all.chain(witness.map(str::to_owned)).collect::<Vec<_>>().join(", ")
+    let mut changes = Vec::new();
+    for member in old.members() {
+        if new.member(member.id).is_none() {
+            changes.push(format!("removed {}", member.label()));
+        }
+    }
+
+    for member in new.members() {
+        let verb = match old.member(member.id) {
+            None => "added",
+            Some(before) if before.role != member.role => match member.role {
+                Role::Learner => "demoted",
+                Role::Voter => "promoted",
+            },
+            Some(before) if before != member => "updated",
+            Some(_) => continue,
+        };
+        changes.push(format!("{verb} {}", member.label()));
+    }
+
+    if old.voting_witness() != new.voting_witness() {
+        let verb = match (old.voting_witness(), new.voting_witness()) {
+            (None, _) => "added",
+            (_, None) => "removed",
+            _ => "replaced",
+        };
+        changes.push(format!("{verb} the witness"));
+    }
+    changes.join(", ")
 }

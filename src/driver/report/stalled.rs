@@ -18,6 +18,8 @@ impl SharedNode {
     pub(crate) fn status(&self) -> Status {
         self.watch_state_machine();
         let mut status = self.status.with_status(Status::clone);
+
+        // Missed ticks of a running node indicate a stalled executor.
         let timeout = self.with_config(|config| config.election_timeout).max(MIN_EXECUTOR_STALL);
         let is_late = lock(&self.last_tick).is_some_and(|at| self.now() > at + timeout);
         if is_late && !status.is_asleep && self.stop_reason().is_none() {
@@ -44,13 +46,15 @@ impl SharedNode {
     pub(in crate::driver) fn watch_state_machine(&self) -> Option<Stall> {
         let timeout = self.with_config(|config| config.apply_stall_timeout);
         let stall = self.applying.stalled(self.now(), timeout);
-        let at = stall.map(|stall| stall.at);
-        if self.with_state(|node| node.stalled_at) != at {
-            self.announce(|node| node.stalled_at = at);
-            self.record(match at {
+
+        let stalled_at = stall.map(|stall| stall.at);
+        if self.with_state(|node| node.stalled_at) != stalled_at {
+            self.announce(|node| node.stalled_at = stalled_at);
+            let event = match stalled_at {
                 Some(at) => EventKind::StateMachineStalled { at },
                 None => EventKind::StateMachineWorks,
-            });
+            };
+            self.record(event);
         }
         stall
     }

@@ -7,15 +7,23 @@ use super::metrics::Metrics;
 use crate::core::Core;
 use crate::results::status::Counters;
 
-/// The total durations since the start, and the entries that wait for a majority.
+/// The total durations since the start, and the entries that wait for a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Timings {
     log_writes: Duration,
     commits: u64,
     commit_time: Duration,
-    /// On the leader, the uncommitted entries of each turn: the last index, their number and the
-    /// time. The limit on unapplied entries also limits this queue.
-    uncommitted: VecDeque<(u64, u64, Instant)>,
+    /// On the leader, the uncommitted entries of each turn. The limit on unapplied entries also
+    /// limits this queue.
+    uncommitted: VecDeque<Batch>,
+}
+
+/// The entries that the leader has appended in one turn.
+#[derive(Debug)]
+struct Batch {
+    last_index: u64,
+    commands: u64,
+    appended_at: Instant,
 }
 
 impl Timings {
@@ -28,20 +36,27 @@ impl Timings {
     /// Records which entries were appended and committed in this turn.
     pub(crate) fn turn_ended(&mut self, core: &Core, now: Instant, metrics: &Metrics) {
         if !core.is_leader() {
-            return self.uncommitted.clear();
+            self.uncommitted.clear();
+            return;
         }
-        let (last, commit) = (core.last().index, core.commit());
-        let known = self.uncommitted.back().map_or(commit, |(index, _, _)| *index);
-        if last > known {
-            self.uncommitted.push_back((last, core.commands_between(known, last), now));
+
+        // Start the clock for the new entries.
+        let last_index = core.last().index;
+        let commit = core.commit();
+        let tracked_index = self.uncommitted.back().map_or(commit, |batch| batch.last_index);
+        if last_index > tracked_index {
+            let commands = core.commands_between(tracked_index, last_index);
+            self.uncommitted.push_back(Batch { last_index, commands, appended_at: now });
         }
-        while let Some((index, count, appended)) = self.uncommitted.front()
-            && *index <= commit
+
+        // Record the latency of each committed command.
+        while let Some(batch) = self.uncommitted.front()
+            && batch.last_index <= commit
         {
-            let duration = now.saturating_duration_since(*appended);
-            self.commits += count;
-            self.commit_time += duration * u32::try_from(*count).unwrap_or(u32::MAX);
-            metrics.commit_time.record_many(duration, *count);
+            let latency = now.saturating_duration_since(batch.appended_at);
+            self.commits += batch.commands;
+            self.commit_time += latency * u32::try_from(batch.commands).unwrap_or(u32::MAX);
+            metrics.commit_time.record_many(latency, batch.commands);
             self.uncommitted.pop_front();
         }
     }
