@@ -43,6 +43,7 @@ pub fn frame_head(kind: u8, parts: &[Bytes]) -> Bytes {
     let len: usize = parts.iter().map(Bytes::len).sum();
     let checksum =
         parts.iter().fold(crc32c::crc32c(&[kind]), |sum, part| crc32c::crc32c_append(sum, part));
+
     let mut head = BytesMut::with_capacity(FRAME_HEAD_LEN);
     head.put_u32_le(u32::try_from(len).expect("frames are limited far below 4 GiB"));
     head.put_u32_le(checksum);
@@ -67,22 +68,30 @@ pub async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
     max_bytes: u64,
 ) -> Result<(u8, Bytes), FrameError> {
+    // Read the first byte alone, to tell the end of the stream from a truncated frame.
     let mut head = [0; FRAME_HEAD_LEN];
-    if stream.read(&mut head[..1]).await? == 0 {
+    let bytes_read = stream.read(&mut head[..1]).await?;
+    if bytes_read == 0 {
         return Err(FrameError::Closed);
     }
     stream.read_exact(&mut head[1..]).await?;
+
+    // Verify the header before its length is used to allocate memory.
     let mut fields = &head[..];
-    let (len, checksum, kind) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u8());
-    if crc32c::crc32c(&head[..HEAD_FIELDS_LEN]) != fields.get_u32_le() {
+    let len = fields.get_u32_le();
+    let payload_checksum = fields.get_u32_le();
+    let kind = fields.get_u8();
+    let head_checksum = fields.get_u32_le();
+    if crc32c::crc32c(&head[..HEAD_FIELDS_LEN]) != head_checksum {
         return Err(FrameError::Checksum);
     }
     if u64::from(len) > max_bytes {
         return Err(FrameError::TooLong { bytes: len.into(), max_bytes });
     }
+
     let mut payload = vec![0; len as usize];
     stream.read_exact(&mut payload).await?;
-    if crc32c::crc32c_append(crc32c::crc32c(&[kind]), &payload) != checksum {
+    if crc32c::crc32c_append(crc32c::crc32c(&[kind]), &payload) != payload_checksum {
         return Err(FrameError::Checksum);
     }
     Ok((kind, payload.into()))
@@ -90,6 +99,7 @@ pub async fn read_frame(
 
 /// Length of the header of a frame.
 pub const FRAME_HEAD_LEN: usize = HEAD_FIELDS_LEN + 4;
+/// Length of the header without its own checksum.
 const HEAD_FIELDS_LEN: usize = 9;
 
 #[cfg(test)]

@@ -52,17 +52,24 @@ impl MemberHealth {
 
     /// Returns why the member does not work, as the rest of a sentence that begins with its name.
     pub(crate) fn problem(self) -> Option<&'static str> {
-        Some(match self.storing {
-            // These come first, because a server does not respond before it has stored a new term.
-            Storing::Hangs => "has a disk that does not respond",
-            Storing::Outpaced => "has a disk that is much slower than the others",
-            _ if !self.responds => "does not respond",
-            _ if self.is_leaving => "shuts down",
-            _ if !self.has_space => "has a full disk",
-            Storing::Behind => "does not keep up with the log",
-            _ if !self.applies => "has a state machine that hangs or is catching up",
-            Storing::KeepsUp => return None,
-        })
+        // The disk comes first, because a server does not respond before it has stored a new term.
+        if self.storing == Storing::Hangs {
+            Some("has a disk that does not respond")
+        } else if self.storing == Storing::Outpaced {
+            Some("has a disk that is much slower than the others")
+        } else if !self.responds {
+            Some("does not respond")
+        } else if self.is_leaving {
+            Some("shuts down")
+        } else if !self.has_space {
+            Some("has a full disk")
+        } else if self.storing == Storing::Behind {
+            Some("does not keep up with the log")
+        } else if !self.applies {
+            Some("has a state machine that hangs or is catching up")
+        } else {
+            None
+        }
     }
 }
 
@@ -89,6 +96,7 @@ pub(crate) struct SurveyRequest {
 }
 
 impl SurveyRequest {
+    /// Accepts only evidence from after the request.
     pub(crate) const FROM_NOW: Tick = Tick(u64::MAX);
     /// Accepts the evidence of the last few election timeouts.
     pub(crate) const RECENT: Tick = Tick::START;
@@ -109,7 +117,7 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) fn member(&self, raft_id: RaftId) -> Option<&Finding> {
-        self.members.iter().find(|one| one.raft_id == raft_id)
+        self.members.iter().find(|finding| finding.raft_id == raft_id)
     }
 
     /// Returns a subset of `members` in which each one reaches all others.
@@ -117,18 +125,29 @@ impl Survey {
     /// A quorum around one well-connected voter is not enough: if that voter has the shortest log,
     /// no server can win an election.
     pub(crate) fn connected(&self, mut members: Vec<RaftId>) -> Vec<RaftId> {
-        let are_linked = |a, b| {
-            let Some((one, other)) = self.member(a).zip(self.member(b)) else { return false };
-            one.reaches.contains(&b) || other.reaches.contains(&a) || one.is_old && other.is_old
-        };
-        loop {
-            let gaps =
-                |a: RaftId| members.iter().filter(|b| a != **b && !are_linked(a, **b)).count();
-            match members.iter().map(|id| (gaps(*id), *id)).max() {
-                Some((1.., worst)) => members.retain(|id| *id != worst),
-                _ => return members,
-            }
+        while let Some(worst) = self.least_connected(&members) {
+            members.retain(|id| *id != worst);
         }
+        members
+    }
+
+    /// Returns the member that lacks the most links to the others, or `None` if no link is missing.
+    fn least_connected(&self, members: &[RaftId]) -> Option<RaftId> {
+        let missing_links = |id: RaftId| {
+            members.iter().filter(|&&peer| peer != id && !self.are_linked(id, peer)).count()
+        };
+        let (missing, worst) = members.iter().map(|&id| (missing_links(id), id)).max()?;
+        (missing > 0).then_some(worst)
+    }
+
+    /// Returns whether either of two members has completed a round trip to the other.
+    fn are_linked(&self, id: RaftId, peer_id: RaftId) -> bool {
+        let Some(member) = self.member(id) else { return false };
+        let Some(peer) = self.member(peer_id) else { return false };
+
+        // Two old releases cannot test their link, so it is assumed to work.
+        let is_untestable = member.is_old && peer.is_old;
+        is_untestable || member.reaches.contains(&peer_id) || peer.reaches.contains(&id)
     }
 }
 

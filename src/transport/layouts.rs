@@ -39,16 +39,18 @@ conversions! {
     }
     Option<NodeId> => [u8; 16] {
         |id| id.map_or([0; 16], NodeId::to_bytes),
-        |id| match id == [0; 16] {
-            true => Ok(None),
-            false => NodeId::from_bytes(id).map(Some).map_err(|_| invalid("receiver")),
+        |id| if id == [0; 16] {
+            Ok(None)
+        } else {
+            NodeId::from_bytes(id).map(Some).map_err(|_| invalid("receiver"))
         },
     }
     Option<Proof> => Bytes {
         |proof| proof.map_or_else(Bytes::new, Bytes::from_owner),
-        |proof| match proof.is_empty() {
-            true => Ok(None),
-            false => proof[..].try_into().map(Some).map_err(|_| invalid("proof")),
+        |proof| if proof.is_empty() {
+            Ok(None)
+        } else {
+            proof[..].try_into().map(Some).map_err(|_| invalid("proof"))
         },
     }
 }
@@ -77,11 +79,14 @@ pub(super) struct Payloads;
 impl Field<Payloads> for Vec<Bytes> {
     fn write(&self, out: &mut Encoder) {
         out.count(self.len());
-        self.iter().for_each(|payload| write_payload(payload, out));
+        for payload in self {
+            write_payload(payload, out);
+        }
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        (0..read_count(bytes, 4)?).map(|_| read(bytes).map(copy_if_short)).collect()
+        let count = read_count(bytes, LENGTH_BYTES)?;
+        (0..count).map(|_| read(bytes).map(copy_if_short)).collect()
     }
 }
 
@@ -91,3 +96,5 @@ pub(super) fn write_payload(payload: &Bytes, out: &mut Encoder) {
 
 /// Payloads shorter than this are copied into the frame, because a separate part costs more.
 pub(super) const COPY_BELOW: usize = 1024;
+/// The size of the length that precedes each payload.
+pub(super) const LENGTH_BYTES: usize = 4;

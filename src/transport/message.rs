@@ -60,8 +60,11 @@ impl Message {
     pub fn encode(&self) -> Frame {
         let mut out = Encoder::with_capacity(copied_len(self));
         out.put(self);
+
         let (mut parts, last) = out.into_parts();
-        parts.extend((!last.is_empty()).then_some(last));
+        if !last.is_empty() {
+            parts.push(last);
+        }
         Frame { parts }
     }
 
@@ -96,12 +99,13 @@ impl Message {
             MessageBody::Host(HostMessage { message: Some(message), .. }) => {
                 return message.summary();
             }
-            // A transport must not delay heartbeats.
+            // The heartbeat of a host counts as a Raft heartbeat, which transports must not delay.
             MessageBody::Host(_) => {
                 &RaftMessage { kind: RaftKind::Heartbeat, ..Default::default() }
             }
             _ => return None,
         };
+
         Some(MessageSummary {
             kind: raft.kind,
             term: raft.term,
@@ -261,6 +265,7 @@ pub enum RaftKind {
 }
 
 impl RaftKind {
+    /// All kinds, indexed by their tag on the wire.
     pub(super) const ALL: [Self; 10] = [
         Self::Append,
         Self::AppendResponse,

@@ -92,7 +92,7 @@ tagged_enum! {
         [6] Progress { progress: Bytes },
         /// Like `Appended`, but the positions need not be consecutive. Leaders send it from
         /// [`Version::BATCHES`] on.
-        [7] Scattered { runs: Vec<Run> as AtLeast<20> },
+        [7] Scattered { runs: Vec<Run> as AtLeast<RUN_BYTES> },
     }
 }
 
@@ -271,4 +271,7 @@ impl Field for Result<Reply, Rejection> {
     }
 }
 
+/// The length of an encoded [`Run`].
+const RUN_BYTES: usize = 20;
+/// The lowest tag of a [`Rejection`]. Lower tags belong to a [`Reply`].
 const FIRST_REJECTION: u8 = 128;
