@@ -1,22 +1,25 @@
 //! Encodes and decodes members, memberships and changes, as `docs/formats.md` describes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::change::Step;
 use super::{
-    AutopilotConfig, Change, Leaving, LostDiskStep, Member, Membership, Role, ServerHealth,
-    SlotState, StepKind, Tombstone, WitnessSlot,
+    AutopilotConfig, Change, Leaving, LostDiskStep, MAX_MEMBERSHIP_BYTES, Member, Membership, Role,
+    ServerHealth, SlotState, StepKind, Tombstone, WitnessSlot,
 };
 use crate::common::codec::{
-    Encoder, Field, Nanos, Rest, conversions, encode, fields, invalid, read, read_version, variants,
+    Encoder, Field, Nanos, Rest, conversions, decode, encode, fields, invalid, read, read_version,
+    variants,
 };
 use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
 use crate::error::DecodeError;
 
 impl Membership {
+    /// Encodes the membership. The fields that later releases have added are left out while they
+    /// are not needed.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Encoder::default();
         out.put(&VERSION).put(&self.index).put(&self.version).put(&self.is_version_held);
@@ -24,26 +27,8 @@ impl Membership {
         out.list(self.outgoing.values());
         out.list(self.staging.iter());
         out.put(&self.leaving).put(&self.tombstones);
-        let batches_after = self.batches_after.filter(|after| *after < self.index);
-        let is_first = self.has_first_autopilot();
-        if !is_first || batches_after.is_some() {
-            // Earlier releases expect these settings before other fields, but not with their first
-            // index.
-            out.put(&if is_first { 0 } else { self.autopilot_index }).put(&self.autopilot);
-            for removed in &self.tombstones {
-                out.put(&removed.by_autopilot);
-            }
-        }
-        if let Some(after) = batches_after {
-            out.put(&after);
-        }
-        // The changes that have caused these fields have also made those above necessary.
-        if self.vacant.is_some() || self.witness_slot.is_some() {
-            out.put(&self.vacant.clone().unwrap_or_default());
-        }
-        if let Some(slot) = &self.witness_slot {
-            out.put(slot);
-        }
+
+        self.write_optional_fields(&mut out);
         out.into_bytes()
     }
 
@@ -55,6 +40,7 @@ impl Membership {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
+
         let membership = Self::read(&mut bytes)?;
         if !bytes.is_empty() && membership.version.kontiki <= Version::KONTIKI {
             return Err(DecodeError::TrailingBytes { bytes: bytes.len() });
@@ -62,65 +48,106 @@ impl Membership {
         Ok(membership)
     }
 
+    /// Writes the optional fields. They have no tags, so each one needs the fields before it.
+    fn write_optional_fields(&self, out: &mut Encoder) {
+        // The beginning of batches is left out if it is the index of this membership.
+        let batches_after = self.batches_after.filter(|after| *after < self.index);
+
+        // Earlier releases expect the settings of autopilot before the other fields. They reject
+        // unchanged settings with their first index, so these are written with index 0.
+        let is_autopilot_unchanged = self.has_first_autopilot();
+        if !is_autopilot_unchanged || batches_after.is_some() {
+            let autopilot_index = if is_autopilot_unchanged { 0 } else { self.autopilot_index };
+            out.put(&autopilot_index).put(&self.autopilot);
+            for removed in &self.tombstones {
+                out.put(&removed.by_autopilot);
+            }
+        }
+        if let Some(after) = batches_after {
+            out.put(&after);
+        }
+
+        // A change that vacates a voter slot or adds a witness also forces the fields above in.
+        if self.vacant.is_some() || self.witness_slot.is_some() {
+            out.put(&self.vacant.clone().unwrap_or_default());
+        }
+        if let Some(slot) = &self.witness_slot {
+            out.put(slot);
+        }
+    }
+
+    /// Reads all fields of a membership that this release knows.
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         read_version(bytes, VERSION)?;
-        let mut membership = Self { index: read(bytes)?, ..Self::default() };
-        (membership.version, membership.is_version_held) = read(bytes)?;
-        for group in [&mut membership.members, &mut membership.outgoing] {
-            for _ in 0..read::<u32>(bytes)? {
-                let member: Member = read(bytes)?;
-                in_order(group.keys().next_back(), &member.id)?;
-                group.insert(member.id, member);
-            }
-        }
-        for _ in 0..read::<u32>(bytes)? {
-            let id = read(bytes)?;
-            in_order(membership.staging.last(), &id)?;
-            membership.staging.insert(id);
-        }
-        (membership.leaving, membership.tombstones) = read(bytes)?;
-        membership.autopilot_index = Self::FIRST_INDEX;
+        let mut membership = Self {
+            index: read(bytes)?,
+            version: read(bytes)?,
+            is_version_held: read(bytes)?,
+            members: read_members(bytes)?,
+            outgoing: read_members(bytes)?,
+            staging: read_ids(bytes)?,
+            leaving: read(bytes)?,
+            tombstones: read(bytes)?,
+            autopilot_index: Self::FIRST_INDEX,
+            ..Self::default()
+        };
+
+        // The other fields are optional. The active version determines which of them can follow.
+        let version = membership.version.kontiki;
         if !bytes.is_empty() {
-            (membership.autopilot_index, membership.autopilot) = read(bytes)?;
-            if membership.has_first_autopilot() {
-                return Err(invalid("autopilot"));
-            }
-            for removed in &mut membership.tombstones {
-                removed.by_autopilot = read(bytes)?;
-            }
+            membership.read_autopilot(bytes)?;
         }
-        if membership.version.kontiki >= Version::BATCHES && membership.index > 0 {
+        if version >= Version::BATCHES && membership.index != Self::PENDING_INDEX {
             membership.read_batches_after(bytes)?;
         }
-        let has_voter_slots =
-            (Version::VOTER_SLOTS..=Version::KONTIKI).contains(&membership.version.kontiki);
+        let has_voter_slots = (Version::VOTER_SLOTS..=Version::KONTIKI).contains(&version);
         if has_voter_slots && !bytes.is_empty() {
             membership.read_vacancy_and_witness_slot(bytes)?;
         }
         Ok(membership)
     }
 
-    /// Before the slot of a witness, an empty name means that no voter slot is vacant.
+    /// Reads the settings of autopilot, and which of the removed servers it has removed.
+    fn read_autopilot(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
+        self.autopilot_index = read(bytes)?;
+        self.autopilot = read(bytes)?;
+        // Unchanged settings are either left out, or written with index 0.
+        if self.has_first_autopilot() {
+            return Err(invalid("autopilot"));
+        }
+
+        for removed in &mut self.tombstones {
+            removed.by_autopilot = read(bytes)?;
+        }
+        Ok(())
+    }
+
     fn read_vacancy_and_witness_slot(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
         let name: String = read(bytes)?;
         if self.version.kontiki >= Version::WITNESS && !bytes.is_empty() {
             self.witness_slot = Some(read(bytes)?);
         }
-        self.vacant = (!name.is_empty() || self.witness_slot.is_none()).then_some(name);
+
+        // Before the slot of a witness, an empty name means that no voter slot is vacant.
+        let is_placeholder = name.is_empty() && self.witness_slot.is_some();
+        self.vacant = if is_placeholder { None } else { Some(name) };
         Ok(())
     }
 
-    /// Reads the field that is missing if it is the index of this membership.
+    /// Reads the beginning of batches. If the field is missing, it is the index of this membership.
     fn read_batches_after(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
         if bytes.is_empty() {
             self.batches_after = Some(self.index);
             return Ok(());
         }
+
         let after = read(bytes)?;
         if after >= self.index {
             return Err(invalid("beginning of batches"));
         }
         self.batches_after = Some(after);
+
+        // Unchanged settings of autopilot were written with index 0, only to precede this field.
         if self.autopilot_index == 0 && self.autopilot == AutopilotConfig::default() {
             self.autopilot_index = Self::FIRST_INDEX;
         }
@@ -131,6 +158,38 @@ impl Membership {
 impl Member {
     pub(crate) fn encode(&self) -> Bytes {
         encode(self)
+    }
+}
+
+impl Change {
+    pub(crate) fn encode(&self) -> Bytes {
+        encode(self)
+    }
+
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        if bytes.len() > MAX_MEMBERSHIP_BYTES {
+            return Err(invalid("length of a change"));
+        }
+        if let Some((&tag, fields)) = bytes.split_first() {
+            Self::check_fields(tag, fields)?;
+        }
+        decode(bytes)
+    }
+
+    /// Checks the bytes after the tag of a change that has only a flag or no fields, or is unknown.
+    fn check_fields(tag: u8, fields: &[u8]) -> Result<(), DecodeError> {
+        let is_one_flag = matches!(fields, [0 | 1]);
+        match tag {
+            HOLD_VERSION if !is_one_flag => Err(invalid("change")),
+            RAISE_VERSION | REACH_TARGET | ADD_WITNESS | REMOVE_WITNESS if !fields.is_empty() => {
+                Err(invalid("change"))
+            }
+            // An unknown change is expected to begin with an id.
+            FIRST_UNKNOWN_CHANGE.. if fields.len() < size_of::<NodeId>() => {
+                Err(DecodeError::Truncated)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -168,25 +227,25 @@ variants! { StepKind, "step of a change" {
     [0] => Self::Learner, [1] => Self::Remove, [2] => Self::Voter,
 }}
 variants! { Change, "change" {
-    [0, member as AfterId] => Self::Add(member),
-    [1, id] => Self::Demote(id),
-    [2, id] => Self::Promote(id),
-    [3, member as AfterId] => Self::Update(member),
-    [4, id] => Self::Remove(id),
-    [5, old, new] => Self::Replace { old, new },
-    [6, held] => Self::HoldVersion(held),
-    [7] => Self::RaiseVersion,
-    [8, members as Rest] => Self::SetTarget(members),
-    [9] => Self::ReachTarget,
-    [10, config] => Self::SetAutopilot(config),
-    [11] => Self::AddWitness,
-    [12] => Self::RemoveWitness,
-    [13, id] => Self::RemoveWithWitness(id),
-    [14, id] => Self::ReplaceWitness(id),
+    [ADD, member as AfterId] => Self::Add(member),
+    [DEMOTE, id] => Self::Demote(id),
+    [PROMOTE, id] => Self::Promote(id),
+    [UPDATE, member as AfterId] => Self::Update(member),
+    [REMOVE, id] => Self::Remove(id),
+    [REPLACE, old, new] => Self::Replace { old, new },
+    [HOLD_VERSION, held] => Self::HoldVersion(held),
+    [RAISE_VERSION] => Self::RaiseVersion,
+    [SET_TARGET, members as Rest] => Self::SetTarget(members),
+    [REACH_TARGET] => Self::ReachTarget,
+    [SET_AUTOPILOT, config] => Self::SetAutopilot(config),
+    [ADD_WITNESS] => Self::AddWitness,
+    [REMOVE_WITNESS] => Self::RemoveWitness,
+    [REMOVE_WITH_WITNESS, id] => Self::RemoveWithWitness(id),
+    [REPLACE_WITNESS, id] => Self::ReplaceWitness(id),
 }}
 
 conversions! {
-    // The flags follow later in a membership.
+    // A membership encodes `by_autopilot` later, after the settings of autopilot.
     Tombstone => (RaftId, u64) {
         |removed| (removed.id, removed.index),
         |(id, index)| Ok(Self { id, index, by_autopilot: false }),
@@ -210,23 +269,65 @@ impl Field<AfterId> for Member {
 impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
     fn write(&self, out: &mut Encoder) {
         out.count(self.len());
-        self.iter().for_each(|(key, value)| value.write(out.put(key)));
+        for (key, value) in self {
+            out.put(key).put(value);
+        }
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let mut map = Self::new();
         for _ in 0..read::<u32>(bytes)? {
             let key = read(bytes)?;
-            in_order(map.keys().next_back(), &key)?;
+            check_order(map.keys().next_back(), &key)?;
             map.insert(key, read(bytes)?);
         }
         Ok(map)
     }
 }
 
+/// Reads a list of members, which must be sorted by id.
+fn read_members(bytes: &mut Bytes) -> Result<BTreeMap<NodeId, Member>, DecodeError> {
+    let mut members = BTreeMap::new();
+    for _ in 0..read::<u32>(bytes)? {
+        let member: Member = read(bytes)?;
+        check_order(members.keys().next_back(), &member.id)?;
+        members.insert(member.id, member);
+    }
+    Ok(members)
+}
+
+/// Reads a list of ids, which must be sorted.
+fn read_ids(bytes: &mut Bytes) -> Result<BTreeSet<NodeId>, DecodeError> {
+    let mut ids = BTreeSet::new();
+    for _ in 0..read::<u32>(bytes)? {
+        let id = read(bytes)?;
+        check_order(ids.last(), &id)?;
+        ids.insert(id);
+    }
+    Ok(ids)
+}
+
 /// Checks that items are sorted and unique, so that each membership has exactly one encoding.
-fn in_order<T: Ord>(last: Option<&T>, next: &T) -> Result<(), DecodeError> {
+fn check_order<T: Ord>(last: Option<&T>, next: &T) -> Result<(), DecodeError> {
     if last.is_none_or(|last| last < next) { Ok(()) } else { Err(invalid("order of members")) }
 }
 
 const VERSION: u8 = 1;
+
+// The tags of the variants of `Change`. They are sent to other servers, and must never change.
+const ADD: u8 = 0;
+const DEMOTE: u8 = 1;
+const PROMOTE: u8 = 2;
+const UPDATE: u8 = 3;
+const REMOVE: u8 = 4;
+const REPLACE: u8 = 5;
+const HOLD_VERSION: u8 = 6;
+const RAISE_VERSION: u8 = 7;
+const SET_TARGET: u8 = 8;
+const REACH_TARGET: u8 = 9;
+const SET_AUTOPILOT: u8 = 10;
+const ADD_WITNESS: u8 = 11;
+const REMOVE_WITNESS: u8 = 12;
+const REMOVE_WITH_WITNESS: u8 = 13;
+const REPLACE_WITNESS: u8 = 14;
+const FIRST_UNKNOWN_CHANGE: u8 = 15;

@@ -45,8 +45,10 @@ impl Cluster {
     /// Returns a member that has announced its version. A founder does so only after it has stored
     /// the first state, so one without a version may just start late.
     pub(crate) fn announced(&self, id: NodeId) -> Option<&Member> {
-        let member = self.membership.member(id).filter(|_| !self.membership.is_first());
-        member.filter(|member| !member.version.is_unknown())
+        if self.membership.is_first() {
+            return None;
+        }
+        self.membership.member(id).filter(|member| !member.version.is_unknown())
     }
 }
 
@@ -65,6 +67,7 @@ impl Introduction {
         if bytes.is_empty() {
             return Ok(Self { id, addresses, cluster: None });
         }
+
         let cluster = Cluster { id: read(&mut bytes)?, membership: Membership::decode(bytes)? };
         // The receiver may store this membership and start from it.
         let is_valid = !cluster.membership.is_first() || cluster.membership.is_valid();
@@ -251,19 +254,26 @@ impl Formation {
         if let Some(decision) = self.existing_cluster() {
             return decision;
         }
+
+        // No server reports a cluster to join. Check whether the servers may form a new one.
         if let Some(cluster) = self.former {
             return Decision::Wait(FormationProblem::OldData { cluster });
         }
         if let Some(problem) = self.problem() {
             return Decision::Wait(problem);
         }
+
+        // A second round must bring the same responses, because a server may have become part of a
+        // cluster while its first response was on its way.
         if confirmed.as_ref() != Some(&self.responses) {
             self.confirmed = Some(self.responses.clone());
             return Decision::RepeatRound;
         }
+
         let others = self.responses.iter().map(|(address, response)| (response.id, address));
-        let all = others.chain([(self.id, &self.address)]);
-        Decision::Create(Membership::first(all.map(|(id, address)| Member::voter(id, address))))
+        let founders = others.chain([(self.id, &self.address)]);
+        let voters = founders.map(|(id, address)| Member::voter(id, address));
+        Decision::Create(Membership::first(voters))
     }
 
     fn others(&self) -> impl Iterator<Item = &String> {
@@ -272,12 +282,10 @@ impl Formation {
 
     /// Decides how to become part of a cluster that some servers report, if there is one.
     fn existing_cluster(&self) -> Option<Decision> {
-        let reports = self.responses.iter().filter_map(|(address, response)| {
-            response.cluster.as_ref().map(|cluster| (address, cluster))
-        });
-        let reports = reports.filter(|(_, cluster)| self.former.is_none_or(|id| id == cluster.id));
-        let reports: Vec<(&String, &Cluster)> = reports.collect();
-        let newest = reports.iter().max_by_key(|(_, cluster)| cluster.membership.index())?.1;
+        let reports = self.reported_clusters();
+        let (_, newest) = *reports.iter().max_by_key(|(_, cluster)| cluster.membership.index())?;
+
+        // All servers must report the same cluster.
         let clusters: BTreeMap<ClusterId, &String> =
             reports.iter().map(|(address, cluster)| (cluster.id, *address)).collect_tree();
         if clusters.len() > 1 {
@@ -285,19 +293,35 @@ impl Formation {
             let problem = FormationProblem::DifferentClusters { clusters: clusters.collect() };
             return Some(Decision::Wait(problem));
         }
-        // A learner has a version as soon as it is added, but a voter has acknowledged entries.
+
+        // A voter with a version has acknowledged entries, which this uninitialized server must
+        // have lost. A learner's version proves nothing: it is set when the learner is added.
         if newest.announced(self.id).is_some_and(|member| member.role == Role::Voter) {
             return Some(Decision::Wait(FormationProblem::LostData { id: self.id }));
         }
+
         // The cluster would reject a request to join from a server that is already a voter.
         if newest.membership.member(self.id).is_some() {
             return Some(Decision::JoinAsFounder(newest.clone()));
         }
-        Some(Decision::Join(reports.into_iter().map(|(address, _)| address.clone()).collect()))
+
+        let addresses = reports.into_iter().map(|(address, _)| address.clone()).collect();
+        Some(Decision::Join(addresses))
+    }
+
+    /// Returns the address and the cluster of each server that has reported a cluster. If this
+    /// server has old data, only the cluster of that data counts.
+    fn reported_clusters(&self) -> Vec<(&String, &Cluster)> {
+        self.responses
+            .iter()
+            .filter_map(|(address, response)| Some((address, response.cluster.as_ref()?)))
+            .filter(|(_, cluster)| self.former.is_none_or(|former| former == cluster.id))
+            .collect()
     }
 
     /// Returns the reason why the servers cannot form a new cluster, if there is one.
     fn problem(&self) -> Option<FormationProblem> {
+        // All listed servers must take part, and this server must be one of them.
         let silent = self.others().filter(|address| !self.responses.contains_key(*address));
         let silent: Vec<String> = silent.cloned().collect();
         if !silent.is_empty() {
@@ -306,18 +330,25 @@ impl Formation {
         if !self.addresses.contains(&self.address) {
             return Some(FormationProblem::NotListed);
         }
-        let other_list = |response: &Introduction| response.addresses != self.addresses;
-        let other_lists = self.responses.iter().filter(|(_, response)| other_list(response));
-        let other_lists: Vec<String> = other_lists.map(|(address, _)| address.clone()).collect();
-        if !other_lists.is_empty() {
-            return Some(FormationProblem::DifferentLists { addresses: other_lists });
+
+        // All servers must have been started with the same list.
+        let disagreeing: Vec<String> = self
+            .responses
+            .iter()
+            .filter(|(_, response)| response.addresses != self.addresses)
+            .map(|(address, _)| address.clone())
+            .collect();
+        if !disagreeing.is_empty() {
+            return Some(FormationProblem::DifferentLists { addresses: disagreeing });
         }
-        let mut servers: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
-        servers.insert(self.id, vec![self.address.clone()]);
+
+        // Each server must respond at only one address.
+        let mut addresses_by_id: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+        addresses_by_id.insert(self.id, vec![self.address.clone()]);
         for (address, response) in &self.responses {
-            servers.entry(response.id).or_default().push(address.clone());
+            addresses_by_id.entry(response.id).or_default().push(address.clone());
         }
-        let duplicate = servers.into_values().find(|addresses| addresses.len() > 1);
+        let duplicate = addresses_by_id.into_values().find(|addresses| addresses.len() > 1);
         duplicate.map(|addresses| FormationProblem::DuplicateServer { addresses })
     }
 }

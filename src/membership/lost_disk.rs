@@ -71,13 +71,13 @@ impl fmt::Display for LostDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let server = &self.server;
         let reason = match self.step {
+            // The normal steps of a replacement each have a sentence of their own.
             LostDiskStep::Waiting { remaining } => {
-                let (minutes, seconds) = (remaining.as_secs() / 60, remaining.as_secs() % 60);
-                let minutes = if minutes > 0 { format!("{minutes} min ") } else { String::new() };
+                let remaining = minutes_and_seconds(remaining);
                 return write!(
                     f,
                     "{server} has no data, and replaces the voter at its address in \
-                     {minutes}{seconds} s; no action is needed, but if its disk is merely \
+                     {remaining}; no action is needed, but if its disk is merely \
                      unmounted, mount it, or stop the server"
                 );
             }
@@ -91,6 +91,8 @@ impl fmt::Display for LostDisk {
             LostDiskStep::KeepsOldData => {
                 return write!(f, "{server} still keeps old data in the directory `replaced`");
             }
+
+            // In the other steps, something blocks the replacement.
             LostDiskStep::ChangeInProgress => "a membership change must finish first",
             LostDiskStep::GroupsNeedIt => {
                 "a group has no quorum without it, or is still changing its members; \
@@ -141,11 +143,14 @@ impl Membership {
         if self.voter_replaced_by(joiner).is_none_or(|voter| voter.id != old) {
             return false;
         }
-        // A joint configuration only delays the replacement, so this trial ignores it.
-        let now = Self { outgoing: BTreeMap::new(), ..self.clone() };
-        let Ok(Some(removal)) = now.plan(&Change::Remove(old)) else { return false };
-        let added = removal.after.plan(&Change::Add(joiner.clone()));
-        matches!(added, Ok(Some(added)) if !added.after.is_standby(joiner.id))
+
+        // Try both changes on a copy. A joint configuration only delays them, so it is ignored.
+        let trial = Self { outgoing: BTreeMap::new(), ..self.clone() };
+        let Ok(Some(removal)) = trial.plan(&Change::Remove(old)) else { return false };
+        let Ok(Some(addition)) = removal.after.plan(&Change::Add(joiner.clone())) else {
+            return false;
+        };
+        !addition.after.is_standby(joiner.id)
     }
 
     /// Returns whether a server is a voter, or a learner that does not wait for its promotion.
@@ -163,16 +168,29 @@ impl Membership {
         if self.version.kontiki < Version::VOTER_SLOTS {
             return Some(LostDiskStep::SwitchedOff);
         }
+
         // The removal could cancel a change that an operator has ordered.
         if self.is_joint() || !self.leaving.is_empty() {
             return Some(LostDiskStep::ChangeInProgress);
         }
+
         // One voter at a time. If a wrong mount hit all servers in turn, the cluster would
         // otherwise shrink until few disks had the new commands.
         if self.vacant.is_some() {
             return Some(LostDiskStep::OtherPlaceVacant);
         }
+
         // Without a quorum, the removal could not be committed, and would block other changes.
-        (!self.has_majority(responds)).then_some(LostDiskStep::NoMajority)
+        if !self.has_majority(responds) {
+            return Some(LostDiskStep::NoMajority);
+        }
+        None
     }
+}
+
+/// Formats a time like `2 min 5 s`, or like `5 s` if it is shorter than a minute.
+fn minutes_and_seconds(time: Duration) -> String {
+    let minutes = time.as_secs() / 60;
+    let seconds = time.as_secs() % 60;
+    if minutes > 0 { format!("{minutes} min {seconds} s") } else { format!("{seconds} s") }
 }

@@ -90,7 +90,10 @@ pub(crate) struct Tombstone {
 }
 
 impl Membership {
+    /// The index of the first membership of a cluster.
     pub(crate) const FIRST_INDEX: u64 = 1;
+    /// Stands for the index of a change that is not in the log yet. [`Self::after`] replaces it.
+    const PENDING_INDEX: u64 = 0;
 
     /// Creates the first membership of a cluster. It must be the same on all founders, so they
     /// announce their versions later.
@@ -116,12 +119,20 @@ impl Membership {
 
     /// Returns this membership with only one of its members, or with its removal.
     pub(crate) fn only(&self, id: NodeId) -> Self {
-        let removal = self.tombstones.iter().filter(|removed| removed.id == id.to_raft());
+        let mut members = BTreeMap::new();
+        if let Some(member) = self.member(id) {
+            members.insert(id, member.clone());
+        }
+        let mut tombstones = Vec::new();
+        if self.removal(id).is_some() {
+            tombstones.extend(self.tombstones.iter().filter(|removed| removed.id == id.to_raft()));
+        }
+
         Self {
-            tombstones: removal.filter(|_| self.removal(id).is_some()).copied().collect(),
             index: self.index,
             version: self.version,
-            members: self.member(id).map(|member| (id, member.clone())).into_iter().collect_tree(),
+            members,
+            tombstones,
             autopilot: self.autopilot.clone(),
             autopilot_index: self.autopilot_index,
             batches_after: self.batches_after,
@@ -172,7 +183,8 @@ impl Membership {
     /// support the first one. A witness supports every version.
     pub(crate) fn supported_version(&self) -> Version {
         let announced = self.all_members().map(|member| member.version.max(Version::FIRST));
-        announced.reduce(Version::min).unwrap_or_default().without_witness().max(self.version)
+        let common = announced.reduce(Version::min).unwrap_or_default();
+        common.without_witness().max(self.version)
     }
 
     /// Returns the settings by which the leader judges and maintains the servers.
@@ -221,8 +233,9 @@ impl Membership {
         self.members().filter(|member| member.role == Role::Voter)
     }
 
+    /// Returns whether both memberships have the same voters, including the witness.
     pub(crate) fn has_voters_of(&self, other: &Self) -> bool {
-        self.voters().map(|one| one.id).eq(other.voters().map(|one| one.id))
+        self.voters().map(|voter| voter.id).eq(other.voters().map(|voter| voter.id))
             && self.voting_witness() == other.voting_witness()
     }
 
@@ -258,12 +271,10 @@ impl Membership {
 
     /// Returns the voters with the witness, and in a joint configuration also the old ones.
     fn quorums(&self) -> impl Iterator<Item = Vec<NodeId>> {
-        let ids = |voters: &mut dyn Iterator<Item = &Member>, witness: Option<RaftId>| {
-            voters.map(|voter| voter.id).chain(witness.map(RaftId::to_node)).collect()
-        };
+        let new = voter_ids(self.voters(), self.voting_witness());
         let old =
-            self.is_joint().then(|| ids(&mut self.outgoing_voters(), self.outgoing_witness()));
-        [ids(&mut self.voters(), self.voting_witness())].into_iter().chain(old)
+            self.is_joint().then(|| voter_ids(self.outgoing_voters(), self.outgoing_witness()));
+        [new].into_iter().chain(old)
     }
 
     /// Returns whether the member is a learner that the leader promotes after it has caught up.
@@ -285,14 +296,18 @@ impl Membership {
     /// Returns how this server was removed. Returns `None` while the server is still a voter of the
     /// old configuration.
     pub(crate) fn removal(&self, id: NodeId) -> Option<Removed> {
-        let Tombstone { id, index, by_autopilot } =
-            *self.tombstones.iter().rfind(|removed| removed.id == id.to_raft())?;
-        // The index is unknown in data of format version 0.
-        let index = self.positions().of(EntryIndex(index.min(self.index)));
-        self.by_raft_id(id).is_none().then_some(Removed { index, by_autopilot })
+        let tombstone = self.tombstones.iter().rfind(|removed| removed.id == id.to_raft())?;
+        if self.by_raft_id(tombstone.id).is_some() {
+            return None;
+        }
+
+        // Data of format version 0 lacks the index of a removal, so this membership limits it.
+        let entry = tombstone.index.min(self.index);
+        let position = self.positions().of(EntryIndex(entry));
+        Some(Removed { index: position, by_autopilot: tombstone.by_autopilot })
     }
 
-    /// Returns an id that counts as that of the server which was removed last.
+    /// Returns an id with the prefix of the last removed server. The rest of its id is not stored.
     #[cfg(feature = "operator")]
     pub(crate) fn last_removed(&self) -> Option<NodeId> {
         self.tombstones.last().map(|removed| removed.id.to_node())
@@ -301,11 +316,18 @@ impl Membership {
     /// Returns whether a cluster can have this membership: there is a voter, and all ids have
     /// different prefixes, because the engine uses only these.
     pub(crate) fn is_valid(&self) -> bool {
-        let mut known = BTreeMap::new();
-        let mut all = self.members.keys().chain(self.outgoing.keys());
-        all.all(|id| *known.entry(id.to_raft()).or_insert(*id) == *id)
-            && self.voters().next().is_some()
-            && self.witness().is_none_or(|id| id.is_valid() && self.by_raft_id(id).is_none())
+        let mut ids_by_prefix = BTreeMap::new();
+        for id in self.members.keys().chain(self.outgoing.keys()) {
+            let first_with_prefix = *ids_by_prefix.entry(id.to_raft()).or_insert(*id);
+            if first_with_prefix != *id {
+                return false;
+            }
+        }
+
+        let has_voter = self.voters().next().is_some();
+        let is_witness_valid =
+            self.witness().is_none_or(|id| id.is_valid() && self.by_raft_id(id).is_none());
+        has_voter && is_witness_valid
     }
 
     /// Returns whether this membership, and a joint configuration after it, fit into a message.
@@ -389,11 +411,11 @@ impl Member {
 
     /// Returns whether the address, the name and the metadata have valid lengths.
     pub(crate) fn is_valid(&self) -> bool {
-        let metadata: usize =
+        let metadata_bytes: usize =
             self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         !self.address.is_empty()
             && self.address.len().max(self.name.len()) <= MAX_TEXT_BYTES
-            && metadata <= MAX_METADATA_BYTES
+            && metadata_bytes <= MAX_METADATA_BYTES
     }
 }
 
@@ -405,6 +427,11 @@ pub enum Role {
     Learner,
     /// Votes in elections and counts for commits.
     Voter,
+}
+
+/// Returns the ids of the voters of one configuration, including its witness.
+fn voter_ids<'a>(voters: impl Iterator<Item = &'a Member>, witness: Option<RaftId>) -> Vec<NodeId> {
+    voters.map(|voter| voter.id).chain(witness.map(RaftId::to_node)).collect()
 }
 
 /// Maximum length of a member's name or address.

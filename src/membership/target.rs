@@ -20,6 +20,7 @@ impl Membership {
         target.outgoing.clear();
         let staging = std::mem::take(&mut target.staging);
         let leaving = std::mem::take(&mut target.leaving);
+
         target.members.retain(|id, _| leaving.get(id) != Some(&Leaving::Cluster));
         for (id, member) in &mut target.members {
             if staging.contains(id) {
@@ -48,26 +49,34 @@ impl Membership {
     }
 
     /// Adds missing members as learners, and marks the changes that follow when they have caught
-    /// up.
+    /// up. Returns the steps that add the learners to the Raft engine.
     pub(super) fn set_target(&mut self, wanted: &[Member]) -> Result<Vec<Step>, MembershipError> {
         let ids: BTreeSet<_> = wanted.iter().map(|member| member.id).collect_tree();
-        if ids.len() < wanted.len() {
+        let has_duplicates = ids.len() < wanted.len();
+        if has_duplicates {
             return Err(MembershipError::BadMember);
         }
         if !wanted.iter().any(|member| member.role == Role::Voter) {
             return Err(MembershipError::LastVoter);
         }
-        let mut steps = Vec::new();
+
+        // Replace any earlier target. Each member leaves, unless it is found among the wanted ones.
         self.leaving = self.members.keys().map(|id| (*id, Leaving::Cluster)).collect_tree();
         self.staging.clear();
+
+        let mut steps = Vec::new();
         for member in wanted {
             let Some(known) = self.members.get(&member.id) else {
                 steps.push(self.add(member)?);
                 continue;
             };
+
+            // An existing member stays. Its role changes only when the target is reached.
             self.leaving.remove(&member.id);
             match (known.role, member.role) {
-                (Role::Learner, Role::Voter) => drop(self.staging.insert(member.id)),
+                (Role::Learner, Role::Voter) => {
+                    self.staging.insert(member.id);
+                }
                 (Role::Voter, Role::Learner) => {
                     self.leaving.insert(member.id, Leaving::Voters);
                 }

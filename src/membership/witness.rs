@@ -179,24 +179,29 @@ impl Membership {
 
     /// Returns whether the members permit a new witness now.
     pub(crate) fn permits_witness(&self) -> bool {
-        let may_raise = self.version.kontiki >= Version::VOTER_SLOTS
+        let may_raise_version = self.version.kontiki >= Version::VOTER_SLOTS
             && !self.is_version_held
             && self.all_members().all(|member| member.version.kontiki >= Version::WITNESS);
+        let is_supported = self.version.kontiki >= Version::WITNESS || may_raise_version;
+
+        // A new witness would keep a third server that is catching up from ever being promoted.
+        let is_pair = self.keeps_pair() || (self.voters().count() == 2 && self.staging.is_empty());
         let is_settled = !self.is_joint() && self.leaving.is_empty() && self.vacant.is_none();
-        // A third server that is catching up would never be promoted.
-        let is_pair = self.keeps_pair() || self.voters().count() == 2 && self.staging.is_empty();
-        is_pair && is_settled && (may_raise || self.version.kontiki >= Version::WITNESS)
+        is_supported && is_pair && is_settled
     }
 
     /// Returns the next step towards the new witness `id`.
     pub(crate) fn next_witness_step(&self, id: RaftId) -> WitnessStep {
-        match self.version.kontiki < Version::WITNESS {
-            true => WitnessStep::RaiseVersion,
-            false if self.has_witness() => WitnessStep::Vacate,
-            false => WitnessStep::Add(id),
+        if self.version.kontiki < Version::WITNESS {
+            WitnessStep::RaiseVersion
+        } else if self.has_witness() {
+            WitnessStep::Vacate
+        } else {
+            WitnessStep::Add(id)
         }
     }
 
+    /// Plans one step towards a new witness. Returns `None` if the step has no effect.
     pub(crate) fn plan_witness(
         &self,
         step: WitnessStep,
@@ -204,25 +209,32 @@ impl Membership {
         if !self.permits_witness() {
             return Err(MembershipError::InProgress);
         }
-        let (mut after, mut steps) = (self.clone(), Vec::new());
-        match step {
-            WitnessStep::RaiseVersion => after.version.kontiki = Version::WITNESS,
-            WitnessStep::Vacate => steps.extend(after.remove_witness(SlotState::Wanted)),
-            WitnessStep::Add(id) => {
-                if self.by_raft_id(id).is_some() {
-                    return Err(MembershipError::UsedId { id: id.to_node() });
-                }
-                if after.has_first_autopilot() {
-                    // The encoding omits the initial settings of autopilot. This forces them in,
-                    // because the slot of the witness is encoded after them.
-                    after.autopilot_index = 0;
-                }
-                after.witness_slot =
-                    Some(WitnessSlot { id, state: SlotState::Voter, is_outgoing: false });
-                steps.push(Step { kind: StepKind::Voter, id });
+
+        let mut after = self.clone();
+        let engine_step = match step {
+            WitnessStep::RaiseVersion => {
+                after.version.kontiki = Version::WITNESS;
+                None
             }
+            WitnessStep::Vacate => after.remove_witness(SlotState::Wanted),
+            WitnessStep::Add(id) => Some(after.add_witness(id)?),
+        };
+        self.record_of(after, Vec::from_iter(engine_step))
+    }
+
+    /// Makes `id` the witness. Returns the step that adds it to the Raft engine as a voter.
+    fn add_witness(&mut self, id: RaftId) -> Result<Step, MembershipError> {
+        if self.by_raft_id(id).is_some() {
+            return Err(MembershipError::UsedId { id: id.to_node() });
         }
-        self.record_of(after, steps)
+
+        // The slot of the witness is encoded after the settings of autopilot, which are omitted
+        // while they are unchanged. Marking them as changed forces them in.
+        if self.has_first_autopilot() {
+            self.autopilot_index = Self::PENDING_INDEX;
+        }
+        self.witness_slot = Some(WitnessSlot { id, state: SlotState::Voter, is_outgoing: false });
+        Ok(Step { kind: StepKind::Voter, id })
     }
 
     /// Plans that the cluster forgets a witness that was removed.
@@ -239,8 +251,9 @@ impl Membership {
         if self.voters().count() != 2 && !is_waiting {
             return Err(MembershipError::WitnessNeedsPair);
         }
-        if let Some(slot) =
-            self.witness_slot.as_mut().filter(|slot| slot.state == SlotState::Removed)
+
+        if let Some(slot) = &mut self.witness_slot
+            && slot.state == SlotState::Removed
         {
             slot.state = SlotState::Wanted;
         }
@@ -250,18 +263,30 @@ impl Membership {
     /// Gives the slot a `state` without a vote. Returns the step that removes the voter from the
     /// Raft engine, unless the witness had no vote.
     pub(super) fn remove_witness(&mut self, state: SlotState) -> Option<Step> {
-        let id = self.voting_witness();
-        self.witness_slot.as_mut()?.state = state;
-        Some(Step { kind: StepKind::Remove, id: id? })
+        let slot = self.witness_slot.as_mut()?;
+        let was_voter = slot.state == SlotState::Voter;
+        slot.state = state;
+        was_voter.then_some(Step { kind: StepKind::Remove, id: slot.id })
     }
 
     /// Returns an error if a witness would vote with more or fewer than two servers, now or on the
     /// way to a target. With one server, each commit would be on a single disk. With three,
     /// the record could not say which of them have an entry.
     pub(super) fn check_pair(&self) -> Result<(), MembershipError> {
-        let stays = self.voters().any(|voter| !self.leaving.contains_key(&voter.id));
-        let has_valid_target = || stays && self.target().voters().count() == 2;
-        let is_pair = self.voters().count() == 2 && (self.leaving.is_empty() || has_valid_target());
-        if is_pair || !self.has_witness() { Ok(()) } else { Err(MembershipError::WitnessNeedsPair) }
+        if !self.has_witness() {
+            return Ok(());
+        }
+        if self.voters().count() != 2 {
+            return Err(MembershipError::WitnessNeedsPair);
+        }
+
+        // A target must also be a pair, and keep at least one of the current voters.
+        if !self.leaving.is_empty() {
+            let keeps_voter = self.voters().any(|voter| !self.leaving.contains_key(&voter.id));
+            if !keeps_voter || self.target().voters().count() != 2 {
+                return Err(MembershipError::WitnessNeedsPair);
+            }
+        }
+        Ok(())
     }
 }

@@ -88,19 +88,21 @@ impl Membership {
     /// Returns whether a learner waits until the voter of its zone is removed, or until it replaces
     /// a voter of a pair with a witness.
     pub(crate) fn is_standby(&self, id: NodeId) -> bool {
-        let is_taken = |member| self.voters().any(|voter| self.is_in_zone_of(voter, member));
-        self.keeps_pair() || self.member(id).is_some_and(is_taken)
+        let has_voter_in_zone =
+            |member| self.voters().any(|voter| self.is_in_zone_of(voter, member));
+        self.keeps_pair() || self.member(id).is_some_and(has_voter_in_zone)
     }
 
-    fn is_in_zone_of(&self, one: &Member, other: &Member) -> bool {
-        let zone = one.metadata.get(ZONE);
-        self.autopilot.enable_redundancy_zones && zone.is_some() && zone == other.metadata.get(ZONE)
+    fn is_in_zone_of(&self, member: &Member, peer: &Member) -> bool {
+        let zone = member.metadata.get(ZONE);
+        self.autopilot.enable_redundancy_zones && zone.is_some() && zone == peer.metadata.get(ZONE)
     }
 
     pub(super) fn set_autopilot(&mut self, config: &AutopilotConfig) {
         let config = config.limited();
         if config != self.autopilot {
-            (self.autopilot, self.autopilot_index) = (config, 0);
+            self.autopilot = config;
+            self.autopilot_index = Self::PENDING_INDEX;
         }
     }
 }
@@ -158,7 +160,7 @@ struct Observed {
     /// The time at which the member became healthy or unhealthy.
     since: Duration,
     /// The time of the first observation. The member may be new.
-    first: Duration,
+    first_seen: Duration,
 }
 
 impl Observations {
@@ -167,8 +169,10 @@ impl Observations {
         self.members.clear();
     }
 
-    /// Records the current state of the members. A member that has been silent for `max_silence` is
-    /// always healthy, because it sends nothing between two heartbeats.
+    /// Records what the leader observes about each member, and judges its health.
+    ///
+    /// A silence of up to `max_silence` never makes a member unhealthy, because members send
+    /// nothing between two heartbeats.
     pub(crate) fn update(
         &mut self,
         now: Duration,
@@ -179,34 +183,19 @@ impl Observations {
         self.now = now;
         let config = &membership.autopilot;
         self.members.retain(|id, _| membership.member(*id).is_some());
-        let max_age = config.dead_server_timeout.saturating_mul(SHUTDOWN_FACTOR);
-        let members = &self.members;
-        self.away.retain(|id, since| {
-            // The member may have returned under an earlier leader, and failed since.
-            let first = members.get(id).map_or(now, |known| known.first);
-            let is_recent = first.saturating_sub(*since) <= max_age;
-            // The last messages before the shutdown may have arrived after the announcement.
-            let is_away = |one: Observation| now - one.silent_for <= *since + max_silence;
-            is_recent && observe(*id).is_some_and(is_away)
-        });
+        self.forget_shutdowns(config, max_silence, &observe);
+
+        let contact_threshold = config.last_contact_threshold.max(max_silence);
         for member in membership.members() {
-            let Some(mut latest) = observe(member.id) else { continue };
-            let known = self.members.get(&member.id);
-            let first = known.map_or(now, |known| known.first);
-            let threshold = config.last_contact_threshold.max(max_silence);
-            let health = if latest.unresponsive_for > threshold {
+            let Some(observation) = observe(member.id) else { continue };
+            let health = if observation.unresponsive_for > contact_threshold {
                 ServerHealth::Silent
-            } else if latest.trailing > config.max_trailing_logs {
+            } else if observation.trailing > config.max_trailing_logs {
                 ServerHealth::Behind
             } else {
                 ServerHealth::Healthy
             };
-            // Followers do not send messages to each other, so a new leader begins to count again.
-            latest.silent_for = latest.silent_for.min(now - first);
-            let is_healthy = |health| health == ServerHealth::Healthy;
-            let known = known.filter(|known| is_healthy(known.health) == is_healthy(health));
-            let since = known.map_or(now, |known| known.since);
-            self.members.insert(member.id, Observed { latest, health, since, first });
+            self.record(member.id, observation, health);
         }
     }
 
@@ -234,15 +223,56 @@ impl Observations {
         wait.is_zero() || self.health(id).is_some_and(is_stable)
     }
 
+    /// Forgets the announced shutdowns of members that have returned, or may have.
+    fn forget_shutdowns(
+        &mut self,
+        config: &AutopilotConfig,
+        max_silence: Duration,
+        observe: impl Fn(NodeId) -> Option<Observation>,
+    ) {
+        let max_age = config.dead_server_timeout.saturating_mul(SHUTDOWN_FACTOR);
+        self.away.retain(|id, announced_at| {
+            // After an old announcement, the member may have returned under an earlier leader, and
+            // failed since.
+            let first_seen = self.members.get(id).map_or(self.now, |known| known.first_seen);
+            if first_seen.saturating_sub(*announced_at) > max_age {
+                return false;
+            }
+
+            // The last messages before the shutdown may have arrived after the announcement.
+            let Some(observation) = observe(*id) else { return false };
+            let last_heard = self.now - observation.silent_for;
+            last_heard <= *announced_at + max_silence
+        });
+    }
+
+    /// Stores the latest observation of a member, and since when it has been healthy or unhealthy.
+    fn record(&mut self, id: NodeId, mut latest: Observation, health: ServerHealth) {
+        let mut first_seen = self.now;
+        let mut since = self.now;
+        if let Some(previous) = self.members.get(&id) {
+            first_seen = previous.first_seen;
+            let was_healthy = previous.health == ServerHealth::Healthy;
+            let is_healthy = health == ServerHealth::Healthy;
+            if was_healthy == is_healthy {
+                since = previous.since;
+            }
+        }
+
+        // Followers do not send messages to each other, so a new leader begins to count again.
+        latest.silent_for = latest.silent_for.min(self.now - first_seen);
+        self.members.insert(id, Observed { latest, health, since, first_seen });
+    }
+
     /// Returns the learner that can replace a failed voter of the same zone, or of a pair.
     fn replacement(&self, membership: &Membership, failed: &Member) -> Option<Member> {
-        let mut standbys = membership.members().filter(|member| {
+        let standby = membership.members().find(|member| {
             membership.is_staging(member.id)
                 && (membership.has_witness() || membership.is_in_zone_of(member, failed))
                 && self.is_usable(member.id)
                 && self.may_promote(membership, member.id)
-        });
-        standbys.next().map(|standby| Member { role: Role::Voter, ..standby.clone() })
+        })?;
+        Some(Member { role: Role::Voter, ..standby.clone() })
     }
 
     fn is_usable(&self, id: NodeId) -> bool {
@@ -259,41 +289,53 @@ impl Observations {
         if !config.cleanup_dead_servers || is_busy {
             return None;
         }
-        let voters: Vec<&Member> = membership.voters().collect();
-        // A majority of the current voters is also a majority after the removal of another one.
-        // A leader of a pair has one with the witness.
-        let has_majority = membership.has_witness()
-            || voters.iter().filter(|voter| self.is_usable(voter.id)).count() > voters.len() / 2;
-        let has_surplus =
-            voters.len() as u64 > config.min_quorum.max(1) && !membership.has_witness();
-        let may_leave = |one: &&Member| one.role == Role::Learner || membership.vacant.is_none();
-        let candidates = membership.members().filter(may_leave);
-        let mut failed = candidates.filter(|member| self.is_dead(membership, member));
-        failed.find_map(|member| {
-            let is_voter = member.role == Role::Voter;
-            let new = self.replacement(membership, member).filter(|_| is_voter && has_majority);
-            match new {
-                Some(new) => Some(Change::Replace { old: member.id, new }),
-                None if is_voter && !(has_majority && has_surplus) => None,
-                None => Some(Change::Remove(member.id)),
+
+        // A quorum of the current voters is still a quorum after the removal of a failed voter. The
+        // leader of a pair has its quorum with the witness.
+        let voters = membership.voters().count();
+        let usable_voters = membership.voters().filter(|voter| self.is_usable(voter.id)).count();
+        let has_quorum = membership.has_witness() || usable_voters > voters / 2;
+        let may_change_voters = has_quorum && membership.vacant.is_none();
+        let has_spare_voter = voters as u64 > config.min_quorum.max(1) && !membership.has_witness();
+
+        for failed in membership.members().filter(|member| self.is_dead(membership, member)) {
+            if failed.role == Role::Learner {
+                return Some(Change::Remove(failed.id));
             }
-        })
+            if !may_change_voters {
+                continue;
+            }
+
+            // Prefer a replacement, which keeps the number of voters.
+            if let Some(standby) = self.replacement(membership, failed) {
+                return Some(Change::Replace { old: failed.id, new: standby });
+            }
+            if has_spare_voter {
+                return Some(Change::Remove(failed.id));
+            }
+        }
+        None
     }
 
     /// Returns whether a member has permanently failed. Members that have not joined yet are
     /// expected to do so later.
     fn is_dead(&self, membership: &Membership, member: &Member) -> bool {
-        let timeout = membership.autopilot.dead_server_timeout;
         let has_joined = !member.version.is_unknown();
-        let observed = self.members.get(&member.id);
-        let is_silent = |observed: &Observed| {
-            let factor = if self.away.contains_key(&member.id) { SHUTDOWN_FACTOR } else { 1 };
-            observed.latest.silent_for > timeout.saturating_mul(factor)
-        };
-        has_joined && !self.is_usable(member.id) && observed.is_some_and(is_silent)
+        if !has_joined || self.is_usable(member.id) {
+            return false;
+        }
+        let Some(observed) = self.members.get(&member.id) else { return false };
+
+        // A member that has announced its shutdown is expected to return, and gets more time.
+        let mut timeout = membership.autopilot.dead_server_timeout;
+        if self.away.contains_key(&member.id) {
+            timeout = timeout.saturating_mul(SHUTDOWN_FACTOR);
+        }
+        observed.latest.silent_for > timeout
     }
 }
 
+/// How many times as long a server may be silent after it has announced its shutdown.
 /// The documentation of [`AutopilotConfig::dead_server_timeout`] contains this number.
 const SHUTDOWN_FACTOR: u32 = 6;
 /// The longest time of Nomad's tools, about 292 years.

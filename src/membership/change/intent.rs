@@ -33,17 +33,21 @@ impl Intent {
         }
     }
 
-    /// Plans the change of the membership `now`. Returns `None` if the change has no effect.
-    pub(crate) fn plan(&self, now: &Membership) -> Result<Option<ChangeRecord>, MembershipError> {
+    /// Plans the change of the `current` membership. Returns `None` if the change has no effect.
+    pub(crate) fn plan(
+        &self,
+        current: &Membership,
+    ) -> Result<Option<ChangeRecord>, MembershipError> {
         match self {
-            Self::Exchange { member, moved } => now.plan_exchange(member, *moved),
-            Self::Plain(change) => now.plan(change),
-            Self::RemoveFailed(change) => Ok(now.plan(change)?.map(ChangeRecord::by_autopilot)),
-            Self::Vacate(id) => Ok(now.plan(&Change::Remove(*id))?.map(|mut record| {
-                record.after.vacant = now.member(*id).map(|old| old.label().to_owned());
-                record.by_autopilot()
-            })),
-            Self::Witness(step) => now.plan_witness(*step),
+            Self::Exchange { member, moved } => current.plan_exchange(member, *moved),
+            Self::Plain(change) => current.plan(change),
+            Self::RemoveFailed(change) => Ok(current.plan(change)?.map(ChangeRecord::by_autopilot)),
+            Self::Vacate(id) => {
+                let Some(mut record) = current.plan(&Change::Remove(*id))? else { return Ok(None) };
+                record.after.vacant = current.member(*id).map(|old| old.label().to_owned());
+                Ok(Some(record.by_autopilot()))
+            }
+            Self::Witness(step) => current.plan_witness(*step),
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{
     AutopilotConfig, Leaving, MAX_MEMBERSHIP_BYTES, Member, Membership, MembershipError, Role,
     SlotState, Tombstone,
 };
-use crate::common::codec::{Encoder, decode, encode, invalid, read};
+use crate::common::codec::{Encoder, invalid, read};
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tree::CollectTree as _;
 use crate::common::version::{UnsupportedVersion, Version};
@@ -128,21 +128,6 @@ impl Change {
     pub(crate) fn fits_messages(&self) -> bool {
         self.encode().len() <= MAX_MEMBERSHIP_BYTES
     }
-
-    pub(crate) fn encode(&self) -> Bytes {
-        encode(self)
-    }
-
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        match bytes[..] {
-            _ if bytes.len() > MAX_MEMBERSHIP_BYTES => Err(invalid("length of a change")),
-            // These changes have a fixed length.
-            [6] | [6, 2..=255] | [6, _, _, ..] | [7 | 9 | 11 | 12, _, ..] => Err(invalid("change")),
-            // An unknown change is expected to begin with an id.
-            [15..=255, ..] if bytes.len() <= size_of::<NodeId>() => Err(DecodeError::Truncated),
-            _ => decode(bytes),
-        }
-    }
 }
 
 /// How to make a change.
@@ -166,6 +151,7 @@ pub(crate) struct ChangeRecord {
     pub(crate) after: Membership,
 }
 
+/// An instruction for the Raft engine to give a server a role, or to remove it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Step {
     pub(crate) kind: StepKind,
@@ -191,8 +177,9 @@ impl ChangeRecord {
         if bytes.is_empty() {
             return Err(DecodeError::Truncated);
         }
+
         let after = Membership::decode(bytes)?;
-        if after.index != 0 || !after.outgoing.is_empty() {
+        if after.index != Membership::PENDING_INDEX || !after.outgoing.is_empty() {
             return Err(invalid("members of a change"));
         }
         Ok(Self { steps, after })
@@ -202,11 +189,13 @@ impl ChangeRecord {
     fn by_autopilot(mut self) -> Self {
         if self.after.has_first_autopilot() {
             // The flags are encoded after the settings of autopilot, which are omitted while they
-            // are unchanged. Index 0 forces both in.
-            self.after.autopilot_index = 0;
+            // are unchanged. Marking the settings as changed forces both in.
+            self.after.autopilot_index = Membership::PENDING_INDEX;
         }
-        let new = self.after.tombstones.iter_mut().filter(|removed| removed.index == 0);
-        new.for_each(|removed| removed.by_autopilot = true);
+
+        for removed in self.after.pending_tombstones() {
+            removed.by_autopilot = true;
+        }
         self
     }
 
@@ -226,8 +215,8 @@ impl Membership {
     /// [moved](Intent::Exchange). Without this condition, two servers with the same configured
     /// address would take it from each other forever.
     ///
-    /// The moved member gets the old ones. They are those that it needs if two servers have
-    /// exchanged them, and each update corrects one more entry if there are several.
+    /// The moved member gets the old address or name of the updated member. This is correct if two
+    /// servers have swapped them. If more servers have, each update corrects one more member.
     fn plan_exchange(
         &self,
         new: &Member,
@@ -235,12 +224,12 @@ impl Membership {
     ) -> Result<Option<ChangeRecord>, MembershipError> {
         let mut exchanged = self.clone();
         if let Some(mut updated) = exchanged.members.remove(&new.id) {
-            if let Some(other) = exchanged.members.get_mut(&moved) {
-                if other.address == new.address {
-                    std::mem::swap(&mut other.address, &mut updated.address);
+            if let Some(moved_member) = exchanged.members.get_mut(&moved) {
+                if moved_member.address == new.address {
+                    std::mem::swap(&mut moved_member.address, &mut updated.address);
                 }
-                if other.has_name_of(new) {
-                    std::mem::swap(&mut other.name, &mut updated.name);
+                if moved_member.has_name_of(new) {
+                    std::mem::swap(&mut moved_member.name, &mut updated.name);
                 }
             }
             exchanged.members.insert(new.id, updated);
@@ -248,6 +237,7 @@ impl Membership {
         self.plan_after(exchanged, &Change::Update(new.clone()))
     }
 
+    /// Plans a change by applying it to `after`, a copy of this membership.
     fn plan_after(
         &self,
         mut after: Self,
@@ -256,50 +246,12 @@ impl Membership {
         if self.is_joint() {
             return Err(MembershipError::InProgress);
         }
-        let steps = match change {
-            Change::Add(member) => vec![after.add(member)?],
-            Change::Demote(id) => vec![after.set_role(*id, Role::Learner)?],
-            Change::HoldVersion(held) => {
-                after.is_version_held = *held;
-                Vec::new()
-            }
-            Change::Promote(id) => vec![after.set_role(*id, Role::Voter)?],
-            Change::RaiseVersion => {
-                after.version = self.supported_version();
-                Vec::new()
-            }
-            Change::ReachTarget => after.reach_target()?,
-            Change::Remove(id) => vec![after.remove(*id)?],
-            Change::Replace { old, new } => {
-                let leave = after.remove(*old)?;
-                vec![after.insert(new.clone())?, leave]
-            }
-            Change::SetAutopilot(config) => {
-                after.set_autopilot(config);
-                Vec::new()
-            }
-            Change::SetTarget(members) => after.set_target(members)?,
-            Change::Update(member) => {
-                let role = self.existing(member.id)?.role;
-                vec![after.insert(Member { role, ..member.clone() })?]
-            }
-            Change::AddWitness => after.want_witness().map(|()| Vec::new())?,
-            Change::RemoveWitness => Vec::from_iter(after.remove_witness(SlotState::Removed)),
-            Change::RemoveWithWitness(id) => {
-                let step = after.remove(*id)?;
-                // The pair would otherwise stay without a witness after the return of the server.
-                let state =
-                    if after.keeps_witness() { SlotState::Wanted } else { SlotState::Removed };
-                [step].into_iter().chain(after.remove_witness(state)).collect()
-            }
-            Change::ReplaceWitness(id) => {
-                let step = after.set_role(*id, Role::Voter)?;
-                [step].into_iter().chain(after.remove_witness(SlotState::Removed)).collect()
-            }
-        };
+        let steps = after.apply(change)?;
+
         if matches!(change, Change::SetTarget(_)) {
             after.vacant = None;
-            // Without leaving members, its new voters would never be promoted.
+            // `check_pair` covers only targets with leaving members. The additional voters of any
+            // other target would never be promoted beside a witness.
             if after.has_witness() && after.target().voters().count() != 2 {
                 return Err(MembershipError::WitnessNeedsPair);
             }
@@ -307,7 +259,53 @@ impl Membership {
         self.record_of(after, steps)
     }
 
-    /// Completes a planned change. Returns `None` if it has no effect.
+    /// Applies a change to this membership. Returns the steps that make the same change in the Raft
+    /// engine, which knows only ids and roles.
+    fn apply(&mut self, change: &Change) -> Result<Vec<Step>, MembershipError> {
+        let mut steps = Vec::new();
+        match change {
+            // Changes of members.
+            Change::Add(member) => steps.push(self.add(member)?),
+            Change::Demote(id) => steps.push(self.set_role(*id, Role::Learner)?),
+            Change::Promote(id) => steps.push(self.set_role(*id, Role::Voter)?),
+            Change::Remove(id) => steps.push(self.remove(*id)?),
+            Change::Replace { old, new } => {
+                let removal = self.remove(*old)?;
+                let addition = self.insert(new.clone())?;
+                steps = vec![addition, removal];
+            }
+            Change::Update(member) => {
+                let role = self.existing(member.id)?.role;
+                steps.push(self.insert(Member { role, ..member.clone() })?);
+            }
+            Change::SetTarget(members) => steps = self.set_target(members)?,
+            Change::ReachTarget => steps = self.reach_target()?,
+
+            // Changes of settings, which do not concern the engine.
+            Change::HoldVersion(held) => self.is_version_held = *held,
+            Change::RaiseVersion => self.version = self.supported_version(),
+            Change::SetAutopilot(config) => self.set_autopilot(config),
+
+            // Changes of the witness. Its removal needs a step only if it has a vote.
+            Change::AddWitness => self.want_witness()?,
+            Change::RemoveWitness => steps.extend(self.remove_witness(SlotState::Removed)),
+            Change::RemoveWithWitness(id) => {
+                steps.push(self.remove(*id)?);
+                // A pair that uses a witness must get a new one when the removed server returns.
+                let state =
+                    if self.keeps_witness() { SlotState::Wanted } else { SlotState::Removed };
+                steps.extend(self.remove_witness(state));
+            }
+            Change::ReplaceWitness(id) => {
+                steps.push(self.set_role(*id, Role::Voter)?);
+                steps.extend(self.remove_witness(SlotState::Removed));
+            }
+        }
+        Ok(steps)
+    }
+
+    /// Checks the membership `after` a planned change, and returns the content of its log entry.
+    /// Returns `None` if the change has no effect.
     pub(super) fn record_of(
         &self,
         mut after: Self,
@@ -315,33 +313,46 @@ impl Membership {
     ) -> Result<Option<ChangeRecord>, MembershipError> {
         let Some(voter) = after.voters().next() else { return Err(MembershipError::LastVoter) };
         if steps.is_empty() {
-            // The engine rejects changes without steps, so this step changes nothing.
+            // The engine rejects changes without steps, so add a step that changes nothing.
             let unchanged = voter.clone();
             steps.push(after.insert(unchanged)?);
         }
-        let role = |id: &NodeId| after.members.get(id).map(|member| member.role);
-        after.staging.retain(|id| role(id) == Some(Role::Learner));
-        after.leaving.retain(|id, leaving| match role(id) {
-            None => false,
-            Some(Role::Learner) => *leaving == Leaving::Cluster,
-            Some(Role::Voter) => true,
-        });
-        if after.target().voters().next().is_none() {
-            // Such a target could never be reached, and would block all later promotions.
-            after.leaving.clear();
-        }
+
+        after.prune_target();
         after.check_pair()?;
+
+        // A voter slot stays vacant only until the voters change.
         if !after.has_voters_of(self) {
             after.vacant = None;
         }
+
         if after == *self {
             return Ok(None);
         }
         if !after.fits_messages() {
             return Err(MembershipError::TooLarge);
         }
-        (after.index, after.batches_after) = (0, None);
+
+        // Each server fills in these fields when it puts the entry into force.
+        after.index = Self::PENDING_INDEX;
+        after.batches_after = None;
         Ok(Some(ChangeRecord { steps, after }))
+    }
+
+    /// Drops the pending promotions, demotions and removals that a change has made obsolete.
+    fn prune_target(&mut self) {
+        let role_of = |id: &NodeId| self.members.get(id).map(|member| member.role);
+        self.staging.retain(|id| role_of(id) == Some(Role::Learner));
+        self.leaving.retain(|id, leaving| match role_of(id) {
+            None => false,
+            Some(Role::Learner) => *leaving == Leaving::Cluster,
+            Some(Role::Voter) => true,
+        });
+
+        // A target without voters could never be reached, and would block all later promotions.
+        if self.target().voters().next().is_none() {
+            self.leaving.clear();
+        }
     }
 
     /// Returns the membership after the entry at `index`, which contains `record`. The entry that
@@ -350,12 +361,13 @@ impl Membership {
     /// Returns `None` if the record does not match this membership. Such an entry has no effect on
     /// any server.
     pub(crate) fn after(&self, record: Option<&ChangeRecord>, index: u64) -> Option<Self> {
-        let follows = record.map_or_else(|| self.is_joint(), |record| self.results_in(record));
-        if !follows {
-            return None;
-        }
-        let mut after = record.map_or(self, |record| &record.after).clone();
-        after.index = index;
+        let mut after = match record {
+            Some(record) if self.results_in(record) => record.after.clone(),
+            None if self.is_joint() => self.clone(),
+            _ => return None,
+        };
+
+        // In a joint configuration, the current voters and their witness become the old half.
         after.outgoing.clear();
         if record.is_some_and(ChangeRecord::is_joint) {
             after.outgoing = self.voters().map(|old| (old.id, old.clone())).collect_tree();
@@ -363,29 +375,33 @@ impl Membership {
         if let Some(slot) = &mut after.witness_slot {
             slot.is_outgoing = !after.outgoing.is_empty() && self.has_witness();
         }
-        let new = after.tombstones.iter_mut().filter(|removed| removed.index == 0);
-        new.for_each(|removed| removed.index = index);
-        if after.autopilot_index == 0 {
+
+        // Fill in the index of the entry, which was unknown when the change was planned.
+        after.index = index;
+        for removed in after.pending_tombstones() {
+            removed.index = index;
+        }
+        if after.autopilot_index == Self::PENDING_INDEX {
             after.autopilot_index = index;
         }
-        after.batches_after = match self.batches_after {
-            None if after.version.kontiki >= Version::BATCHES => Some(index),
-            known => known,
-        };
+
+        // Batches of commands begin after the first change whose version permits them.
+        after.batches_after = self.batches_after;
+        if after.batches_after.is_none() && after.version.kontiki >= Version::BATCHES {
+            after.batches_after = Some(index);
+        }
         Some(after)
     }
 
     /// Returns whether the steps of a record, which the engine executes, result in the members of
     /// the record, which the servers publish.
     fn results_in(&self, record: &ChangeRecord) -> bool {
-        let role = |member: &Member| (member.id.to_raft(), member.role);
-        let roles_in = |one: &Self| -> BTreeMap<RaftId, Role> {
-            one.members()
-                .map(role)
-                .chain(one.voting_witness().map(|id| (id, Role::Voter)))
-                .collect_tree()
-        };
-        let mut roles = roles_in(self);
+        if self.is_joint() || record.steps.is_empty() {
+            return false;
+        }
+
+        // Execute the steps as the engine would.
+        let mut roles = self.engine_roles();
         for step in &record.steps {
             match step.kind {
                 StepKind::Learner => roles.insert(step.id, Role::Learner),
@@ -393,30 +409,53 @@ impl Membership {
                 StepKind::Voter => roles.insert(step.id, Role::Voter),
             };
         }
-        let members = &record.after.members;
-        let after = roles_in(&record.after);
-        let known = |member: &Member| self.by_raft_id(member.id.to_raft());
-        let has_id_conflict =
-            |member: &Member| known(member).is_some_and(|known| known.id != member.id);
-        !self.is_joint()
-            && !record.steps.is_empty()
-            && roles == after
-            && after.len() == members.len() + usize::from(record.after.has_witness())
-            && record.after.voters().next().is_some()
-            && self.voting_witness().is_none_or(|id| record.after.newest_witness() == Some(id))
-            && !members.values().any(has_id_conflict)
-            && record.after.version.includes(self.version)
+        let after = &record.after;
+        if roles != after.engine_roles() {
+            return false;
+        }
+
+        // A Raft id is only a prefix of a server's id. It must neither be shared, nor pass from one
+        // server to another.
+        let witnesses = if after.has_witness() { 1 } else { 0 };
+        let shares_raft_id = roles.len() != after.members.len() + witnesses;
+        let reuses_raft_id = after.members().any(|member| {
+            self.by_raft_id(member.id.to_raft()).is_some_and(|known| known.id != member.id)
+        });
+        if shares_raft_id || reuses_raft_id {
+            return false;
+        }
+
+        // A voter must remain, a voting witness must keep its slot even if it loses its vote, and
+        // the version must not decrease.
+        let has_voter = after.voters().next().is_some();
+        let keeps_witness_slot =
+            self.voting_witness().is_none_or(|id| after.newest_witness() == Some(id));
+        has_voter && keeps_witness_slot && after.version.includes(self.version)
+    }
+
+    /// Returns the roles as the Raft engine sees them: a witness is a voter.
+    fn engine_roles(&self) -> BTreeMap<RaftId, Role> {
+        let members = self.members().map(|member| (member.id.to_raft(), member.role));
+        let witness = self.voting_witness().map(|id| (id, Role::Voter));
+        members.chain(witness).collect_tree()
+    }
+
+    /// Returns the tombstones of the servers that a planned change removes.
+    fn pending_tombstones(&mut self) -> impl Iterator<Item = &mut Tombstone> {
+        self.tombstones.iter_mut().filter(|removed| removed.index == Self::PENDING_INDEX)
     }
 
     fn existing(&self, id: NodeId) -> Result<&Member, MembershipError> {
         self.members.get(&id).ok_or(MembershipError::NotFound { id })
     }
 
+    /// Adds or updates a member. A new voter is a learner until it has caught up.
     pub(super) fn add(&mut self, member: &Member) -> Result<Step, MembershipError> {
         let mut member = member.clone();
-        let known = self.members.get(&member.id).map(|known| known.role);
+        let current_role = self.members.get(&member.id).map(|known| known.role);
         self.leaving.remove(&member.id);
-        match (known, member.role) {
+
+        match (current_role, member.role) {
             (Some(Role::Voter), Role::Learner) => {
                 return Err(MembershipError::AlreadyHasRole { id: member.id, role: Role::Voter });
             }
@@ -432,36 +471,47 @@ impl Membership {
         self.insert(member)
     }
 
+    /// Checks a new or changed member and stores it. Returns the step that gives it its role.
     fn insert(&mut self, mut member: Member) -> Result<Step, MembershipError> {
         if !member.is_valid() {
             return Err(MembershipError::BadMember);
         }
-        if member.version.is_unknown() {
-            member.version =
-                self.members.get(&member.id).map_or(member.version, |known| known.version);
-        } else {
+
+        // A member must support the active version. An update without a version keeps the old one.
+        if !member.version.is_unknown() {
             UnsupportedVersion::check(member.version, self.version)?;
+        } else if let Some(known) = self.members.get(&member.id) {
+            member.version = known.version;
         }
-        let id = member.id.to_raft();
-        let taken = self.members.keys().any(|known| *known != member.id && known.to_raft() == id);
-        let removed = self.tombstones.iter().any(|removed| removed.id == id);
-        if taken || removed || self.newest_witness() == Some(id) {
+
+        // The id, the address and the name must not belong to another server.
+        if self.is_id_used(member.id) {
             return Err(MembershipError::UsedId { id: member.id });
         }
-        if let Some(other) = self.member_at(&member.address)
-            && other.id != member.id
+        if let Some(owner) = self.member_at(&member.address)
+            && owner.id != member.id
         {
-            return Err(MembershipError::AddressTaken { address: member.address, id: other.id });
+            return Err(MembershipError::AddressTaken { address: member.address, id: owner.id });
         }
-        if let Some(other) = self.members().find(|other| other.has_name_of(&member)) {
-            return Err(MembershipError::NameTaken { id: other.id, name: member.name });
+        if let Some(owner) = self.members().find(|known| known.has_name_of(&member)) {
+            return Err(MembershipError::NameTaken { id: owner.id, name: member.name });
         }
+
         let kind = match member.role {
             Role::Learner => StepKind::Learner,
             Role::Voter => StepKind::Voter,
         };
+        let step = Step { kind, id: member.id.to_raft() };
         self.members.insert(member.id, member);
-        Ok(Step { kind, id })
+        Ok(step)
+    }
+
+    /// Returns whether another member, a removed server or the witness has the same Raft id.
+    fn is_id_used(&self, id: NodeId) -> bool {
+        let raft_id = id.to_raft();
+        let is_taken = self.members.keys().any(|known| *known != id && known.to_raft() == raft_id);
+        let is_removed = self.tombstones.iter().any(|removed| removed.id == raft_id);
+        is_taken || is_removed || self.newest_witness() == Some(raft_id)
     }
 
     pub(super) fn set_role(&mut self, id: NodeId, role: Role) -> Result<Step, MembershipError> {
@@ -473,14 +523,21 @@ impl Membership {
         self.insert(member)
     }
 
+    /// Removes a member, and remembers its id so that it cannot join again.
     pub(super) fn remove(&mut self, id: NodeId) -> Result<Step, MembershipError> {
         self.existing(id)?;
         if self.staging.contains(&id) {
-            // The others may be too few to replace the members that were to leave.
+            // Cancel the target: the remaining new voters may be too few to replace the members
+            // that were to leave.
             self.leaving.clear();
         }
+
         self.members.remove(&id);
-        self.tombstones.push(Tombstone { id: id.to_raft(), index: 0, by_autopilot: false });
+        self.tombstones.push(Tombstone {
+            id: id.to_raft(),
+            index: Self::PENDING_INDEX,
+            by_autopilot: false,
+        });
         if self.tombstones.len() > MAX_TOMBSTONES {
             self.tombstones.remove(0);
         }
