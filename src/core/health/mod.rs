@@ -33,13 +33,17 @@ pub(crate) struct HealthModel {
     tick: Duration,
     election_ticks: u64,
     now: Tick,
-    /// The term and the leader at the last tick.
-    leadership: (u64, Option<RaftId>),
-    /// The tick at which `leadership` has changed.
+    /// The term at the last tick.
+    term: u64,
+    /// The leader at the last tick.
+    leader: Option<RaftId>,
+    /// The tick at which the term or the leader last changed.
     leader_since: Tick,
-    /// The commit index, and the last tick at which it has advanced or no entry was pending.
-    commit: (u64, Tick),
-    /// The index of the membership from which `members` is.
+    /// The commit index that this server last observed as the leader.
+    committed: u64,
+    /// The last tick at which the commit index advanced, or no entry was pending.
+    committed_at: Tick,
+    /// The index of the membership that `members` reflects.
     membership_index: u64,
     /// Sorted by their Raft ids.
     members: Vec<Record>,
@@ -48,10 +52,11 @@ pub(crate) struct HealthModel {
     wanted: Option<SurveyRequest>,
 }
 
+/// What this server knows about one member.
 #[derive(Debug)]
 struct Record {
     id: NodeId,
-    /// The version in the entry of the member.
+    /// The version of kontiki's data that the membership lists for the member.
     announced: u32,
     release: Release,
     heard_at: Option<Tick>,
@@ -84,9 +89,11 @@ impl HealthModel {
             tick,
             election_ticks: election_ticks as u64,
             now: Tick::START,
-            leadership: (0, None),
+            term: 0,
+            leader: None,
             leader_since: Tick::START,
-            commit: (0, Tick::START),
+            committed: 0,
+            committed_at: Tick::START,
             membership_index: 0,
             members: Vec::new(),
             is_majority_lost: false,
@@ -94,37 +101,41 @@ impl HealthModel {
         }
     }
 
+    /// Adds and removes records, so that there is one for each member.
     pub(super) fn handle_membership(&mut self, membership: &Membership) {
-        if std::mem::replace(&mut self.membership_index, membership.index) == membership.index {
+        if self.membership_index == membership.index {
             return;
         }
+        self.membership_index = membership.index;
+
+        // Forget the servers that have left.
         let ids: Vec<NodeId> = membership.all_members().map(|member| member.id).collect();
         self.members.retain(|record| ids.contains(&record.id));
         self.members.reserve_exact(ids.len().saturating_sub(self.members.len()));
-        for Member { id, version, .. } in membership.all_members() {
-            let at = self.position(id.to_raft()).unwrap_or_else(|at| {
-                self.members.insert(at, Record::new(*id, self.now));
-                at
-            });
-            let record = &mut self.members[at];
+
+        for member in membership.all_members() {
+            let record = self.record_or_insert(member.id);
             record.evidence.retain_links(|peer| membership.by_raft_id(peer).is_some());
-            if std::mem::replace(&mut record.announced, version.kontiki) != version.kontiki {
-                let is_first = version.kontiki == Version::FIRST.kontiki;
-                record.release = if is_first { Release::First } else { Release::Current };
-            }
+            record.note_version(member.version);
         }
     }
 
+    /// Advances the time. In a new term or under a new leader, replication is observed afresh.
     pub(super) fn handle_tick(&mut self, term: u64, leader: Option<RaftId>) {
         self.now += 1;
-        if std::mem::replace(&mut self.leadership, (term, leader)) == (term, leader) {
+        if self.term == term && self.leader == leader {
             return;
         }
-        (self.leader_since, self.commit.1) = (self.now.saturating_sub(1), self.now);
+
+        self.term = term;
+        self.leader = leader;
+        self.leader_since = self.now.saturating_sub(1);
+        self.committed_at = self.now;
+
         for record in &mut self.members {
             record.replication = Replication::new(self.now);
             if leader == Some(record.id.to_raft()) {
-                // A leader ignores requests for votes.
+                // A leader ignores requests for votes, so the missing responses prove nothing.
                 record.silence.end();
             }
         }
@@ -136,10 +147,11 @@ impl HealthModel {
         use RaftKind::{AppendResponse, HeartbeatResponse, PreVoteResponse, VoteResponse};
         let is_response =
             matches!(kind, AppendResponse | HeartbeatResponse | PreVoteResponse | VoteResponse);
-        self.update(from, |record, now| match is_response {
-            true => record.responded(now),
-            false => record.heard_at = Some(now),
-        });
+        if is_response {
+            self.update(from, Record::responded);
+        } else {
+            self.handle_heard(from);
+        }
     }
 
     /// Records any other message.
@@ -158,7 +170,8 @@ impl HealthModel {
     /// Records a report of a member, or of this server.
     pub(crate) fn handle_report(&mut self, from: RaftId, report: Report, release: Release) {
         self.update(from, |record, now| {
-            (record.report, record.release) = (Some((report, now)), release);
+            record.report = Some((report, now));
+            record.release = release;
             record.note_space(report, now);
         });
     }
@@ -167,31 +180,29 @@ impl HealthModel {
         self.update(id, |record, now| record.left_at = Some(now));
     }
 
-    /// Returns the health of a member. Other servers do not respond.
+    /// Returns the health of a member. A server that is no member counts as not responding.
     pub(crate) fn of(&self, id: RaftId) -> MemberHealth {
         let record = self.record(id);
         let report = record.and_then(|record| self.report(record)).unwrap_or_default();
-        // The last messages before the shutdown may arrive after the announcement.
-        let is_leaving = |one: &Record| {
-            one.left_at.is_some_and(|at| one.heard_at <= Some(at + self.election_ticks / 4))
-        };
         MemberHealth {
             responds: self.responds(id),
             storing: self.storing(record, report),
             has_space: self.has_space(id),
             applies: !report.lags,
-            is_leaving: id != self.own_id && record.is_some_and(is_leaving),
+            is_leaving: id != self.own_id && record.is_some_and(|record| self.is_leaving(record)),
         }
     }
 
     /// Returns whether a round trip to a member has ended within an election timeout.
     pub(crate) fn responds(&self, id: RaftId) -> bool {
-        id == self.own_id || self.record(id).is_some_and(|one| self.is_recent(one.responded_at, 1))
+        id == self.own_id
+            || self.record(id).is_some_and(|record| self.is_recent(record.responded_at, 1))
     }
 
     /// Returns whether any message of a member has arrived within an election timeout.
     pub(crate) fn is_heard(&self, id: RaftId) -> bool {
-        id == self.own_id || self.record(id).is_some_and(|one| self.is_recent(one.heard_at, 1))
+        id == self.own_id
+            || self.record(id).is_some_and(|record| self.is_recent(record.heard_at, 1))
     }
 
     /// Returns the ticks since any message of a member, or since the start of this node.
@@ -214,14 +225,19 @@ impl HealthModel {
         record.is_some_and(|record| self.report(record).is_some())
     }
 
-    /// Orders the voters that could replace this leader. `matched` is the end of a voter's log.
+    /// Returns a key that is greatest for the voter that is best suited to replace this leader.
+    /// `matched` is the last entry that the voter has acknowledged.
     pub(super) fn rank_as_successor(&self, voter: &Member, matched: u64) -> impl Ord + use<> {
         let id = voter.id.to_raft();
-        let (health, silence) = (self.of(id), self.unresponsive_ticks(id));
+        let health = self.of(id);
         let fitness = (health.works(), health.acknowledges(), health.responds);
+
         // A voter that has missed a heartbeat may just have failed.
-        let missed = silence / (self.election_ticks / 4).max(1);
-        (fitness, matched, Reverse(missed), voter.priority, Reverse(silence))
+        let silent_ticks = self.unresponsive_ticks(id);
+        let missed_heartbeats = silent_ticks / (self.election_ticks / 4).max(1);
+
+        // The criteria, from the most to the least important.
+        (fitness, matched, Reverse(missed_heartbeats), voter.priority, Reverse(silent_ticks))
     }
 
     /// Returns the current tick.
@@ -245,31 +261,54 @@ impl HealthModel {
     }
 
     fn leads(&self) -> bool {
-        self.leadership.1 == Some(self.own_id)
+        self.leader == Some(self.own_id)
     }
 
+    /// Returns whether a member has announced its shutdown, and has not returned since.
+    fn is_leaving(&self, record: &Record) -> bool {
+        let Some(left_at) = record.left_at else { return false };
+        // The last messages before the shutdown may arrive after the announcement.
+        let grace_end = left_at + self.election_ticks / 4;
+        record.heard_at.is_none_or(|heard_at| heard_at <= grace_end)
+    }
+
+    /// Returns the last report of a member, unless it is outdated.
     fn report(&self, record: &Record) -> Option<Report> {
-        let (report, at) = record.report?;
-        self.is_recent(Some(at), REPORT_TIMEOUTS).then_some(report)
+        let (report, received_at) = record.report?;
+        self.is_recent(Some(received_at), REPORT_TIMEOUTS).then_some(report)
     }
 
-    fn is_recent(&self, at: Option<Tick>, timeouts: u64) -> bool {
-        at.is_some_and(|at| self.now - at < timeouts * self.election_ticks)
+    /// Returns whether an event has happened within this number of election timeouts.
+    fn is_recent(&self, event: Option<Tick>, timeouts: u64) -> bool {
+        event.is_some_and(|tick| self.now - tick < timeouts * self.election_ticks)
     }
 
-    fn ticks_since(&self, id: RaftId, at: fn(&Record) -> Option<Tick>) -> u64 {
-        let at = self.record(id).and_then(at).unwrap_or_default();
-        if id == self.own_id { 0 } else { self.now - at }
+    fn ticks_since(&self, id: RaftId, event: fn(&Record) -> Option<Tick>) -> u64 {
+        if id == self.own_id {
+            return 0;
+        }
+        self.now - self.record(id).and_then(event).unwrap_or(Tick::START)
     }
 
     fn update(&mut self, id: RaftId, change: impl FnOnce(&mut Record, Tick)) {
-        if let Ok(at) = self.position(id) {
-            change(&mut self.members[at], self.now);
+        if let Ok(slot) = self.position(id) {
+            change(&mut self.members[slot], self.now);
         }
     }
 
+    fn record_or_insert(&mut self, id: NodeId) -> &mut Record {
+        let slot = match self.position(id.to_raft()) {
+            Ok(slot) => slot,
+            Err(slot) => {
+                self.members.insert(slot, Record::new(id, self.now));
+                slot
+            }
+        };
+        &mut self.members[slot]
+    }
+
     fn record(&self, id: RaftId) -> Option<&Record> {
-        self.position(id).ok().map(|at| &self.members[at])
+        self.position(id).ok().map(|slot| &self.members[slot])
     }
 
     fn position(&self, id: RaftId) -> Result<usize, usize> {
@@ -294,8 +333,19 @@ impl Record {
         }
     }
 
+    /// Records the version of the member. A new version replaces what was known about its release.
+    fn note_version(&mut self, version: Version) {
+        if self.announced == version.kontiki {
+            return;
+        }
+        self.announced = version.kontiki;
+        let is_first = version.kontiki == Version::FIRST.kontiki;
+        self.release = if is_first { Release::First } else { Release::Current };
+    }
+
     fn responded(&mut self, now: Tick) {
-        (self.heard_at, self.responded_at) = (Some(now), Some(now));
+        self.heard_at = Some(now);
+        self.responded_at = Some(now);
         self.silence.end();
     }
 }

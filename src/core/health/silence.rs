@@ -13,10 +13,16 @@ use crate::results::event::EventKind;
 
 #[derive(Debug, Default)]
 pub(super) struct Silence {
-    /// The first and the last attempt to reach the member since its last response.
-    attempts: Option<(Tick, Tick)>,
+    /// The attempts to reach the member since its last response.
+    attempts: Option<Attempts>,
     /// Whether the last event about the member says that it does not respond.
     is_reported: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Attempts {
+    first: Tick,
+    last: Tick,
 }
 
 impl Silence {
@@ -28,56 +34,81 @@ impl Silence {
 impl HealthModel {
     /// Records an attempt to reach a member that has failed, or needs a response.
     pub(crate) fn handle_attempt(&mut self, to: RaftId) {
-        self.update(to, |record, now| record.silence.attempts.get_or_insert((now, now)).1 = now);
+        self.update(to, |record, now| {
+            let attempts =
+                record.silence.attempts.get_or_insert(Attempts { first: now, last: now });
+            attempts.last = now;
+        });
     }
 
-    /// Returns what has changed since the last tick.
+    /// Returns events for the members that have become silent or respond again since the last tick,
+    /// and for a quorum loss. `is_removed` says whether the cluster has removed this server.
     pub(in crate::core) fn take_events(
         &mut self,
         membership: &Membership,
         is_removed: bool,
         witness: WitnessVote,
     ) -> Vec<EventKind> {
-        let (leader, mut events) = (self.leadership.1, Vec::new());
-        for at in 0..self.members.len() {
-            let (is_silent, is_outdated) = self.judge(&self.members[at]);
-            let Record { id, ref mut silence, .. } = self.members[at];
+        let mut events = Vec::new();
+        for slot in 0..self.members.len() {
+            let record = &self.members[slot];
+            let id = record.id;
+            let is_silent = self.is_silent(record);
+            let is_outdated = self.are_attempts_outdated(record);
             // The members have no reason to respond to a server that they have removed.
-            let is_needed = !is_removed
-                && leader.is_none_or(|leader| leader == self.own_id || leader == id.to_raft());
-            match (silence.is_reported, is_silent) {
-                (false, true) if is_needed => events.push(EventKind::MemberSilent { id }),
-                (true, false) => events.push(EventKind::MemberResponds { id }),
-                _ => {}
+            let should_respond = !is_removed && self.expects_responses_from(id);
+
+            // Report each change once.
+            let silence = &mut self.members[slot].silence;
+            if is_silent && should_respond && !silence.is_reported {
+                events.push(EventKind::MemberSilent { id });
+            } else if !is_silent && silence.is_reported {
+                events.push(EventKind::MemberResponds { id });
             }
-            silence.is_reported = is_silent && is_needed;
-            if !is_needed || is_outdated && !is_silent {
+            silence.is_reported = is_silent && should_respond;
+
+            // Forget attempts that prove nothing, so that they do not count for a later silence.
+            if !should_respond || (is_outdated && !is_silent) {
                 silence.end();
             }
         }
-        events.extend(self.check_majority(membership, witness));
+
+        if let Some(quorum_loss) = self.check_majority(membership, witness) {
+            events.push(quorum_loss);
+        }
         events
     }
 
     /// Returns the members that have ignored this server for long.
     pub(crate) fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let is_listed = |record: &&Record| record.silence.is_reported && !self.judge(record).1;
+        let is_listed =
+            |record: &&Record| record.silence.is_reported && !self.are_attempts_outdated(record);
         self.members.iter().filter(is_listed).map(|record| record.id)
     }
 
     /// Returns the members that send messages, but have not responded to the last attempt.
     pub(crate) fn doubtful(&self) -> impl Iterator<Item = RaftId> {
-        let is_doubtful =
-            |one: &&Record| one.silence.attempts.is_some() && self.is_recent(one.heard_at, 1);
+        let is_doubtful = |record: &&Record| {
+            record.silence.attempts.is_some() && self.is_recent(record.heard_at, 1)
+        };
         self.members.iter().filter(is_doubtful).map(|record| record.id.to_raft())
     }
 
-    /// Returns whether a member has ignored attempts for a long time, and whether the last of them
-    /// is too old to say anything about the present.
-    fn judge(&self, record: &Record) -> (bool, bool) {
-        let Some((first, last)) = record.silence.attempts else { return (false, false) };
-        let is_silent = last - first >= SILENT_TIMEOUTS * self.election_ticks;
-        (is_silent, !self.is_recent(Some(last), OUTDATED_TIMEOUTS))
+    /// Returns whether this server needs responses of a member. A follower needs only its leader.
+    fn expects_responses_from(&self, id: NodeId) -> bool {
+        self.leader.is_none_or(|leader| leader == self.own_id || leader == id.to_raft())
+    }
+
+    /// Returns whether a member has ignored the attempts to reach it for a long time.
+    fn is_silent(&self, record: &Record) -> bool {
+        let Some(attempts) = record.silence.attempts else { return false };
+        attempts.last - attempts.first >= SILENT_TIMEOUTS * self.election_ticks
+    }
+
+    /// Returns whether the last attempt is too old to say anything about the present.
+    fn are_attempts_outdated(&self, record: &Record) -> bool {
+        let Some(attempts) = record.silence.attempts else { return false };
+        !self.is_recent(Some(attempts.last), OUTDATED_TIMEOUTS)
     }
 
     /// Returns an event if the silent voters have just become too many.
@@ -90,11 +121,16 @@ impl HealthModel {
             witness != WitnessVote::Unavailable(id)
                 && self.record(id).is_none_or(|record| !record.silence.is_reported)
         };
-        let mut reported = self.members.iter().filter(|one| one.silence.is_reported).peekable();
-        let is_lost = reported.peek().is_some() && !membership.has_majority(may_respond);
+        let has_silent_member = self.members.iter().any(|record| record.silence.is_reported);
+        let is_lost = has_silent_member && !membership.has_majority(may_respond);
+
         let was_lost = std::mem::replace(&mut self.is_majority_lost, is_lost);
-        let silent = reported.map(|record| record.id);
-        (is_lost && !was_lost).then(|| EventKind::MajorityLost { silent: silent.collect() })
+        if !is_lost || was_lost {
+            return None;
+        }
+
+        let silent = self.members.iter().filter(|record| record.silence.is_reported);
+        Some(EventKind::MajorityLost { silent: silent.map(|record| record.id).collect() })
     }
 }
 

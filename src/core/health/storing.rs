@@ -23,77 +23,84 @@ pub(super) struct Replication {
     advanced_at: Tick,
     /// The ticks that its last acknowledgement took.
     last_wait: u64,
-    /// A committed entry that the member must store next, and the tick at which it was chosen.
-    round: (u64, Tick),
-    /// The longest recent time of its disk, and the tick of that report.
-    peak: (u64, Tick),
+    /// A committed entry that the member must store next.
+    goal: u64,
+    goal_set_at: Tick,
+    /// The longest disk time that the member has recently reported.
+    peak_disk_ticks: u64,
+    peak_at: Tick,
+    /// Whether a quorum of the other voters has much faster disks.
     is_outpaced: bool,
 }
 
 impl Replication {
     pub(super) fn new(now: Tick) -> Self {
-        Self { advanced_at: now, round: (0, now), ..Self::default() }
+        Self { advanced_at: now, goal_set_at: now, ..Self::default() }
     }
+}
+
+/// How the disk of a member compares with the disks of the other voters.
+#[derive(Clone, Copy, PartialEq)]
+enum DiskVerdict {
+    Adequate,
+    /// A quorum has shown that its disks are much faster.
+    Outpaced,
+    /// A quorum seems to have much faster disks, but has not shown this recently.
+    Suspect {
+        needs_evidence_since: Tick,
+    },
 }
 
 impl HealthModel {
     /// Records the progress of the members. Only a leader calls this.
     pub(in crate::core) fn handle_progress(&mut self, log: &LeaderLog<'_>) {
         let now = self.now;
-        if self.commit.0 != log.committed || log.committed == log.last {
-            self.commit = (log.committed, now);
+        if self.committed != log.committed || log.committed == log.last {
+            self.committed = log.committed;
+            self.committed_at = now;
         }
-        for Record { id, evidence, replication: it, .. } in &mut self.members {
+
+        for Record { id, evidence, replication, .. } in &mut self.members {
             let matched = (log.matched)(id.to_raft());
-            if matched > it.matched {
+            let has_advanced = matched > replication.matched;
+            if has_advanced {
                 // The acknowledgement may have arrived before this tick.
                 evidence.stored(now.saturating_sub(1));
-                it.last_wait = now - it.advanced_at;
+                replication.last_wait = now - replication.advanced_at;
             }
-            if matched > it.matched || matched == log.last {
-                (it.matched, it.advanced_at) = (matched, now);
+
+            // A member that has all entries does not keep the leader waiting.
+            if has_advanced || matched == log.last {
+                replication.matched = matched;
+                replication.advanced_at = now;
             }
-            if matched >= it.round.0 {
-                it.round = (log.committed, now);
+
+            // A member that has reached its goal must next store what is committed now.
+            if matched >= replication.goal {
+                replication.goal = log.committed;
+                replication.goal_set_at = now;
             }
         }
     }
 
     /// Finds the members whose disks are much slower than those of a quorum of `voters`.
     pub(in crate::core) fn compare_disks(&mut self, voters: &Membership) {
-        for at in 0..self.members.len() {
-            let record = &self.members[at];
-            let (id, was_outpaced) = (record.id.to_raft(), record.replication.is_outpaced);
-            let time = self.reported_disk_ticks(record).unwrap_or_default();
-            // With the same limits in both directions, the judgement would flap.
-            let weighed = if was_outpaced { 2 * time } else { time };
-            let is_faster = |other: &Record| {
-                let other_id = other.id.to_raft();
-                other_id != id && self.responds(other_id) && FACTOR * self.pace(other) <= weighed
-            };
-            // The speed of an idle disk may be from before all disks became slow.
-            let since = self.now.saturating_sub(time / 2);
-            let is_proven = |other: &Record| match self.reported_disk_ticks(other) {
-                Some(_) => other.evidence.has_stored(since),
-                // It runs no test, so the entry for which the slow disk waits is all evidence.
-                None => other.replication.matched > record.replication.matched,
-            };
-            let is_quorum = |counts: &dyn Fn(&Record) -> bool| {
-                let witness = voters.witness();
-                voters.has_majority(|id| Some(id) == witness || self.record(id).is_some_and(counts))
-            };
-            let is_suspect = weighed >= self.election_ticks && is_quorum(&is_faster);
-            let is_outpaced =
-                is_suspect && (was_outpaced || is_quorum(&|one| is_faster(one) && is_proven(one)));
-            if is_suspect && !is_outpaced {
-                self.want(SurveyRequest { since, linked: Vec::new() });
+        for slot in 0..self.members.len() {
+            let record = &self.members[slot];
+            let disk_ticks = self.reported_disk_ticks(record).unwrap_or_default();
+            let verdict = self.judge_disk(record, disk_ticks, voters);
+            let is_peak_old = !self.is_recent(Some(record.replication.peak_at), PEAK_TIMEOUTS);
+
+            // Let the members test their disks, which confirms or refutes a suspicion.
+            if let DiskVerdict::Suspect { needs_evidence_since } = verdict {
+                self.want(SurveyRequest { since: needs_evidence_since, linked: Vec::new() });
             }
-            let is_peak_old =
-                !self.is_recent(Some(self.members[at].replication.peak.1), PEAK_TIMEOUTS);
-            let it = &mut self.members[at].replication;
-            it.is_outpaced = is_outpaced;
-            if time >= it.peak.0 || is_peak_old {
-                it.peak = (time, self.now);
+
+            let replication = &mut self.members[slot].replication;
+            replication.is_outpaced = verdict == DiskVerdict::Outpaced;
+            if disk_ticks >= replication.peak_disk_ticks || is_peak_old {
+                replication.peak_disk_ticks = disk_ticks;
+                replication.peak_at = self.now;
             }
         }
     }
@@ -103,34 +110,88 @@ impl HealthModel {
         self.record(id).is_some_and(|record| record.replication.is_outpaced)
     }
 
+    /// Judges whether a member stores new entries. Only a leader knows more than the report says.
     pub(super) fn storing(&self, record: Option<&Record>, report: Report) -> Storing {
-        // An entry waits for the pending write, and then for its own.
-        let excused = self.now.saturating_sub(2 * self.ticks_in(report.disk_time));
-        let is_behind = |it: &Replication| {
-            it.round.1 + self.election_ticks <= excused
-                || it.advanced_at + UNCOMMITTED_TIMEOUTS * self.election_ticks <= excused
-        };
-        match record.filter(|_| self.leads()).map(|record| &record.replication) {
-            _ if report.disk_hangs => Storing::Hangs,
-            Some(it) if it.is_outpaced => Storing::Outpaced,
-            Some(it) if is_behind(it) => Storing::Behind,
-            _ => Storing::KeepsUp,
+        if report.disk_hangs {
+            return Storing::Hangs;
         }
+        let replication = match record {
+            Some(record) if self.leads() => &record.replication,
+            _ => return Storing::KeepsUp,
+        };
+        if replication.is_outpaced {
+            return Storing::Outpaced;
+        }
+
+        // The time of two writes does not count as a delay: an entry waits for the pending write,
+        // and then for its own.
+        let cutoff = self.now.saturating_sub(2 * self.ticks_in(report.disk_time));
+        let has_missed_goal = replication.goal_set_at + self.election_ticks <= cutoff;
+        let is_stalled =
+            replication.advanced_at + UNCOMMITTED_TIMEOUTS * self.election_ticks <= cutoff;
+        if has_missed_goal || is_stalled { Storing::Behind } else { Storing::KeepsUp }
+    }
+
+    /// Compares the disk of a member, which needs `disk_ticks` for a write, with the disks of the
+    /// other voters. It is outpaced if it is slow, and a quorum is `FACTOR` times as fast.
+    fn judge_disk(&self, member: &Record, disk_ticks: u64, voters: &Membership) -> DiskVerdict {
+        // Hysteresis: the time of an outpaced disk counts double, so the verdict does not flap.
+        let was_outpaced = member.replication.is_outpaced;
+        let weighted_ticks = if was_outpaced { 2 * disk_ticks } else { disk_ticks };
+        if weighted_ticks < self.election_ticks {
+            return DiskVerdict::Adequate;
+        }
+
+        let is_faster = |peer: &Record| {
+            peer.id != member.id
+                && self.responds(peer.id.to_raft())
+                && FACTOR * self.pace(peer) <= weighted_ticks
+        };
+        if !self.has_quorum(voters, is_faster) {
+            return DiskVerdict::Adequate;
+        }
+        if was_outpaced {
+            return DiskVerdict::Outpaced;
+        }
+
+        // The speed of an idle disk may be from before all disks became slow, so a new verdict
+        // needs recent writes of the faster disks.
+        let since = self.now.saturating_sub(disk_ticks / 2);
+        let is_proven = |peer: &Record| match self.reported_disk_ticks(peer) {
+            Some(_) => peer.evidence.has_stored(since),
+            // A peer without reports runs no disk test. The only evidence is that it has stored an
+            // entry which the slow member lacks.
+            None => peer.replication.matched > member.replication.matched,
+        };
+        if self.has_quorum(voters, |peer| is_faster(peer) && is_proven(peer)) {
+            DiskVerdict::Outpaced
+        } else {
+            DiskVerdict::Suspect { needs_evidence_since: since }
+        }
+    }
+
+    /// Returns whether the voters that count are a quorum. A witness always counts.
+    fn has_quorum(&self, voters: &Membership, counts: impl Fn(&Record) -> bool) -> bool {
+        let witness = voters.witness();
+        voters.has_majority(|id| Some(id) == witness || self.record(id).is_some_and(&counts))
     }
 
     /// Returns the ticks that a member needs for a write. Without a report, its acknowledgements
     /// show this.
     fn pace(&self, record: &Record) -> u64 {
-        let Replication { advanced_at, last_wait, peak, .. } = record.replication;
+        let Replication { advanced_at, last_wait, peak_disk_ticks, .. } = record.replication;
         match self.reported_disk_ticks(record) {
             // On busy shared storage, one quick fsync is luck.
-            Some(time) => time.max(peak.0),
+            Some(disk_ticks) => disk_ticks.max(peak_disk_ticks),
             None => last_wait.max(self.now - advanced_at),
         }
     }
 
     fn reported_disk_ticks(&self, record: &Record) -> Option<u64> {
-        let report = self.report(record).filter(|_| record.release == Release::Current)?;
+        if record.release != Release::Current {
+            return None;
+        }
+        let report = self.report(record)?;
         Some(self.ticks_in(report.disk_time))
     }
 }

@@ -30,20 +30,26 @@ impl Evidence {
     pub(super) fn has_stored(&self, since: Tick) -> bool {
         self.stored_at >= Some(since)
     }
+
+    fn reached_peers(&self, since: Tick) -> Vec<RaftId> {
+        let recent_links = self.links.iter().filter(|(_, reached_at)| *reached_at >= since);
+        recent_links.map(|(peer, _)| *peer).collect()
+    }
 }
 
 impl HealthModel {
     /// Records the response to a health probe of the tick `asked_at`. Returns `false` if the
     /// response to a later one has overtaken it.
     pub(crate) fn handle_answer(&mut self, from: RaftId, asked_at: Tick) -> bool {
-        let answered_at = Some(asked_at);
-        let is_new = self.record(from).is_some_and(|one| one.evidence.answered_at <= answered_at);
-        if is_new {
-            self.handle_response(from);
-            self.handle_link(self.own_id, from, asked_at);
-            self.update(from, |record, _| record.evidence.answered_at = answered_at);
+        let Some(record) = self.record(from) else { return false };
+        if record.evidence.answered_at > Some(asked_at) {
+            return false;
         }
-        is_new
+
+        self.handle_response(from);
+        self.handle_link(self.own_id, from, asked_at);
+        self.update(from, |record, _| record.evidence.answered_at = Some(asked_at));
+        true
     }
 
     /// Records that a member, or this server, has completed an fsync after the tick `at`.
@@ -53,12 +59,15 @@ impl HealthModel {
 
     /// Records that a member has completed a round trip to `peer` after the tick `at`.
     pub(crate) fn handle_link(&mut self, id: RaftId, peer: RaftId, at: Tick) {
-        if let (Ok(position), Ok(_)) = (self.position(id), self.position(peer)) {
-            let links = &mut self.members[position].evidence.links;
-            match links.iter_mut().find(|(known, _)| *known == peer) {
-                Some((_, last)) => *last = at.max(*last),
-                None => links.push((peer, at)),
-            }
+        let Ok(slot) = self.position(id) else { return };
+        if self.record(peer).is_none() {
+            return;
+        }
+
+        let links = &mut self.members[slot].evidence.links;
+        match links.iter_mut().find(|(linked, _)| *linked == peer) {
+            Some((_, reached_at)) => *reached_at = at.max(*reached_at),
+            None => links.push((peer, at)),
         }
     }
 
@@ -90,7 +99,8 @@ impl HealthModel {
             SurveyRequest::RECENT => self.now.saturating_sub(RECENT_TIMEOUTS * self.election_ticks),
             since => since.min(self.now + 1),
         };
-        let waited = if self.leads() { self.now - self.commit.1 } else { 0 };
+
+        let waited = if self.leads() { self.now - self.committed_at } else { 0 };
         Survey {
             since,
             commit: 0,
@@ -100,30 +110,42 @@ impl HealthModel {
         }
     }
 
+    /// Returns the health of a member, and what it has shown from the tick `since` on.
+    ///
+    /// Old releases cannot run all tests. They count as having passed the tests that they lack.
     fn finding(&self, record: &Record, since: Tick) -> Finding {
-        let (raft_id, evidence) = (record.id.to_raft(), &record.evidence);
-        let mut health = self.of(raft_id);
-        let is_first = record.release == Release::First;
-        // Only its leader can tell whether such a member responds.
-        let is_assumed = raft_id == self.own_id || is_first && !self.leads();
-        health.responds |= is_assumed;
-        let has_answered = is_first || evidence.answered_at >= Some(since);
+        let raft_id = record.id.to_raft();
+        let evidence = &record.evidence;
         let is_old = record.release != Release::Current;
-        let links = evidence.links.iter().filter(|(_, at)| *at >= since);
-        let reaches = match is_first {
-            // No member can test a link to it, so no leader could stop during an upgrade.
-            true => self.members.iter().map(|peer| peer.id.to_raft()).collect(),
-            false => links.map(|(peer, _)| *peer).collect(),
-        };
-        Finding {
-            raft_id,
-            health,
-            is_old,
-            has_responded: is_assumed || has_answered && record.responded_at >= Some(since),
-            has_stored: is_old && has_answered || evidence.has_stored(since),
-            applied: if is_first { u64::MAX } else { record.report.unwrap_or_default().0.applied },
-            reaches,
+        let is_first_release = record.release == Release::First;
+
+        // The first release ignores probes, so only its leader can tell whether it responds.
+        let is_assumed_to_respond = raft_id == self.own_id || (is_first_release && !self.leads());
+        let mut health = self.of(raft_id);
+        if is_assumed_to_respond {
+            health.responds = true;
         }
+
+        let has_passed_probe = is_first_release || evidence.answered_at >= Some(since);
+        let has_round_trip = record.responded_at >= Some(since);
+        let has_responded = is_assumed_to_respond || (has_passed_probe && has_round_trip);
+
+        // Old releases cannot test their disks, so the probe must be enough.
+        let has_stored = evidence.has_stored(since) || (is_old && has_passed_probe);
+
+        // The first release does not report what it has applied, and counts as up to date.
+        let (report, _) = record.report.unwrap_or_default();
+        let applied = if is_first_release { u64::MAX } else { report.applied };
+
+        // Links to the first release cannot be tested. If they did not count, no leader could stop
+        // during an upgrade.
+        let reaches = if is_first_release {
+            self.members.iter().map(|peer| peer.id.to_raft()).collect()
+        } else {
+            evidence.reached_peers(since)
+        };
+
+        Finding { raft_id, health, is_old, has_responded, has_stored, applied, reaches }
     }
 }
 
