@@ -1,6 +1,6 @@
 //! Passes committed entries to the state machine, one job at a time.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use super::Core;
 use crate::common::id::LogId;
@@ -14,7 +14,7 @@ use crate::storage::Entry;
 pub(crate) struct ApplyJob {
     pub(crate) missing: Range<EntryIndex>,
     pub(crate) entries: Vec<Entry>,
-    /// The results of the changes among them of which the state machine is informed.
+    /// The memberships that these entries put into force, if the state machine must learn them.
     pub(crate) memberships: Vec<Membership>,
     pub(crate) positions: Positions,
     /// The first position.
@@ -24,34 +24,41 @@ pub(crate) struct ApplyJob {
 }
 
 impl Core {
-    /// Returns entries to apply, up to the limits. The previous job must be complete.
+    /// Returns the next committed entries to apply, as many as the limits permit for one job. The
+    /// previous job must be complete.
     pub(crate) fn take_apply(&mut self) -> Option<ApplyJob> {
-        let (from, end) = (self.applying + 1, self.engine.applicable() + 1);
-        if from >= end || self.is_installing() {
+        let first_index = self.applying + 1;
+        let applicable = self.engine.applicable();
+        if first_index > applicable || self.is_installing() {
             return None;
         }
-        let pending = usize::try_from(end - from).unwrap_or(usize::MAX);
-        let end = from + self.limits.max_apply_entries.cap(pending) as u64;
-        let mut entries = self.engine.log().entries_to_apply(from..end);
-        let mut cached_from = entries.first().map_or(end, |entry| entry.log_id().index);
-        if cached_from > from {
-            // Entries that are not in memory are read first. The next job contains the others.
+
+        // Take the entries that are still in memory.
+        let pending = usize::try_from(applicable - self.applying).unwrap_or(usize::MAX);
+        let end = first_index + self.limits.max_apply_entries.cap(pending) as u64;
+        let mut entries = self.engine.log().entries_to_apply(first_index..end);
+
+        // If earlier entries are only on disk, this job reads and applies just those. The entries
+        // in memory wait for a later job.
+        let first_cached = entries.first().map_or(end, |entry| entry.log_id().index);
+        let mut missing = first_index..first_cached;
+        if !missing.is_empty() {
             entries.clear();
-            while cached_from - from > 1 && self.is_long_read(from - 1, cached_from - 1) {
-                cached_from = from + (cached_from - from) / 2;
-            }
+            missing = self.limit_read(missing);
         }
-        let last = entries.last().map_or(cached_from - 1, |entry| entry.log_id().index);
-        let first = self.positions.of(EntryIndex(self.applying)) + 1;
-        self.applying = last;
-        let term = self.engine.log().term_of(last).unwrap_or_default();
-        let missing = EntryIndex(from)..EntryIndex(cached_from);
-        // Older servers would not inform their state machines, so the states would differ.
-        let is_reported = |new: &&Membership| new.version().kontiki >= Version::TIME;
-        let changes = self.engine.status().history.changes(from..=last);
-        let memberships = changes.filter(is_reported).cloned().collect();
-        let (positions, last) = (self.positions, self.positions.of_id(LogId { term, index: last }));
-        Some(ApplyJob { missing, entries, memberships, positions, first, last })
+
+        let last_index = entries.last().map_or(missing.end - 1, |entry| entry.log_id().index);
+        let last_term = self.engine.log().term_of(last_index).unwrap_or_default();
+        let job = ApplyJob {
+            missing: EntryIndex(missing.start)..EntryIndex(missing.end),
+            entries,
+            memberships: self.reported_memberships(first_index..=last_index),
+            positions: self.positions,
+            first: self.positions.of(EntryIndex(self.applying)) + 1,
+            last: self.positions.of_id(LogId { term: last_term, index: last_index }),
+        };
+        self.applying = last_index;
+        Some(job)
     }
 
     /// Records that the state machine has applied all entries up to `applied`.
@@ -64,8 +71,27 @@ impl Core {
     /// Records that the entries between two positions contain this number of commands. The core
     /// does not know this for entries of an earlier process.
     pub(crate) fn count_commands(&mut self, from: u64, to: u64, commands: u64) {
-        let [from, to] = [from, to].map(|position| self.positions.entry(position).0);
-        self.engine.count_commands(from, to, commands);
+        let from_entry = self.positions.entry(from).0;
+        let to_entry = self.positions.entry(to).0;
+        self.engine.count_commands(from_entry, to_entry, commands);
+    }
+
+    /// Returns the new memberships in a range of entries that the state machine must learn.
+    fn reported_memberships(&self, entries: RangeInclusive<u64>) -> Vec<Membership> {
+        // Before this version, servers of older releases would not inform their state machines, so
+        // the states would differ.
+        let is_reported = |new: &&Membership| new.version().kontiki >= Version::TIME;
+        let changes = self.engine.status().history.changes(entries);
+        changes.filter(is_reported).cloned().collect()
+    }
+
+    /// Halves a range of entries until one job may read it from disk, or only one entry is left.
+    fn limit_read(&self, entries: Range<u64>) -> Range<u64> {
+        let Range { start, mut end } = entries;
+        while end - start > 1 && self.is_long_read(start - 1, end - 1) {
+            end = start + (end - start) / 2;
+        }
+        start..end
     }
 
     /// Returns whether the entries after `after`, up to and including `last`, are too many for one
@@ -74,8 +100,8 @@ impl Core {
     /// The node does not know the number of commands in the entries of an earlier process. The
     /// limit on their size also limits this number.
     fn is_long_read(&self, after: u64, last: u64) -> bool {
-        let (store, limits) = (self.engine.log(), &self.limits);
-        limits.max_apply_entries.is_exceeded(store.commands.between(after, last))
-            || limits.max_apply_read_bytes.is_exceeded(store.sizes.between(after, last))
+        let log = self.engine.log();
+        self.limits.max_apply_entries.is_exceeded(log.commands.between(after, last))
+            || self.limits.max_apply_read_bytes.is_exceeded(log.sizes.between(after, last))
     }
 }

@@ -14,45 +14,36 @@ use crate::state::batch::Batch;
 use crate::storage::EntryKind;
 
 impl Core {
-    /// Like [`handle_proposal`](Self::handle_proposal), but short commands share entries if the
-    /// version of the cluster permits it. Returns the positions of all commands.
+    /// Appends commands to the log, and returns the positions of all of them. Short commands share
+    /// an entry (a batch) if the version of the cluster permits it.
     ///
-    /// The internal entry `first` precedes them in the same messages. It needs batches.
+    /// `internal_entry` precedes the commands in the same messages. It is ignored while batches are
+    /// not active. Returns `None` and has no effect if this node cannot propose the commands.
     pub(crate) fn handle_commands(
         &mut self,
-        first: Option<Bytes>,
+        internal_entry: Option<Bytes>,
         kind: EntryKind,
         commands: Vec<Bytes>,
     ) -> Option<Vec<Run>> {
-        let count = |commands: &[Bytes]| u32::try_from(commands.len()).unwrap_or(u32::MAX);
-        if self.positions == Positions::default() {
-            // Envelopes need a later version than batches, so no correct server sends one now.
-            if kind.is_envelope() {
-                return None;
-            }
-            let count = count(&commands);
-            return self.handle_proposal(kind, commands).map(|first| vec![Run { first, count }]);
+        if !self.are_batches_active() {
+            return self.propose_without_batches(kind, commands);
         }
-        let (mut entries, mut counts) = (Proposal::default(), Vec::new());
-        let skipped = u64::from(first.is_some());
-        first.into_iter().for_each(|first| entries.push(EntryKind::System, first));
-        let (mut rest, max_commands) = (&commands[..], &self.limits.max_entry_commands);
-        while let Some(command) = rest.first() {
-            let max = if kind.is_command() { max_commands.cap(rest.len()) } else { 1 };
-            let shared = Batch::first_of(&rest[..max], self.max_append_bytes);
-            let (next, later) = rest.split_at(shared.max(1));
-            match next {
-                [_] if !kind.is_envelope() => entries.push(kind, command.clone()),
-                _ => entries.push(EntryKind::System, Batch::encode(kind, next.iter().map(Some))),
-            }
-            counts.push(count(next));
-            rest = later;
+
+        let mut proposal = Proposal::default();
+        let mut entries_before_commands = 0;
+        if let Some(data) = internal_entry {
+            proposal.push(EntryKind::System, data);
+            entries_before_commands = 1;
         }
-        let entry = self.step(|engine| engine.propose(entries))?;
-        let runs = (entry.index + skipped..).zip(counts).map(|(index, count)| {
-            let last = self.positions.of(EntryIndex(index));
-            let first = LogId { term: entry.term, index: last - u64::from(count - 1) };
-            Run { first, count }
+        let commands_per_entry = self.pack_commands(&mut proposal, kind, &commands);
+        let first_entry = self.step(|engine| engine.propose(proposal))?;
+
+        // The commands of an entry have consecutive positions, which end at the entry's position.
+        let entry_indexes = first_entry.index + entries_before_commands..;
+        let runs = entry_indexes.zip(commands_per_entry).map(|(index, count)| {
+            let last_position = self.positions.of(EntryIndex(index));
+            let first_position = last_position - u64::from(count - 1);
+            Run { first: LogId { term: first_entry.term, index: first_position }, count }
         });
         Some(runs.collect())
     }
@@ -60,13 +51,13 @@ impl Core {
     /// Returns whether the log has the change that activates batches, but this change is not
     /// committed yet. The positions of later commands are unknown until then.
     pub(crate) fn awaits_batches(&self) -> bool {
-        self.positions == Positions::default() && self.beginning_of_batches().is_some()
+        !self.are_batches_active() && self.beginning_of_batches().is_some()
     }
 
-    /// Learns how positions follow from entries, as soon as the change is committed. It may be in
-    /// force only later, because this server has not stored it yet.
+    /// Switches to the positions of batches as soon as the change that activates them is committed.
+    /// The change may come into force only later, because this server has not stored it yet.
     pub(super) fn update_positions(&mut self) {
-        if self.positions == Positions::default()
+        if !self.are_batches_active()
             && !self.is_installing()
             && let Some(index) = self.beginning_of_batches()
             && index <= self.engine.status().committed
@@ -81,16 +72,68 @@ impl Core {
         if current.batches_after.is_some() {
             return current.batches_after;
         }
+
+        // Replay the changes that are in the log, but not in force yet.
         let mut newest: Option<Membership> = None;
         for (index, record) in self.engine.log().records_after(current.index) {
             let before = newest.as_ref().unwrap_or(current);
-            if let Some(after) = before.after(record.as_ref(), index) {
-                if after.batches_after.is_some() {
-                    return after.batches_after;
-                }
-                newest = Some(after);
+            let Some(after) = before.after(record.as_ref(), index) else { continue };
+            if after.batches_after.is_some() {
+                return after.batches_after;
             }
+            newest = Some(after);
         }
         None
+    }
+
+    /// Appends each command as an entry of its own.
+    fn propose_without_batches(
+        &mut self,
+        kind: EntryKind,
+        commands: Vec<Bytes>,
+    ) -> Option<Vec<Run>> {
+        // Envelopes need a later version than batches, so no correct server sends one now.
+        if kind.is_envelope() {
+            return None;
+        }
+
+        let count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
+        let first = self.handle_proposal(kind, commands)?;
+        Some(vec![Run { first, count }])
+    }
+
+    /// Adds commands to a proposal, in as few entries as the limits permit. Returns the number of
+    /// commands in each new entry.
+    fn pack_commands(
+        &self,
+        proposal: &mut Proposal,
+        kind: EntryKind,
+        commands: &[Bytes],
+    ) -> Vec<u32> {
+        let mut commands_per_entry = Vec::new();
+        let mut remaining = commands;
+        while !remaining.is_empty() {
+            // Internal entries and large commands never share an entry.
+            let max_commands = if kind.is_command() {
+                self.limits.max_entry_commands.cap(remaining.len())
+            } else {
+                1
+            };
+            let fitting = Batch::first_of(&remaining[..max_commands], self.max_append_bytes);
+            let (batch, rest) = remaining.split_at(fitting.max(1));
+
+            // A single command is stored as it is. Envelopes always use the encoding of a batch.
+            match batch {
+                [command] if !kind.is_envelope() => proposal.push(kind, command.clone()),
+                _ => proposal.push(EntryKind::System, Batch::encode(kind, batch.iter().map(Some))),
+            }
+            commands_per_entry.push(u32::try_from(batch.len()).unwrap_or(u32::MAX));
+            remaining = rest;
+        }
+        commands_per_entry
+    }
+
+    fn are_batches_active(&self) -> bool {
+        self.positions != Positions::default()
     }
 }

@@ -3,9 +3,7 @@
 use super::Core;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::UnsupportedVersion;
-use crate::membership::{
-    Change, ChangeOptions, ChangeRecord, Intent, Member, Membership, MembershipError,
-};
+use crate::membership::{Change, ChangeOptions, ChangeRecord, Intent, Membership, MembershipError};
 
 impl Core {
     /// Proposes a change that [`plan_change`](Self::plan_change) has just returned.
@@ -13,25 +11,30 @@ impl Core {
         &mut self,
         record: &ChangeRecord,
     ) -> Result<LogId, MembershipError> {
-        let at = self.step(|engine| engine.propose_change(record));
-        at.map(|at| self.positions.of_id(at)).ok_or(MembershipError::InProgress)
+        let entry = self.step(|engine| engine.propose_change(record));
+        let entry = entry.ok_or(MembershipError::InProgress)?;
+        Ok(self.positions.of_id(entry))
     }
 
-    /// Checks a change. Returns `Ok(None)` if it has no effect.
+    /// Plans a membership change, and checks that this leader may make it now. Returns `Ok(None)`
+    /// if the change has no effect.
     pub(crate) fn plan_change(
         &self,
         intent: &Intent,
         options: ChangeOptions,
     ) -> Result<Option<ChangeRecord>, MembershipError> {
-        let now = self.membership().index();
-        if options.planned_on.is_some_and(|planned| planned != now) {
-            return Err(MembershipError::Superseded { now });
+        let current_index = self.membership().index();
+        if options.planned_on.is_some_and(|planned| planned != current_index) {
+            return Err(MembershipError::Superseded { now: current_index });
         }
         if self.engine.is_changing() {
             return Err(MembershipError::InProgress);
         }
+
         let Some(record) = intent.plan(self.membership())? else { return Ok(None) };
-        // This server may have returned to an earlier release, and its entry is not updated yet.
+
+        // After a rollback to an earlier release, the membership may still list a newer version for
+        // this server than it supports.
         UnsupportedVersion::check(self.supported_version, record.after.version())?;
         self.check_ready(&record)?;
         if !options.is_forced {
@@ -40,44 +43,61 @@ impl Core {
         Ok(Some(record))
     }
 
-    /// Rejects changes after which this leader could not reach a majority of the voters.
+    /// Rejects a change of the voters after which this leader could not reach a quorum.
     fn check_quorum(&self, intent: &Intent, after: &Membership) -> Result<(), MembershipError> {
-        let now = self.membership();
-        // A target takes effect only when its new voters have caught up.
+        let current = self.membership();
         let sets_target = matches!(intent, Intent::Plain(Change::SetTarget(_)));
         let after = if sets_target { after.target() } else { after.clone() };
-        let changes_voters = !after.has_voters_of(now);
-        let is_other =
-            |voter: &Member| now.is_voter(voter.id) && voter.id.to_raft() != self.raft_id();
-        let is_silent = |voter: &&Member| {
-            let will_respond = sets_target && !now.is_voter(voter.id);
-            // The other server of a pair responds also while its disk hangs. Without the witness,
-            // all commits would wait for it.
-            let is_behind = is_other(voter) && self.is_partner_behind();
-            !will_respond && (is_behind || !self.responds(voter.id.to_raft()))
-        };
-        let silent: Vec<&Member> = after.voters().filter(is_silent).collect();
-        let failed = silent.len() + usize::from(self.lacks_witness(&after));
-        match silent.first() {
-            Some(voter) if changes_voters && failed > after.tolerated_failures() => {
-                // A new leader does not know yet which servers respond.
-                Err(if self.is_new_leader() {
-                    MembershipError::InProgress
-                } else {
-                    MembershipError::WouldLoseQuorum { unreachable: voter.id }
-                })
-            }
-            _ => Ok(()),
+        if after.has_voters_of(current) {
+            return Ok(());
         }
+
+        // A target takes effect only when its new voters have caught up, so they need not respond
+        // yet.
+        let must_respond = |id: &NodeId| !sets_target || current.is_voter(*id);
+        let unreachable: Vec<NodeId> = after
+            .voters()
+            .map(|voter| voter.id)
+            .filter(|id| must_respond(id) && !self.is_reachable(*id))
+            .collect();
+        let Some(&first_unreachable) = unreachable.first() else { return Ok(()) };
+        if self.keeps_quorum(&after, unreachable.len()) {
+            return Ok(());
+        }
+
+        // A new leader does not know yet which servers respond, so the caller should retry.
+        if self.is_new_leader() {
+            return Err(MembershipError::InProgress);
+        }
+        Err(MembershipError::WouldLoseQuorum { unreachable: first_unreachable })
+    }
+
+    /// Returns whether this leader can count on a server for its quorum.
+    fn is_reachable(&self, id: NodeId) -> bool {
+        // The other server of a pair responds even while its disk hangs. Without the witness, all
+        // commits would wait for that disk.
+        let is_other_voter = self.membership().is_voter(id) && id.to_raft() != self.raft_id();
+        let is_behind = is_other_voter && self.is_partner_behind();
+        !is_behind && self.responds(id.to_raft())
+    }
+
+    /// Returns whether the membership `after` a change has a quorum without `failed_voters` of its
+    /// servers, and without a witness that cannot be relied on.
+    pub(super) fn keeps_quorum(&self, after: &Membership, failed_voters: usize) -> bool {
+        let mut failures = failed_voters;
+        if self.lacks_witness(after) {
+            failures += 1;
+        }
+        failures <= after.tolerated_failures()
     }
 
     /// Returns whether a witness counts as failed `after` a change.
-    pub(super) fn lacks_witness(&self, after: &Membership) -> bool {
-        // This leader knows only that the witness serves itself. If it left, a successor without
-        // access to the store would stop a cluster that has worked until then.
-        let stays = after.voters().any(|voter| voter.id.to_raft() == self.raft_id());
-        let has_witness = stays && self.is_witness_reachable();
-        after.has_witness() && !has_witness
+    fn lacks_witness(&self, after: &Membership) -> bool {
+        // This leader knows only whether it can reach the witness itself. If the leader left, a
+        // successor without access to the store would stop a cluster that has worked until then.
+        let leader_stays = after.voters().any(|voter| voter.id.to_raft() == self.raft_id());
+        let is_reachable = leader_stays && self.is_witness_reachable();
+        after.has_witness() && !is_reachable
     }
 
     /// Rejects new voters that have never acknowledged an entry.
@@ -85,11 +105,13 @@ impl Core {
     /// Such a server may not know yet that it was added. In a small cluster its missing vote could
     /// block all commits, including its own removal.
     fn check_ready(&self, record: &ChangeRecord) -> Result<(), MembershipError> {
-        let now = self.membership();
-        let silent =
-            |id: NodeId| self.progress(id.to_raft()).is_none_or(|progress| progress.matched == 0);
-        let mut voters = record.after.voters().map(|voter| voter.id);
-        match voters.find(|&id| !now.is_voter(id) && silent(id)) {
+        let current = self.membership();
+        let has_acknowledged =
+            |id: NodeId| self.progress(id.to_raft()).is_some_and(|progress| progress.matched > 0);
+        let mut new_voters =
+            record.after.voters().map(|voter| voter.id).filter(|id| !current.is_voter(*id));
+
+        match new_voters.find(|id| !has_acknowledged(*id)) {
             // The learner may not have responded to this leader yet, for example after a transfer.
             Some(_) if self.is_new_leader() => Err(MembershipError::InProgress),
             Some(id) => Err(MembershipError::NotReady { id }),

@@ -11,10 +11,18 @@ use super::sizes::partition_near_ends;
 /// last snapshot, are never applied.
 #[derive(Debug, Default)]
 pub(crate) struct CommandCounts {
-    /// The index of each such entry, and how many more commands than entries the log has up to it.
-    batches: VecDeque<(u64, u64)>,
+    /// Sorted by index.
+    batches: VecDeque<BatchEntry>,
     /// The last entry that the node has not seen.
     last_unseen: u64,
+}
+
+/// An entry that contains several commands.
+#[derive(Debug)]
+struct BatchEntry {
+    index: u64,
+    /// How many more commands than entries the log has, up to and including this entry.
+    surplus: u64,
 }
 
 impl CommandCounts {
@@ -26,14 +34,17 @@ impl CommandCounts {
     /// Adds the last entry of the log.
     pub(super) fn append(&mut self, index: u64, commands: u64) {
         if commands > 1 {
-            self.batches.push_back((index, self.surplus(index) + commands - 1));
+            let surplus = self.surplus(index) + commands - 1;
+            self.batches.push_back(BatchEntry { index, surplus });
         }
+
+        // Without snapshots, the log grows indefinitely. Its old part needs no exact numbers, so
+        // forget every second batch of the older half.
         if self.batches.len() > MAX_BATCHES {
-            // Without snapshots, the log grows indefinitely. Its old part needs no exact numbers.
-            let (mut at, half) = (0, MAX_BATCHES / 2);
+            let mut visited = 0;
             self.batches.retain(|_| {
-                at += 1;
-                at > half || at % 2 == 1
+                visited += 1;
+                visited > MAX_BATCHES / 2 || visited % 2 == 1
             });
         }
     }
@@ -44,17 +55,21 @@ impl CommandCounts {
         if missing == 0 {
             return;
         }
-        let at = self.batches.partition_point(|(index, _)| *index < to);
-        if self.batches.get(at).is_none_or(|(index, _)| *index > to) {
+
+        // Attribute all missing commands to the entry `to`.
+        let slot = self.batches.partition_point(|batch| batch.index < to);
+        if self.batches.get(slot).is_none_or(|batch| batch.index > to) {
             let surplus = self.surplus(to);
-            self.batches.insert(at, (to, surplus));
+            self.batches.insert(slot, BatchEntry { index: to, surplus });
         }
-        self.batches.range_mut(at..).for_each(|(_, surplus)| *surplus += missing);
+        for batch in self.batches.range_mut(slot..) {
+            batch.surplus += missing;
+        }
     }
 
     /// Removes the entries starting at `from`.
     pub(super) fn truncate(&mut self, from: u64) {
-        while self.batches.back().is_some_and(|(index, _)| *index >= from) {
+        while self.batches.back().is_some_and(|batch| batch.index >= from) {
             self.batches.pop_back();
         }
         self.last_unseen = self.last_unseen.min(from - 1);
@@ -62,8 +77,8 @@ impl CommandCounts {
 
     /// Removes the entries up to `to`.
     pub(super) fn compact(&mut self, to: u64) {
-        // The last one is the beginning of the rest.
-        while self.batches.get(1).is_some_and(|(next, _)| *next <= to) {
+        // Keep the last of these batches, because the remaining entries count from its surplus.
+        while self.batches.get(1).is_some_and(|next| next.index <= to) {
             self.batches.pop_front();
         }
     }
@@ -85,24 +100,28 @@ impl CommandCounts {
 
     /// Returns the last entry after which at least `commands` follow, up to and including `to`.
     pub(super) fn before_last(&self, to: u64, commands: u64) -> u64 {
-        let (mut low, mut high) = (to.saturating_sub(commands), to);
+        // Binary search. Each entry counts as at least one command, which gives the lower bound.
+        let mut low = to.saturating_sub(commands);
+        let mut high = to;
         while low < high {
             let middle = high - (high - low) / 2;
-            match self.between(middle, to) >= commands {
-                true => low = middle,
-                false => high = middle - 1,
+            if self.between(middle, to) >= commands {
+                low = middle;
+            } else {
+                high = middle - 1;
             }
         }
         low
     }
 
+    /// Returns how many more commands than entries the log has, up to and including `index`.
     fn surplus(&self, index: u64) -> u64 {
-        let at = partition_near_ends(&self.batches, |(batch, _)| *batch <= index);
-        at.checked_sub(1).map_or(0, |at| self.batches[at].1)
+        let count = partition_near_ends(&self.batches, |batch| batch.index <= index);
+        if count == 0 { 0 } else { self.batches[count - 1].surplus }
     }
 }
 
-/// The number of entries from which on the numbers are estimates.
+/// Maximum number of batches to remember. With more, the counts of old entries become estimates.
 const MAX_BATCHES: usize = 1 << 16;
 
 #[cfg(test)]

@@ -15,8 +15,15 @@ pub(super) struct Confirmations {
     /// The entry of the membership.
     index: u64,
     members: Vec<RaftId>,
-    /// The term and the membership with which this server follows a leader, and for how many ticks.
-    followed: ((u64, u64), u64),
+    followed: Followed,
+}
+
+/// For how long this server has had a leader without a change of the term or the membership.
+#[derive(Debug, Default)]
+struct Followed {
+    term: u64,
+    membership_index: u64,
+    ticks: u64,
 }
 
 impl Core {
@@ -28,6 +35,8 @@ impl Core {
         if !is_response || message.commit < index {
             return;
         }
+
+        // Confirmations of an earlier membership no longer count.
         if self.confirmations.index != index {
             self.confirmations = Confirmations { index, ..Confirmations::default() };
         }
@@ -37,50 +46,70 @@ impl Core {
         }
     }
 
-    /// Returns whether a majority of the voters has stored the commit of the membership. Only its
+    /// Returns whether a quorum of the voters has stored the commit of the membership. Only the
     /// leader learns this.
     pub(crate) fn is_membership_confirmed(&self) -> bool {
-        let (membership, Confirmations { index, members, .. }) =
-            (self.membership(), &self.confirmations);
-        // While the record is solo, the witness elects no other server.
-        let witness = membership.witness();
-        let witness = witness.filter(|_| matches!(self.witness_state(), State::Solo { .. }));
-        let has_stored = |id| *index == membership.index && members.contains(&id);
-        let has_confirmed = |id| id == self.raft_id() || Some(id) == witness || has_stored(id);
+        let membership = self.membership();
+        // The witness counts while its record is solo, because it then elects no other server.
+        let solo_witness = match membership.witness() {
+            Some(id) if matches!(self.witness_state(), State::Solo { .. }) => Some(id),
+            _ => None,
+        };
+
+        let has_confirmed =
+            |id| Some(id) == solo_witness || self.has_confirmed(id, membership.index);
         self.is_membership_durable() && membership.has_majority(has_confirmed)
     }
 
     /// Counts a tick for [`Self::is_membership_known_to_quorum`].
     pub(super) fn tick_confirmations(&mut self) {
-        let now = (self.term(), self.membership().index);
-        let (before, ticks) = self.confirmations.followed;
-        let continues = before == now && self.leader().is_some();
-        self.confirmations.followed = (now, if continues { ticks.saturating_add(1) } else { 0 });
+        let term = self.term();
+        let membership_index = self.membership().index;
+        let has_leader = self.leader().is_some();
+
+        let followed = &mut self.confirmations.followed;
+        if has_leader && followed.term == term && followed.membership_index == membership_index {
+            followed.ticks = followed.ticks.saturating_add(1);
+        } else {
+            *followed = Followed { term, membership_index, ticks: 0 };
+        }
     }
 
-    /// Like [`Self::is_membership_confirmed`], on any server. A follower that is no quorum together
-    /// with its leader concludes it when the leader has kept its quorum since the commit.
+    /// Like [`Self::is_membership_confirmed`], but also works on a follower.
     pub(crate) fn is_membership_known_to_quorum(&self) -> bool {
         if self.is_leader() {
             return self.is_membership_confirmed();
         }
-        let (membership, leader) = (self.membership(), self.leader());
-        let ((_, index), ticks) = self.confirmations.followed;
-        leader.is_some() && membership.has_majority(|id| Some(id) == leader || id == self.raft_id())
-            || index == membership.index
-                && ticks > TIMEOUTS_OF_CUT_LEADER * self.health().election_ticks()
+
+        // This follower and its leader know the membership, and may be a quorum already.
+        let membership = self.membership();
+        if let Some(leader) = self.leader()
+            && membership.has_majority(|id| id == leader || id == self.raft_id())
+        {
+            return true;
+        }
+
+        // In a larger cluster, wait until the leader must have had a quorum since the commit.
+        let followed = &self.confirmations.followed;
+        followed.membership_index == membership.index
+            && followed.ticks > TIMEOUTS_OF_CUT_LEADER * self.health().election_ticks()
     }
 
     /// Returns whether every voter has stored the commit of the membership, so that none returns to
     /// an earlier one.
     pub(crate) fn is_membership_confirmed_by_all(&self) -> bool {
-        let (membership, Confirmations { index, members, .. }) =
-            (self.membership(), &self.confirmations);
-        let has_stored =
-            |id| id == self.raft_id() || *index == membership.index && members.contains(&id);
+        let membership = self.membership();
+        let mut voters = membership.voters().map(|voter| voter.id.to_raft());
         self.is_membership_durable()
             && !membership.is_joint()
-            && membership.voters().all(|voter| has_stored(voter.id.to_raft()))
+            && voters.all(|id| self.has_confirmed(id, membership.index))
+    }
+
+    /// Returns whether a member has stored the commit of a membership. This server always counts,
+    /// so the caller must also check [`Self::is_membership_durable`].
+    fn has_confirmed(&self, id: RaftId, membership_index: u64) -> bool {
+        let Confirmations { index, members, .. } = &self.confirmations;
+        id == self.raft_id() || (*index == membership_index && members.contains(&id))
     }
 }
 

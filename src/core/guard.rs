@@ -3,14 +3,16 @@
 use super::Core;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
-use crate::membership::{Member, Membership, MembershipError};
+use crate::membership::{Membership, MembershipError};
 use crate::transport::health::{Finding, MemberHealth, Survey, SurveyRequest};
 
 /// A series of attempts to change the voters. Callers repeat a change while it is `InProgress`.
 #[derive(Clone, Debug)]
 pub(super) struct Attempts {
-    /// The term, and the index of the membership.
-    concerns: (u64, u64),
+    term: u64,
+    /// The index of the membership before the change.
+    membership_index: u64,
+    /// The voters after the change.
     voters: Vec<NodeId>,
     first_tick: Tick,
     last_tick: Tick,
@@ -18,87 +20,167 @@ pub(super) struct Attempts {
     committed: u64,
 }
 
+/// The voters after a change, by the evidence about them. Each list is a subset of the one before.
+struct VoterEvidence {
+    /// The voters without a known fault that matters for this change.
+    healthy: Vec<RaftId>,
+    /// The healthy voters that have shown that they store entries.
+    proven: Vec<RaftId>,
+    /// The proven voters that reach each other. If the leader stays, all proven voters count.
+    connected: Vec<RaftId>,
+    /// Whether this leader is one of the healthy voters.
+    leader_stays: bool,
+}
+
 impl Core {
-    /// Checks that the cluster continues to work `after` a change. Returns `InProgress` while the
-    /// members test their disks and links.
+    /// Checks that a quorum of the voters `after` a change has shown that it works.
+    ///
+    /// Returns `InProgress` while the members test their disks and links. The caller then retries.
     pub(crate) fn check_evidence(&mut self, after: &Membership) -> Result<(), MembershipError> {
         if after.has_voters_of(self.membership()) {
             return Ok(());
         }
-        self.engine.observe_progress();
-        let (attempts, timeout) = (self.take_attempts(after), self.health().election_ticks());
-        let survey = self.health().survey(attempts.first_tick.saturating_sub(timeout));
-        let counts = self.needed_health(after, &survey);
-        let voters = || after.voters().filter_map(|voter| survey.member(voter.id.to_raft()));
-        let is_proven = |one: &&Finding| {
-            let progress = self.engine.progress(one.raft_id);
-            // A full disk is not tested.
-            (one.has_stored || !one.health.has_space)
-                && progress.is_some_and(|progress| progress.matched >= attempts.committed)
-        };
-        let healthy = || voters().filter(|one| counts(one.health));
-        let candidates: Vec<RaftId> = healthy().map(|one| one.raft_id).collect();
-        let proven: Vec<RaftId> = healthy().filter(is_proven).map(|one| one.raft_id).collect();
-        // Without this leader, the others must elect one of themselves.
-        let stays = candidates.contains(&self.raft_id());
-        let connected = if stays { proven.clone() } else { survey.connected(proven.clone()) };
-        let Some(missing) = self.missing_voter(after, &connected) else { return Ok(()) };
 
-        let waited = attempts.last_tick - attempts.first_tick;
-        let unreachable = match self.missing_voter(after, &candidates) {
-            // The report of a server that has just recovered may be on its way.
-            Some(broken) => (waited >= timeout / 2).then_some(broken),
-            None if self.missing_voter(after, &proven).is_some() => None,
-            None => (waited >= LINK_TIMEOUTS * timeout).then_some(missing),
+        // Evidence counts if it is at most one election timeout older than the first attempt.
+        self.engine.observe_progress();
+        let attempts = self.take_attempts(after);
+        let since = attempts.first_tick.saturating_sub(self.health().election_ticks());
+        let survey = self.health().survey(since);
+        let evidence = self.voter_evidence(after, &survey, attempts.committed);
+
+        let waited_ticks = attempts.last_tick - attempts.first_tick;
+        let Err(error) = self.judge_evidence(after, &evidence, waited_ticks) else {
+            return Ok(());
         };
+
+        // Remember this attempt, and let the members run the missing tests before the next one.
         self.attempts.insert(0, attempts);
         self.attempts.truncate(MAX_SERIES);
-        let linked = if stays { Vec::new() } else { candidates };
+        let linked = if evidence.leader_stays { Vec::new() } else { evidence.healthy };
         self.observe().want(SurveyRequest { since: survey.since, linked });
-        Err(match unreachable {
-            Some(unreachable) => MembershipError::WouldLoseQuorum { unreachable },
-            None => MembershipError::InProgress,
-        })
+        Err(error)
     }
 
-    /// Returns which voters count. If no quorum works, for example because all disks are full, an
-    /// operator must still be able to replace the servers that do not work.
-    fn needed_health(&self, after: &Membership, survey: &Survey) -> fn(MemberHealth) -> bool {
-        let now = self.membership();
-        let is_at_stake = |test: &fn(MemberHealth) -> bool| {
-            let passes = |id| survey.member(id).is_some_and(|one| test(one.health));
-            let is_loss = |voter: &Member| !after.is_voter(voter.id) && passes(voter.id.to_raft());
-            now.has_majority(|id| passes(id) || now.witness() == Some(id))
-                || now.voters().any(is_loss)
+    /// Sorts the voters `after` a change by what a survey shows about them. A proven voter must
+    /// have acknowledged the entry `committed`.
+    fn voter_evidence(&self, after: &Membership, survey: &Survey, committed: u64) -> VoterEvidence {
+        let is_healthy = self.needed_health(after, survey);
+        let mut healthy = Vec::new();
+        let mut proven = Vec::new();
+        for voter in after.voters() {
+            let Some(finding) = survey.member(voter.id.to_raft()) else { continue };
+            if !is_healthy(finding.health) {
+                continue;
+            }
+            healthy.push(finding.raft_id);
+            if self.is_proven(finding, committed) {
+                proven.push(finding.raft_id);
+            }
+        }
+
+        // Without this leader, the other voters must reach each other to elect a new one.
+        let leader_stays = healthy.contains(&self.raft_id());
+        let connected =
+            if leader_stays { proven.clone() } else { survey.connected(proven.clone()) };
+        VoterEvidence { healthy, proven, connected, leader_stays }
+    }
+
+    /// Returns whether a member has passed the test of its disk, and has the entry `committed`.
+    fn is_proven(&self, finding: &Finding, committed: u64) -> bool {
+        // A full disk is not tested.
+        let has_passed_test = finding.has_stored || !finding.health.has_space;
+        let progress = self.engine.progress(finding.raft_id);
+        has_passed_test && progress.is_some_and(|progress| progress.matched >= committed)
+    }
+
+    /// Permits a change if the connected voters are a quorum `after` it. If they are not, returns
+    /// `InProgress` while the missing evidence may still arrive, and `WouldLoseQuorum` after that.
+    fn judge_evidence(
+        &self,
+        after: &Membership,
+        evidence: &VoterEvidence,
+        waited_ticks: u64,
+    ) -> Result<(), MembershipError> {
+        let Some(unconnected) = self.missing_voter(after, &evidence.connected) else {
+            return Ok(());
         };
-        let tests = [MemberHealth::works, MemberHealth::stores];
-        tests.into_iter().find(is_at_stake).unwrap_or(MemberHealth::acknowledges)
+        let election_ticks = self.health().election_ticks();
+
+        // Too many voters have a known fault. Wait briefly, because the report of a server that has
+        // just recovered may be on its way.
+        if let Some(unhealthy) = self.missing_voter(after, &evidence.healthy) {
+            if waited_ticks < election_ticks / 2 {
+                return Err(MembershipError::InProgress);
+            }
+            return Err(MembershipError::WouldLoseQuorum { unreachable: unhealthy });
+        }
+
+        // Enough voters are healthy, but some are still testing their disks or catching up.
+        if self.missing_voter(after, &evidence.proven).is_some() {
+            return Err(MembershipError::InProgress);
+        }
+
+        // Only links between the voters are missing. Give them time to connect.
+        if waited_ticks < LINK_TIMEOUTS * election_ticks {
+            return Err(MembershipError::InProgress);
+        }
+        Err(MembershipError::WouldLoseQuorum { unreachable: unconnected })
     }
 
-    /// Returns a voter that does not count, unless those that do are a quorum `after` the change.
+    /// Returns the test of health that a voter must pass to count for the quorum `after` a change.
+    ///
+    /// Normally, voters must work. If no quorum works, for example because all disks are full, an
+    /// operator must still be able to replace the servers that do not work. A weaker test then
+    /// applies, unless the change takes away a voter that passes the stricter one.
+    fn needed_health(&self, after: &Membership, survey: &Survey) -> fn(MemberHealth) -> bool {
+        let current = self.membership();
+        for test in [MemberHealth::works, MemberHealth::stores] {
+            let passes = |id| survey.member(id).is_some_and(|finding| test(finding.health));
+            let quorum_passes =
+                current.has_majority(|id| passes(id) || current.witness() == Some(id));
+            let mut leaving = current.voters().filter(|voter| !after.is_voter(voter.id));
+            if quorum_passes || leaving.any(|voter| passes(voter.id.to_raft())) {
+                return test;
+            }
+        }
+        MemberHealth::acknowledges
+    }
+
+    /// Returns a voter that is not in `counted`, or `None` if the counted voters are a quorum
+    /// `after` the change.
     fn missing_voter(&self, after: &Membership, counted: &[RaftId]) -> Option<NodeId> {
         let voters = after.voters().map(|voter| voter.id);
         let missing: Vec<NodeId> = voters.filter(|id| !counted.contains(&id.to_raft())).collect();
-        let failed = missing.len() + usize::from(self.lacks_witness(after));
-        missing.first().copied().filter(|_| failed > after.tolerated_failures())
+        if self.keeps_quorum(after, missing.len()) {
+            return None;
+        }
+        missing.first().copied()
     }
 
-    /// Returns the series to which this attempt belongs. Another change needs its own evidence.
+    /// Removes and returns the series to which an attempt belongs, or starts a new series. Each set
+    /// of new voters has its own series, because it needs its own evidence.
     fn take_attempts(&mut self, after: &Membership) -> Attempts {
-        let (now, timeout) = (self.now(), self.health().election_ticks());
-        let concerns = (self.term(), self.membership().index);
-        let continues = |it: &Attempts| {
-            it.concerns == concerns
-                && now - it.last_tick <= timeout + RETRY_TICKS
-                && now - it.first_tick <= MAX_AGE_TIMEOUTS * timeout
-        };
-        self.attempts.retain(continues);
+        let now = self.now();
+        let election_ticks = self.health().election_ticks();
+        let term = self.term();
+        let membership_index = self.membership().index;
+
+        // Forget the series that are outdated, or that their callers have given up.
+        self.attempts.retain(|series| {
+            let is_current = series.term == term && series.membership_index == membership_index;
+            let is_retried = now - series.last_tick <= election_ticks + RETRY_TICKS;
+            let is_recent = now - series.first_tick <= MAX_AGE_TIMEOUTS * election_ticks;
+            is_current && is_retried && is_recent
+        });
+
         let voters: Vec<NodeId> = after.voters().map(|voter| voter.id).collect();
-        let committed = self.engine.status().committed;
-        match self.attempts.iter().position(|it| it.voters == voters) {
-            Some(at) => Attempts { last_tick: now, ..self.attempts.remove(at) },
-            None => Attempts { concerns, voters, first_tick: now, last_tick: now, committed },
+        if let Some(slot) = self.attempts.iter().position(|series| series.voters == voters) {
+            let series = self.attempts.remove(slot);
+            return Attempts { last_tick: now, ..series };
         }
+
+        let committed = self.engine.status().committed;
+        Attempts { term, membership_index, voters, first_tick: now, last_tick: now, committed }
     }
 }
 

@@ -21,7 +21,9 @@ impl History {
     pub(super) fn recover(recovered: &Recovered, last: u64) -> Result<Self, String> {
         let base = decode(recovered.base.system.clone())?;
         let mut history = Self::new(recovered.base.log_id.index, base);
+
         for entry in recovered.changes.iter().take_while(|entry| entry.log_id.index <= last) {
+            // An entry without data leaves a joint configuration.
             let record = if entry.data.is_empty() {
                 None
             } else {
@@ -44,13 +46,17 @@ impl History {
 
     /// Returns the membership at `index`, which must not be before the base of the log.
     pub(super) fn at(&self, index: u64) -> &Membership {
-        let newest = self.0.range(..=index).next_back();
-        newest.or_else(|| self.0.iter().next()).expect("the history is never empty").1
+        let in_force = self.0.range(..=index).next_back().or_else(|| self.0.first_key_value());
+        let (_, membership) = in_force.expect("the history is never empty");
+        membership
     }
 
     /// Returns the memberships that these entries have put into force.
-    pub(super) fn changes(&self, at: RangeInclusive<u64>) -> impl Iterator<Item = &Membership> {
-        self.0.range(at).map(|(_, membership)| membership)
+    pub(super) fn changes(
+        &self,
+        entries: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = &Membership> {
+        self.0.range(entries).map(|(_, membership)| membership)
     }
 
     /// Removes memberships that were replaced before `index`.
@@ -75,29 +81,34 @@ pub(crate) fn committed_membership(
     snapshot: Option<&SnapshotMeta>,
 ) -> Result<Membership, String> {
     let stored = membership_at(recovered, recovered.hard_state.commit)?;
-    let received = snapshot.map(|meta| decode(meta.system.clone())).transpose()?;
-    Ok(received.filter(|received| received.index > stored.index).unwrap_or(stored))
+    let Some(snapshot) = snapshot else { return Ok(stored) };
+
+    let in_snapshot = decode(snapshot.system.clone())?;
+    Ok(if in_snapshot.index > stored.index { in_snapshot } else { stored })
 }
 
+/// Decodes and checks a stored membership. An uninitialized server has stored no bytes.
 pub(super) fn decode(system: bytes::Bytes) -> Result<Membership, String> {
-    let uninitialized = system.is_empty();
+    let is_initialized = !system.is_empty();
     let membership = Membership::decode(system)
         .map_err(|error| format!("the stored membership is unreadable: {error}"))?;
-    match uninitialized || membership.is_valid() {
-        true => Ok(membership),
-        false => Err(format!("the stored membership is invalid: {membership:?}")),
+    if is_initialized && !membership.is_valid() {
+        return Err(format!("the stored membership is invalid: {membership:?}"));
     }
+    Ok(membership)
 }
 
 /// Returns the Raft ids of the members in the notation of etcd: `(1 2 4)&&(1 2) learners=(3)` are
 /// the new voters, the old voters of a joint configuration, and the learners.
 pub(super) fn notation(membership: &Membership) -> String {
-    let list = |prefix: &str, members: &mut dyn Iterator<Item = &Member>| {
-        let ids: Vec<String> = members.map(|member| member.id.raft_id().to_string()).collect();
-        if ids.is_empty() { String::new() } else { format!("{prefix}({})", ids.join(" ")) }
-    };
-    let with_role = |role| membership.members().filter(move |member| member.role == role);
-    list("", &mut with_role(Role::Voter))
-        + &list("&&", &mut membership.outgoing.values())
-        + &list(" learners=", &mut with_role(Role::Learner))
+    let learners = membership.members().filter(|member| member.role == Role::Learner);
+    id_list("", membership.voters())
+        + &id_list("&&", membership.outgoing_voters())
+        + &id_list(" learners=", learners)
+}
+
+/// Returns `prefix` and the Raft ids in parentheses, or an empty string if there are no members.
+fn id_list<'a>(prefix: &str, members: impl Iterator<Item = &'a Member>) -> String {
+    let ids: Vec<String> = members.map(|member| member.id.raft_id().to_string()).collect();
+    if ids.is_empty() { String::new() } else { format!("{prefix}({})", ids.join(" ")) }
 }

@@ -51,7 +51,7 @@ pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, ConfirmedRound, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
-use self::snapshots::Transfer;
+use self::snapshots::{SnapshotsReceived, Transfer};
 pub(crate) use self::space::disk_bytes;
 pub(crate) use self::state::MemberProgress;
 use self::witness::WitnessVote;
@@ -73,7 +73,7 @@ pub(crate) struct Core {
     supported_version: Version,
     max_append_bytes: u64,
     max_trailing_bytes: u64,
-    /// What the disk permits of the entries before a snapshot, whatever followers need.
+    /// The disk space for entries before a snapshot. It also limits what stays for followers.
     max_kept_bytes: u64,
     positions: Positions,
     /// The last index passed to the state machine.
@@ -84,10 +84,11 @@ pub(crate) struct Core {
     awaited_commit: u64,
     /// The snapshot that was last sent to each peer, until the peer has caught up.
     catching_up: BTreeMap<RaftId, Transfer>,
-    /// The members that have received a snapshot from this node, and whether more than one.
-    snapshot_receivers: BTreeMap<RaftId, bool>,
+    /// The members that have received a snapshot from this node.
+    snapshot_receivers: BTreeMap<RaftId, SnapshotsReceived>,
     confirmations: Confirmations,
     leases: Leases,
+    /// The changes of the voters that wait for evidence, the most recently attempted first.
     attempts: Vec<Attempts>,
 }
 
@@ -106,24 +107,14 @@ pub(crate) struct Start<'a> {
 }
 
 impl Core {
-    /// Starts the core. The error describes an inconsistency in the recovered state.
+    /// Starts the core from the recovered log and snapshot. The error describes an inconsistency in
+    /// the recovered state.
     pub(crate) fn start(start: Start<'_>) -> Result<Self, String> {
         let Start { config, applied, ref recovered, ref snapshot, .. } = start;
-        let (base, last) = (recovered.base.log_id, recovered.last);
         let positions = committed_membership(recovered, snapshot.as_ref())?.positions();
-        let state = positions.entry_id(applied);
-        if state.index > last.index {
-            let last = positions.of_id(last);
-            return Err(format!("the state machine is at {applied}, but the log ends at {last}"));
-        }
-        // An entry of which the state has only a part does not count as applied.
-        let is_complete = positions.of_id(state) == applied;
-        let applied_index = if is_complete { state.index } else { state.index - 1 };
-        if applied_index < base.index {
-            let base = positions.of_id(base);
-            return Err(format!("the state machine is at {applied}, but the log begins at {base}"));
-        }
-        let engine = Engine::start(start, state, applied_index)?;
+        let applied_index = last_applied_entry(applied, positions, recovered)?;
+
+        let engine = Engine::start(start, positions.entry_id(applied), applied_index)?;
         let term = engine.log().term_of(applied_index).expect("the entry is in the log");
         let mut core = Self {
             engine,
@@ -185,8 +176,12 @@ impl Core {
 
     /// Starts a read-index round. Returns `false` if this node cannot confirm one now.
     pub(crate) fn handle_read(&mut self, incarnation: u64, round: u64) -> bool {
-        let context = || [incarnation.to_le_bytes(), round.to_le_bytes()].concat();
-        self.can_serve() && self.step(|engine| engine.read_index(context()))
+        if !self.can_serve() {
+            return false;
+        }
+
+        let context = [incarnation.to_le_bytes(), round.to_le_bytes()].concat();
+        self.step(|engine| engine.read_index(context))
     }
 
     /// Marks the write with this number and all earlier writes as durable.
@@ -232,7 +227,7 @@ impl Core {
 
     /// Starts a leadership transfer. It ends when the target leads or after an election timeout.
     pub(crate) fn handle_transfer(&mut self, to: RaftId) {
-        self.leases.transferred = self.term();
+        self.leases.transfer_term = Some(self.term());
         self.step(|engine| engine.transfer(to));
     }
 
@@ -290,17 +285,46 @@ impl Core {
     /// Passes an input to the engine, and processes what it has added to the output.
     fn step<T>(&mut self, input: impl FnOnce(&mut Engine) -> T) -> T {
         let output = self.engine.output();
-        let (old_reads, old_snapshots) = (output.reads.len(), output.snapshots.len());
+        let old_reads = output.reads.len();
+        let old_snapshots = output.snapshots.len();
+
         let result = input(&mut self.engine);
         self.update_positions();
+
+        // The engine confirms reads at entries, but the driver expects positions.
         let output = self.engine.output();
         for round in output.reads.iter_mut().skip(old_reads) {
             round.index = self.positions.of(EntryIndex(round.index));
         }
+
+        // Log compaction must keep the entries that follow a snapshot which is being sent.
         for (peer, meta) in output.snapshots.iter().skip(old_snapshots) {
             let snapshot = self.positions.entry(meta.log_id.index).0;
             self.catching_up.insert(*peer, Transfer { snapshot, began: self.applied.index });
         }
         result
     }
+}
+
+/// Returns the last entry that a state machine at the position `applied` has applied completely.
+/// Fails if the recovered log does not continue from there.
+fn last_applied_entry(
+    applied: LogId,
+    positions: Positions,
+    recovered: &Recovered,
+) -> Result<u64, String> {
+    let entry = positions.entry_id(applied);
+    if entry.index > recovered.last.index {
+        let last = positions.of_id(recovered.last);
+        return Err(format!("the state machine is at {applied}, but the log ends at {last}"));
+    }
+
+    // An entry does not count as applied if the state has only some of its commands.
+    let is_complete = positions.of_id(entry) == applied;
+    let applied_index = if is_complete { entry.index } else { entry.index - 1 };
+    if applied_index < recovered.base.log_id.index {
+        let base = positions.of_id(recovered.base.log_id);
+        return Err(format!("the state machine is at {applied}, but the log begins at {base}"));
+    }
+    Ok(applied_index)
 }

@@ -19,7 +19,7 @@ use crate::transport::{RaftKind, RaftMessage};
 #[derive(Debug)]
 pub(crate) struct Promises {
     /// The time that this server promises, or `None` without lease reads.
-    own: Option<Duration>,
+    duration: Option<Duration>,
     /// The number of ticks until this server votes. The engine does not always remember a promise:
     /// it forgets the leader at a restart, and when a message of a later term arrives.
     silent_ticks: usize,
@@ -30,13 +30,13 @@ pub(crate) struct Promises {
 /// The promises that a leader has received.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
-    /// The newest read round with promises: the start number of this server, and the round.
+    /// The newest read round with promises: the incarnation of this server, and the round.
     round: (u64, u64),
     /// The promises of the other voters in this round.
     received: BTreeMap<RaftId, Duration>,
     /// The last term in which this server has started a leadership transfer. A late message of the
     /// transfer can still start an election, so there is no lease in the rest of this term.
-    pub(super) transferred: u64,
+    pub(super) transfer_term: Option<u64>,
 }
 
 /// A read round in which a majority has promised to elect no other leader.
@@ -55,9 +55,11 @@ impl Promises {
     pub(super) fn new(config: &Config, ticks: Ticks) -> Self {
         // The ticks of a server are not exact: three of them may follow each other immediately.
         let exact_ticks = u32::try_from(ticks.election.saturating_sub(3)).unwrap_or(u32::MAX);
-        let own = config.lease_reads.then(|| config.tick.saturating_mul(exact_ticks));
+        let duration = config.lease_reads.then(|| config.tick.saturating_mul(exact_ticks));
+
+        // A promise from before a restart may still hold.
         let silent_ticks = if config.lease_reads { ticks.election } else { 0 };
-        Self { own, silent_ticks, election_ticks: ticks.election }
+        Self { duration, silent_ticks, election_ticks: ticks.election }
     }
 
     pub(super) fn tick(&mut self) {
@@ -73,7 +75,7 @@ impl Promises {
     pub(super) fn add_promise(&mut self, message: &mut RaftMessage) {
         if message.kind == RaftKind::HeartbeatResponse
             && message.context.len() == ROUND_BYTES
-            && let Some(promise) = self.own
+            && let Some(promise) = self.duration
         {
             self.silent_ticks = self.election_ticks;
             let millis = u64::try_from(promise.as_millis()).unwrap_or(u64::MAX);
@@ -84,45 +86,69 @@ impl Promises {
 }
 
 impl Core {
-    /// Removes the promise from a response, and grants the lease if a majority has promised it.
+    /// Removes the promise from a heartbeat response, and grants the lease once a quorum has made
+    /// its promise in the same read round.
     pub(super) fn take_promise(&mut self, from: RaftId, message: &mut RaftMessage) {
         if message.kind != RaftKind::HeartbeatResponse || message.context.len() <= ROUND_BYTES {
             return;
         }
-        let promise = message.context.split_off(ROUND_BYTES);
-        let (Some(round), Ok(millis)) = (read_round(&message.context), promise[..].try_into())
-        else {
+
+        // The context consists of the read round, which stays for the engine, and the promise.
+        let encoded_promise = message.context.split_off(ROUND_BYTES);
+        let Some(round) = read_round(&message.context) else { return };
+        let Ok(millis) = encoded_promise[..].try_into() else { return };
+        let promise = Duration::from_millis(u64::from_le_bytes(millis));
+
+        // Ignore the promise if this server uses no lease reads, or if it is from another term.
+        let Some(own_promise) = self.engine.status().promises.duration else { return };
+        if message.term != self.term() {
             return;
-        };
-        let own = self.engine.status().promises.own;
-        let Some(own) = own.filter(|_| message.term == self.term()) else { return };
+        }
+
         if round != self.leases.round {
             self.leases.round = round;
             self.leases.received.clear();
         }
-        let promise = Duration::from_millis(u64::from_le_bytes(millis));
         self.leases.received.insert(from, promise);
-        let received = &self.leases.received;
-        let own_id = self.raft_id();
-        if self.membership().has_majority(|id| id == own_id || received.contains_key(&id)) {
-            let promise = received.values().copied().fold(own, Duration::min);
-            let (incarnation, round) = round;
-            let (term, membership) = (self.term(), self.membership().index());
-            let grant = LeaseGrant { incarnation, round, term, membership, promise };
+        if let Some(grant) = self.lease_grant(own_promise) {
             self.output().lease = Some(grant);
         }
     }
 
+    /// Returns the lease of the current round, if a quorum has made a promise in it. The lease is
+    /// as long as the shortest promise.
+    fn lease_grant(&self, own_promise: Duration) -> Option<LeaseGrant> {
+        let received = &self.leases.received;
+        let own_id = self.raft_id();
+        if !self.membership().has_majority(|id| id == own_id || received.contains_key(&id)) {
+            return None;
+        }
+
+        let (incarnation, round) = self.leases.round;
+        Some(LeaseGrant {
+            incarnation,
+            round,
+            term: self.term(),
+            membership: self.membership().index(),
+            promise: received.values().copied().fold(own_promise, Duration::min),
+        })
+    }
+
     /// Returns whether this leader can use a lease in its current term.
     pub(crate) fn may_use_lease(&self) -> bool {
-        self.can_serve() && self.leases.transferred != self.term()
+        self.can_serve() && self.leases.transfer_term != Some(self.term())
     }
 }
 
-/// Decodes the context of a read round: the start number of the leader, and the round.
+/// Decodes the context of a read round: the incarnation of the leader, and the round.
 pub(super) fn read_round(mut context: &[u8]) -> Option<(u64, u64)> {
-    (context.len() == ROUND_BYTES).then(|| (context.get_u64_le(), context.get_u64_le()))
+    if context.len() != ROUND_BYTES {
+        return None;
+    }
+    let incarnation = context.get_u64_le();
+    let round = context.get_u64_le();
+    Some((incarnation, round))
 }
 
-/// The length of the start number of the leader and the number of its read round.
+/// The length of the incarnation of the leader and the number of its read round.
 const ROUND_BYTES: usize = 16;

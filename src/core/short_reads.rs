@@ -19,17 +19,29 @@ impl Core {
     /// Returns the read index for a request that `follower` has sent directly to this server in
     /// `term`, or `None` if the request needs a round.
     pub(crate) fn short_read(&self, follower: RaftId, term: u64) -> Option<u64> {
-        let membership = self.membership();
-        let is_current = self.can_serve() && term == self.term();
+        if !self.can_serve() || term != self.term() {
+            return None;
+        }
+
         // Other servers may already use the quorums of a change that this one has not applied.
-        let is_stable = !membership.is_joint()
-            && self.engine.log().changes_after(membership.index).next().is_none()
-            && membership.witness().is_none()
-            && self.transfer_target().is_none();
-        // Older releases do not promise when they determine the term of a request.
-        let is_known = self.health().has_reported(follower)
-            && membership.voters().any(|voter| voter.id.to_raft() == follower);
-        let is_quorum = || membership.has_majority(|id| id == follower || id == self.raft_id());
-        (is_current && is_stable && is_known && is_quorum()).then(|| self.commit())
+        let membership = self.membership();
+        let is_changing = membership.is_joint()
+            || self.engine.log().changes_after(membership.index).next().is_some();
+        if is_changing || membership.witness().is_some() || self.transfer_target().is_some() {
+            return None;
+        }
+
+        // Older releases, which send no health reports, do not promise when they determine the term
+        // of a request.
+        if !self.health().has_reported(follower) {
+            return None;
+        }
+
+        let is_voter = membership.voters().any(|voter| voter.id.to_raft() == follower);
+        if !is_voter {
+            return None;
+        }
+        let is_quorum = membership.has_majority(|id| id == follower || id == self.raft_id());
+        is_quorum.then(|| self.commit())
     }
 }

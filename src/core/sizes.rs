@@ -33,8 +33,10 @@ impl Sizes {
     pub(super) fn append(&mut self, bytes: u64) {
         let last = self.totals[self.totals.len() - 1];
         let next = Total { index: last.index + 1, bytes: last.bytes + bytes };
-        let before = self.totals.len().checked_sub(2).map(|at| self.totals[at]);
-        if before.is_some_and(|before| next.bytes - before.bytes <= SPACING_BYTES) {
+
+        // The new total replaces the last one while it is close enough to the one before that.
+        let len = self.totals.len();
+        if len >= 2 && next.bytes - self.totals[len - 2].bytes <= SPACING_BYTES {
             self.totals.pop_back();
         }
         self.totals.push_back(next);
@@ -43,11 +45,14 @@ impl Sizes {
     /// Removes the entries starting at `from`.
     pub(super) fn truncate(&mut self, from: u64) {
         let end = Total { index: from - 1, bytes: self.total(from - 1) };
-        let before = self.totals.len();
+        let old_len = self.totals.len();
         while self.totals.back().is_some_and(|total| total.index >= from) {
             self.totals.pop_back();
         }
-        if self.totals.len() < before && self.totals.back().is_none_or(|last| *last != end) {
+
+        // The last total must belong to the new last entry.
+        let is_shortened = self.totals.len() < old_len;
+        if is_shortened && self.totals.back().is_none_or(|last| *last != end) {
             self.totals.push_back(end);
         }
     }
@@ -80,26 +85,36 @@ impl Sizes {
     /// `max_bytes`. Returns the base if this is true for the whole log.
     pub(super) fn first_within(&self, to: u64, max_bytes: u64) -> u64 {
         let base = self.totals[0].index;
-        let Some(before) = self.total(to).checked_sub(max_bytes) else { return base };
-        let at = self.totals.partition_point(|total| total.bytes < before);
-        let Some(start) = at.checked_sub(1).map(|at| self.totals[at]) else { return base };
-        let Some(end) = self.totals.get(at) else { return to };
-        let share = (before - start.bytes, end.bytes - start.bytes);
-        start.index + scale(end.index - start.index, share).min(to - start.index)
+        let Some(min_total) = self.total(to).checked_sub(max_bytes) else { return base };
+
+        // Find the known totals around `min_total`, and interpolate between them.
+        let next = self.totals.partition_point(|total| total.bytes < min_total);
+        if next == 0 {
+            return base;
+        }
+        let start = self.totals[next - 1];
+        let Some(end) = self.totals.get(next) else { return to };
+        let share =
+            Fraction { numerator: min_total - start.bytes, denominator: end.bytes - start.bytes };
+        start.index + share.of(end.index - start.index).min(to - start.index)
     }
 
     /// Returns the size of all entries up to `index`, relative to an arbitrary start.
     fn total(&self, index: u64) -> u64 {
-        let at = partition_near_ends(&self.totals, |total| total.index <= index);
-        let Some(start) = at.checked_sub(1).map(|at| self.totals[at]) else {
+        let next = partition_near_ends(&self.totals, |total| total.index <= index);
+        if next == 0 {
             return self.totals[0].bytes;
-        };
-        let Some(end) = self.totals.get(at) else { return start.bytes };
+        }
+        let start = self.totals[next - 1];
+        let Some(end) = self.totals.get(next) else { return start.bytes };
         if index == start.index {
             return start.bytes;
         }
-        let share = (index - start.index, end.index - start.index);
-        start.bytes + scale(end.bytes - start.bytes, share)
+
+        // Interpolate between the known totals around `index`.
+        let share =
+            Fraction { numerator: index - start.index, denominator: end.index - start.index };
+        start.bytes + share.of(end.bytes - start.bytes)
     }
 }
 
@@ -110,15 +125,24 @@ pub(super) fn partition_near_ends<T>(items: &VecDeque<T>, is_before: impl Fn(&T)
         return items.len() - later;
     }
     match items.iter().take(2).position(|item| !is_before(item)) {
-        Some(at) => at,
+        Some(point) => point,
         None => items.partition_point(is_before),
     }
 }
 
-/// Returns `whole * part.0 / part.1`, rounded up. `part.0` must not be greater than `part.1`.
-fn scale(whole: u64, part: (u64, u64)) -> u64 {
-    let scaled = (u128::from(whole) * u128::from(part.0)).div_ceil(u128::from(part.1.max(1)));
-    u64::try_from(scaled).unwrap_or(whole)
+/// A fraction between 0 and 1.
+struct Fraction {
+    numerator: u64,
+    denominator: u64,
+}
+
+impl Fraction {
+    /// Returns this fraction of `whole`, rounded up.
+    fn of(self, whole: u64) -> u64 {
+        let product = u128::from(whole) * u128::from(self.numerator);
+        let part = product.div_ceil(u128::from(self.denominator.max(1)));
+        u64::try_from(part).unwrap_or(whole)
+    }
 }
 
 /// Maximum size of the entries between two known totals.

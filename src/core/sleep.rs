@@ -6,8 +6,12 @@ impl Core {
     /// Returns whether nothing is in progress: all entries are durable and applied, and this server
     /// has not promised to elect no other leader.
     pub(crate) fn is_settled(&self) -> bool {
-        let (status, last) = (self.engine.status(), self.engine.log().last());
-        [status.stored, status.committed, self.applied.index] == [last; 3]
+        let status = self.engine.status();
+        let last = self.engine.log().last();
+        let is_log_processed =
+            status.stored == last && status.committed == last && self.applied.index == last;
+
+        is_log_processed
             && self.engine.is_idle()
             && !self.membership().is_joint()
             && !status.promises.is_bound()

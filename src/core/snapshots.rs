@@ -15,14 +15,29 @@ pub(super) struct Transfer {
     pub(super) began: u64,
 }
 
+/// How many snapshots a member has received from this node.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum SnapshotsReceived {
+    One,
+    Several,
+}
+
+/// The entries up to which the settings let a log compaction go.
+#[derive(Clone, Copy)]
+struct CompactionBounds {
+    /// The last entry to remove if no follower needs earlier ones.
+    default: u64,
+    /// A follower that is further behind than this entry does not hold the compaction back.
+    min: u64,
+}
+
 impl Core {
     /// Records that a local snapshot is durable. `keep` commands before it stay in the log.
     pub(crate) fn handle_snapshot_taken(&mut self, meta: SnapshotMeta, keep: u64) {
-        // One at the same position replaces a damaged one.
-        let is_outdated = self.snapshot().is_some_and(|newest| newest.log_id > meta.log_id);
-        if is_outdated || self.is_installing() {
+        if self.ignores_snapshot(&meta) {
             return;
         }
+
         let entry = self.positions.entry(meta.log_id.index).0;
         let to = self.compaction_index(entry.min(self.applied.index), keep);
         self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
@@ -40,17 +55,22 @@ impl Core {
         older: u64,
         max_log_bytes: u64,
     ) {
-        if self.is_installing() || self.snapshot().is_some_and(|newest| newest.log_id > meta.log_id)
-        {
+        if self.ignores_snapshot(&meta) {
             return;
         }
-        let [entry, older] = [meta.log_id.index, older].map(|at| self.positions.entry(at).0);
-        let limits = [self.max_trailing_bytes, self.max_trailing_bytes.max(max_log_bytes)];
-        let [default, min] = limits.map(|max_bytes| {
-            let first = self.engine.log().sizes.first_within(entry, max_bytes);
-            first.max(entry.saturating_sub(MAX_TRAILING_ENTRIES))
-        });
-        let to = self.needed_by_followers(entry, default, min).min(older);
+        let entry = self.positions.entry(meta.log_id.index).0;
+        let older_entry = self.positions.entry(older).0;
+
+        // The log before the checkpoint is limited both in bytes and in entries.
+        let sizes = &self.engine.log().sizes;
+        let entry_limit = entry.saturating_sub(MAX_TRAILING_ENTRIES);
+        let max_transfer_bytes = self.max_trailing_bytes.max(max_log_bytes);
+        let bounds = CompactionBounds {
+            default: sizes.first_within(entry, self.max_trailing_bytes).max(entry_limit),
+            min: sizes.first_within(entry, max_transfer_bytes).max(entry_limit),
+        };
+
+        let to = self.needed_by_followers(entry, bounds).min(older_entry);
         self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
     }
 
@@ -74,10 +94,7 @@ impl Core {
         }
         self.step(|engine| engine.handle_snapshot_sent(peer, arrived));
         if arrived {
-            let mut receivers = std::mem::take(&mut self.snapshot_receivers);
-            receivers.entry(peer).and_modify(|is_repeated| *is_repeated = true).or_default();
-            receivers.retain(|id, _| self.membership().by_raft_id(*id).is_some());
-            self.snapshot_receivers = receivers;
+            self.count_received_snapshot(peer);
         }
     }
 
@@ -88,23 +105,24 @@ impl Core {
 
     /// Completes the installation of a snapshot after the reset of the log is durable.
     pub(crate) fn handle_installed(&mut self, number: u64) {
-        let Some(at) = self.engine.handle_installed(number) else { return };
-        self.applying = at;
-        self.positions = self.engine.status().history.at(at).positions();
+        let Some(index) = self.engine.handle_installed(number) else { return };
+        self.applying = index;
+        self.positions = self.engine.status().history.at(index).positions();
         self.update_positions();
     }
 
     /// Removes the entries up to the newest snapshot from the log, except those that a reachable
     /// follower still needs.
     pub(crate) fn compact_log(&mut self) {
-        let at = self.engine.log().snapshot_index().min(self.applied.index);
-        if at <= self.engine.log().base().index {
+        let snapshot = self.engine.log().snapshot_index().min(self.applied.index);
+        if snapshot <= self.engine.log().base().index {
             return;
         }
+
         let health = self.engine.status().health;
         self.catching_up.retain(|peer, _| health.responds(*peer));
         let needed = self.engine.replicated_to(|peer| health.responds(peer));
-        let to = self.compaction_index(at, 0).min(needed);
+        let to = self.compaction_index(snapshot, 0).min(needed);
         self.step(|engine| engine.compact(to));
     }
 
@@ -122,51 +140,108 @@ impl Core {
     /// Returns whether the log has many entries before the newest snapshot, and these are larger
     /// than the snapshot.
     pub(crate) fn has_long_log(&self) -> bool {
-        let store = self.engine.log();
-        let (base, snapshot) = (store.base().index, store.snapshot_index());
-        let snapshot_bytes = store.snapshot_meta().map_or(0, |meta| meta.size_bytes);
+        let log = self.engine.log();
+        let base = log.base().index;
+        let snapshot = log.snapshot_index();
+        let snapshot_bytes = log.snapshot_meta().map_or(0, |meta| meta.size_bytes);
         snapshot.saturating_sub(base) > MAX_OLD_ENTRIES
-            && store.sizes.between(base, snapshot) > snapshot_bytes
+            && log.sizes.between(base, snapshot) > snapshot_bytes
     }
 
-    /// Returns the index up to which the log can be compacted after a snapshot at `at`.
+    /// Returns whether a new local snapshot is obsolete. A snapshot at the position of the newest
+    /// one is not, because it replaces a corrupt one.
+    fn ignores_snapshot(&self, meta: &SnapshotMeta) -> bool {
+        let is_outdated = self.snapshot().is_some_and(|newest| newest.log_id > meta.log_id);
+        is_outdated || self.is_installing()
+    }
+
+    /// Records that `peer` has received a snapshot, and forgets receivers that are no members.
+    fn count_received_snapshot(&mut self, peer: RaftId) {
+        self.snapshot_receivers
+            .entry(peer)
+            .and_modify(|received| *received = SnapshotsReceived::Several)
+            .or_insert(SnapshotsReceived::One);
+
+        let membership = self.engine.status().history.current();
+        self.snapshot_receivers.retain(|id, _| membership.by_raft_id(*id).is_some());
+    }
+
+    /// Returns the last entry that log compaction may remove after a snapshot at `snapshot_index`.
     ///
     /// `keep` commands before the snapshot stay in the log. Entries that a follower needs after the
     /// snapshot that it is receiving also stay. Otherwise, it would need another snapshot
     /// immediately, and this could repeat indefinitely. `max_trailing_bytes` limits both.
-    fn compaction_index(&mut self, at: u64, keep: u64) -> u64 {
-        let default = self.engine.log().commands.before_last(at, keep);
-        let min = self.engine.log().sizes.first_within(at, self.max_trailing_bytes);
-        self.needed_by_followers(at, default, min)
+    fn compaction_index(&mut self, snapshot_index: u64, keep: u64) -> u64 {
+        let log = self.engine.log();
+        let bounds = CompactionBounds {
+            default: log.commands.before_last(snapshot_index, keep),
+            min: log.sizes.first_within(snapshot_index, self.max_trailing_bytes),
+        };
+        self.needed_by_followers(snapshot_index, bounds)
     }
 
-    /// Returns the entry after which the log must stay before a snapshot `at`: `default`, or an
-    /// earlier one for a follower. `min` limits this.
-    fn needed_by_followers(&mut self, at: u64, default: u64, min: u64) -> u64 {
-        let (leads, log) = (self.is_leader(), self.engine.log());
+    /// Returns the last entry that log compaction may remove after a snapshot at `snapshot_index`.
+    ///
+    /// This is normally `bounds.default`. Followers that are catching up move it back, as far as
+    /// `bounds.min` and the disk space permit.
+    fn needed_by_followers(&mut self, snapshot_index: u64, bounds: CompactionBounds) -> u64 {
         // On a small disk, entries that a follower needs get more space than those it might need.
-        let limits = [self.max_kept_bytes, self.max_kept_bytes.saturating_mul(NEEDED_FACTOR)];
-        let [trailing, fitting] = limits.map(|max_bytes| log.sizes.first_within(at, max_bytes));
-        let base = log.base().index;
-        // A distant follower would otherwise get one snapshot after another, for entries that are
-        // still on their way.
-        let repeated = self.snapshot_receivers.iter().filter(|(_, is_repeated)| **is_repeated);
-        let followers =
-            repeated.map(|(peer, _)| *peer).filter(|peer| leads && self.responds(*peer));
-        let matched = followers.filter_map(|peer| Some(self.engine.progress(peer)?.matched));
-        let matched = matched.filter(|matched| *matched >= min.max(base));
-        let mut to = matched.fold(default.max(min).max(trailing), u64::min);
-        self.catching_up.retain(|&peer, &mut Transfer { snapshot, began }| {
-            let Some(progress) = self.engine.progress(peer) else { return false };
-            let (matched, received) = (progress.matched, progress.matched.max(snapshot));
-            let is_within = received.max(began) >= min && received >= fitting;
-            let needs_log = leads && is_within && (matched <= snapshot || matched < default);
-            if needs_log {
-                to = to.min(received);
+        let sizes = &self.engine.log().sizes;
+        let max_needed_bytes = self.max_kept_bytes.saturating_mul(NEEDED_FACTOR);
+        let soft_disk_limit = sizes.first_within(snapshot_index, self.max_kept_bytes);
+        let hard_disk_limit = sizes.first_within(snapshot_index, max_needed_bytes);
+        let mut compact_to = bounds.default.max(bounds.min).max(soft_disk_limit);
+
+        // Keep the log for followers that have needed several snapshots. A distant follower would
+        // otherwise get one snapshot after another, for entries that are still on their way.
+        if let Some(matched) = self.slowest_repeated_receiver(bounds.min) {
+            compact_to = compact_to.min(matched);
+        }
+
+        // Keep the entries that followers need after the snapshots that were sent to them.
+        self.forget_transfers(bounds, hard_disk_limit);
+        for (peer, transfer) in &self.catching_up {
+            if let Some(progress) = self.engine.progress(*peer) {
+                let received = progress.matched.max(transfer.snapshot);
+                compact_to = compact_to.min(received);
             }
-            needs_log
+        }
+
+        compact_to.max(hard_disk_limit)
+    }
+
+    /// Returns the lowest match index of the responding followers that have received several
+    /// snapshots. Followers that are behind the entry `min` or the base of the log do not count.
+    fn slowest_repeated_receiver(&self, min: u64) -> Option<u64> {
+        if !self.is_leader() {
+            return None;
+        }
+
+        let min_matched = min.max(self.engine.log().base().index);
+        self.snapshot_receivers
+            .iter()
+            .filter(|(_, received)| **received == SnapshotsReceived::Several)
+            .filter(|(peer, _)| self.responds(**peer))
+            .filter_map(|(peer, _)| self.engine.progress(*peer))
+            .map(|progress| progress.matched)
+            .filter(|matched| *matched >= min_matched)
+            .min()
+    }
+
+    /// Stops keeping the log for followers that have caught up after their snapshot, or are too far
+    /// behind. Only the entries after `disk_limit` fit on the disk.
+    fn forget_transfers(&mut self, bounds: CompactionBounds, disk_limit: u64) {
+        let is_leader = self.is_leader();
+        self.catching_up.retain(|peer, transfer| {
+            let Some(progress) = self.engine.progress(*peer) else { return false };
+            let matched = progress.matched;
+            let received = matched.max(transfer.snapshot);
+
+            let has_caught_up = matched > transfer.snapshot && matched >= bounds.default;
+            let is_too_far_behind =
+                received.max(transfer.began) < bounds.min || received < disk_limit;
+            is_leader && !has_caught_up && !is_too_far_behind
         });
-        to.max(fitting)
     }
 }
 

@@ -1,40 +1,47 @@
 //! Replication to servers whose disks are nearly full.
 
 use super::Core;
-use crate::common::id::RaftId;
+use crate::common::id::{LogId, RaftId};
 use crate::state::batch::Batch;
 use crate::storage::{Entry, EntryKind};
 use crate::transport::RaftMessage;
 
 impl Core {
-    /// Removes the entries from an append for which `max_bytes` are not enough. The rest is a valid
-    /// append, so this server still follows its leader. Returns the size of the first one removed.
+    /// Cuts off the entries of a received append that do not fit into `max_bytes` of disk space.
+    /// The rest is a valid append, so this server still follows its leader. Returns the size of the
+    /// first removed entry, or `None` if the append is unchanged.
     ///
     /// Entries up to the position `needed` stay, and so do the short entries of the cluster itself:
     /// without them, a new leader could not serve reads.
     pub(crate) fn shorten_append(
         &self,
         append: &mut RaftMessage,
-        mut max_bytes: u64,
+        max_bytes: u64,
         needed: u64,
     ) -> Option<u64> {
-        let (log, needed) = (self.engine.log(), self.positions.entry(needed).0);
+        // The engine stores nothing of an append that is from an old term, or would leave a gap.
+        let log = self.engine.log();
         if append.term < self.term() || append.log_id.index > log.last() {
-            // The engine stores nothing of it.
             return None;
         }
+
+        // Entries that the log already has, or has compacted, take no further space.
         let is_new = |entry: &Entry| {
-            let at = entry.log_id;
-            at.index > log.base().index && log.term_of(at.index) != Some(at.term)
+            let LogId { term, index } = entry.log_id;
+            index > log.base().index && log.term_of(index) != Some(term)
         };
-        let first = append.entries.iter().position(is_new)?;
-        for (at, entry) in append.entries.iter().enumerate().skip(first) {
+        let first_new = append.entries.iter().position(is_new)?;
+
+        let last_needed_entry = self.positions.entry(needed).0;
+        let mut remaining_bytes = max_bytes;
+        for (offset, entry) in append.entries.iter().enumerate().skip(first_new) {
             let bytes = disk_bytes(&entry.data);
-            if bytes > max_bytes && entry.log_id.index > needed && has_application_data(entry) {
-                append.entries.truncate(at);
+            let is_needed = entry.log_id.index <= last_needed_entry;
+            if bytes > remaining_bytes && !is_needed && has_application_data(entry) {
+                append.entries.truncate(offset);
                 return Some(bytes);
             }
-            max_bytes = max_bytes.saturating_sub(bytes);
+            remaining_bytes = remaining_bytes.saturating_sub(bytes);
         }
         None
     }
@@ -56,8 +63,12 @@ impl Core {
 
     /// Returns the size of the entries that a follower lacks, if the log has all of them.
     pub(crate) fn missing_bytes(&self, peer: RaftId) -> Option<u64> {
-        let (log, matched) = (self.engine.log(), self.engine.progress(peer)?.matched);
-        (log.base().index..log.last()).contains(&matched).then(|| log.bytes_after(matched))
+        let log = self.engine.log();
+        let matched = self.engine.progress(peer)?.matched;
+        if matched < log.base().index || matched >= log.last() {
+            return None;
+        }
+        Some(log.bytes_after(matched))
     }
 
     /// Lets the next heartbeat response of a follower cause an append, without the pause that its
@@ -81,5 +92,7 @@ fn has_application_data(entry: &Entry) -> bool {
     }
 }
 
+/// About what the log stores for each entry besides its data.
 const OVERHEAD_BYTES: u64 = 32;
+/// A longer internal entry counts as data of the application.
 const MAX_INTERNAL_BYTES: usize = 64;

@@ -32,9 +32,9 @@ impl Core {
 
     /// Returns whether the log reaches a membership, even if it is not known to be committed.
     pub(crate) fn has_reached(&self, membership: &Membership) -> bool {
-        let own = self.membership().index;
-        let newest = self.engine.log().changes_after(own).last();
-        newest.map_or(own, |change| change.index) >= membership.index
+        let in_force = self.membership().index;
+        let newest = self.engine.log().changes_after(in_force).last();
+        newest.map_or(in_force, |change| change.index) >= membership.index
     }
 
     /// Returns the number of elections that this node has started because it had no leader.
@@ -117,18 +117,23 @@ impl Core {
 
     /// Returns the number of commands between two positions. Other entries count as one.
     pub(crate) fn commands_between(&self, from: u64, to: u64) -> u64 {
-        let [from, to] = [from, to].map(|position| self.positions.entry(position).0);
-        self.engine.log().commands.between(from, to)
+        let from_entry = self.positions.entry(from).0;
+        let to_entry = self.positions.entry(to).0;
+        self.engine.log().commands.between(from_entry, to_entry)
     }
 
-    /// Returns how many commands are committed, but not applied. There may be fewer after a restart
-    /// and while a received snapshot is restored, but never more.
+    /// Returns how many commands are committed, but not applied. After a restart, and while a
+    /// received snapshot is restored, the result is only an upper bound.
     pub(crate) fn lag(&self) -> u64 {
-        let (applied, committed) = (self.applied.index, self.committed());
+        let applied = self.applied.index;
+        let committed = self.committed();
         let commands = &self.engine.log().commands;
-        let unseen = commands.last_unseen().min(committed).max(applied);
-        let [from, to] = [applied, unseen].map(|entry| self.positions.of(EntryIndex(entry)));
-        to - from + commands.between(unseen, committed)
+
+        // Entries that this process has not seen may have a command at each of their positions.
+        let last_unseen = commands.last_unseen().min(committed).max(applied);
+        let max_unseen_commands =
+            self.positions.of(EntryIndex(last_unseen)) - self.positions.of(EntryIndex(applied));
+        max_unseen_commands + commands.between(last_unseen, committed)
     }
 
     /// Returns the number of commands that were applied after the newest snapshot.
@@ -183,11 +188,18 @@ impl Core {
 
     /// Returns whether the other servers can elect a leader without this one.
     pub(crate) fn is_replaceable(&self, vote: WitnessVote) -> bool {
-        let witness = self.membership().witness().filter(|_| vote == WitnessVote::Available);
-        let witness = witness.filter(|_| matches!(self.witness_state(), State::InSync { .. }));
-        let can_vote = |id| Some(id) == witness || id != self.raft_id() && self.can_vote(id);
-        let newer = self.engine.unapplied_membership();
-        newer.as_ref().unwrap_or_else(|| self.membership()).has_majority(can_vote)
+        let witness = self.membership().witness();
+        let witness_can_vote = witness.is_some()
+            && vote == WitnessVote::Available
+            && matches!(self.witness_state(), State::InSync { .. });
+
+        // The other servers already use a committed change that still waits for this server's disk.
+        let unapplied = self.engine.unapplied_membership();
+        let membership = unapplied.as_ref().unwrap_or_else(|| self.membership());
+        membership.has_majority(|id| {
+            let is_voting_witness = witness_can_vote && Some(id) == witness;
+            is_voting_witness || (id != self.raft_id() && self.can_vote(id))
+        })
     }
 
     /// Returns the size of the entries that are not durable yet.
