@@ -5,13 +5,18 @@ use std::time::{Duration, Instant};
 
 use crate::core::{Core, LeaseGrant};
 
-/// The lease of a leader. It begins with a read round in which a majority has promised to elect no
+/// The lease of a leader. It begins with a read round in which a quorum has promised to elect no
 /// other leader for some time.
 #[derive(Debug, Default)]
 pub(crate) struct Lease {
-    /// The last read round, and its beginning.
-    round: Option<(u64, Instant)>,
+    last_round: Option<StartedRound>,
     current: Option<CurrentLease>,
+}
+
+#[derive(Debug)]
+struct StartedRound {
+    number: u64,
+    began: Instant,
 }
 
 #[derive(Debug)]
@@ -32,11 +37,16 @@ pub(crate) enum LeaseState {
 
 impl Lease {
     pub(crate) fn round_started(&mut self, round: u64, now: Instant) {
-        self.round = Some((round, now));
+        self.last_round = Some(StartedRound { number: round, began: now });
     }
 
+    /// Starts or renews the lease, if `grant` belongs to the last read round.
     pub(crate) fn granted(&mut self, grant: LeaseGrant) {
-        if let Some((_, since)) = self.round.filter(|(round, _)| *round == grant.round) {
+        if let Some(round) = &self.last_round
+            && round.number == grant.round
+        {
+            // The voters may have made their promises at any time since the round began.
+            let since = round.began;
             let duration = grant.promise.mul_f64(1.0 - MAX_DRIFT);
             self.current = Some(CurrentLease { since, duration, grant });
         }
@@ -44,11 +54,13 @@ impl Lease {
 
     /// Returns the state of the lease. `now` must not be earlier than the reads to confirm.
     pub(crate) fn state(&self, now: Instant, core: &Core) -> LeaseState {
-        let position = (core.term(), core.membership().index());
         let Some(lease) = &self.current else { return LeaseState::Expired };
-        if !core.may_use_lease() || (lease.grant.term, lease.grant.membership) != position {
+        let is_same_term = lease.grant.term == core.term();
+        let is_same_membership = lease.grant.membership == core.membership().index();
+        if !core.may_use_lease() || !is_same_term || !is_same_membership {
             return LeaseState::Expired;
         }
+
         let age = now.saturating_duration_since(lease.since);
         if age >= lease.duration {
             LeaseState::Expired

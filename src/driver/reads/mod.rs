@@ -28,8 +28,10 @@ use crate::transport::{Rejection, Reply, RequestBody};
 pub(super) struct Reads {
     rounds: ReadRounds<Pending>,
     lease: Lease,
-    /// The oldest round at the last tick, and for how many ticks it has been in progress.
-    oldest_round: (Option<u64>, u32),
+    /// The oldest round that was in progress at the last tick.
+    oldest_round: Option<u64>,
+    /// The number of ticks for which that round has been the oldest.
+    oldest_round_ticks: u32,
 }
 
 /// A delayed response.
@@ -42,7 +44,12 @@ struct Pending {
 
 impl Reads {
     pub(super) fn new() -> Self {
-        Self { rounds: ReadRounds::new(), lease: Lease::default(), oldest_round: (None, 0) }
+        Self {
+            rounds: ReadRounds::new(),
+            lease: Lease::default(),
+            oldest_round: None,
+            oldest_round_ticks: 0,
+        }
     }
 
     /// Sends a response once a read round has confirmed it: this server still leads or, for a read,
@@ -54,41 +61,61 @@ impl Reads {
         deadline: Instant,
     ) {
         let limit = node.env.config.max_pending_requests;
+        if self.rounds.len() < limit {
+            self.rounds.push(Pending { completion, deadline });
+            return;
+        }
+
         match completion {
-            _ if self.rounds.len() < limit => self.rounds.push(Pending { completion, deadline }),
             Completion::Read(responder, _) => {
                 node.respond(responder, Err(ReadError::Overloaded { limit }))
             }
-            other => node.complete(other.fail(NoLeader::default())),
+            decision => node.complete(decision.fail(NoLeader::default())),
         }
     }
 
     /// Starts to confirm leadership: on this server if it leads, otherwise with a request to the
     /// leader.
     pub(super) fn start_round(&mut self, node: &mut NodeContext) {
-        let max_rounds = max_read_rounds(node);
         if node.core.can_serve() {
-            let round = match self.use_lease(node) {
-                // The lease has confirmed all reads, so only an ending one needs another round.
-                LeaseState::Ending => self.rounds.begin_empty(max_rounds),
-                LeaseState::Expired | LeaseState::Valid => self.rounds.begin(max_rounds),
-            };
-            let Some(round) = round else { return };
-            self.lease.round_started(round, node.now);
-            if !node.core.handle_read(node.env.incarnation, round) {
-                self.rounds.abandon(round);
-            }
-            return;
+            self.start_round_as_leader(node);
+        } else {
+            self.request_read_index(node);
         }
+    }
+
+    /// Confirms the pending responses with the lease, or lets the core contact a quorum.
+    fn start_round_as_leader(&mut self, node: &mut NodeContext) {
+        let max_rounds = max_read_rounds(node);
+        let lease_state = self.use_lease(node);
+        let round = match lease_state {
+            // The lease has confirmed all reads, but needs a round for its renewal.
+            LeaseState::Ending => self.rounds.begin_empty(max_rounds),
+            LeaseState::Expired | LeaseState::Valid => self.rounds.begin(max_rounds),
+        };
+        let Some(round) = round else { return };
+
+        self.lease.round_started(round, node.now);
+        let has_started = node.core.handle_read(node.env.incarnation, round);
+        if !has_started {
+            self.rounds.abandon(round);
+        }
+    }
+
+    /// Requests the commit index for the pending reads from the leader, if another server leads.
+    fn request_read_index(&mut self, node: &mut NodeContext) {
         let has_reads = self.rounds.len() > 0;
         if !has_reads || node.core.is_leader() || node.requests.is_paused() {
             return;
         }
         let Some(leader) = node.network.leader(&node.core) else { return };
-        // Other servers have requested these while this server led.
-        node.complete_all(self.take(is_remote_read).map(|read| read.fail(NoLeader::default())));
-        let Some(round) = self.rounds.begin(max_rounds) else { return };
-        // A replaced leader may have lost the request.
+
+        // Reject the reads that other servers have requested while this server led.
+        let remote_reads = self.take(is_remote_read);
+        node.complete_all(remote_reads.map(|read| read.fail(NoLeader::default())));
+
+        let Some(round) = self.rounds.begin(max_read_rounds(node)) else { return };
+        // Retry after an election timeout, because a replaced leader may have lost the request.
         let deadline = node.now + node.env.config.election_timeout;
         let kind = RequestKind::ReadIndex(round);
         if node.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
@@ -96,7 +123,7 @@ impl Reads {
         }
     }
 
-    /// Handles the rounds that a majority has confirmed to the core, and its new lease.
+    /// Handles the rounds that a quorum has confirmed to the core, and its new lease.
     pub(super) fn confirm(
         &mut self,
         node: &NodeContext,
@@ -108,7 +135,10 @@ impl Reads {
                 self.rounds.confirm(round, index);
             }
         }
-        if let Some(grant) = grant.filter(|grant| grant.incarnation == node.env.incarnation) {
+
+        if let Some(grant) = grant
+            && grant.incarnation == node.env.incarnation
+        {
             self.lease.granted(grant);
         }
     }
@@ -125,10 +155,12 @@ impl Reads {
             self.rounds.confirm(round, index);
             return Ok(());
         }
+
         self.abandon(round);
         match result {
             Err(Rejection::Removed(removed)) => return Err(removed),
             Err(Rejection::Unknown) => {}
+            // An immediate retry would become a busy loop.
             _ => node.requests.pause(),
         }
         Ok(())
@@ -149,32 +181,40 @@ impl Reads {
 
     /// Rejects the reads of callers in this process, because the cluster has removed this server.
     pub(super) fn reject_local(&mut self, node: &mut NodeContext, removed: Removed) {
-        node.complete_all(self.take(is_local_read).map(|read| read.fail(removed)));
+        let local_reads = self.take(is_local_read);
+        node.complete_all(local_reads.map(|read| read.fail(removed)));
     }
 
+    /// Fails the responses whose deadline has passed.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
+        // While the state machine checks a backup, its state may lag behind the applied entries.
+        // Nothing has failed then, so local reads wait longer.
         let applied = node.core.applied().index;
-        // Nothing has failed while the state machine checks a backup, so reads wait longer.
         let awaits_check = node.shared.readable(applied) < applied && node.core.leader().is_some();
         let extension = node.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
-        let has_expired = |check: &Pending| match awaits_check && is_local_read(&check.completion) {
-            true => check.deadline + extension <= node.now,
-            false => check.deadline <= node.now,
+        let has_expired = |pending: &Pending| {
+            if awaits_check && is_local_read(&pending.completion) {
+                pending.deadline + extension <= node.now
+            } else {
+                pending.deadline <= node.now
+            }
         };
-        for (confirmed, check) in self.rounds.take_if(has_expired) {
-            match check.completion {
-                Completion::Read(responder, _) if confirmed => {
-                    node.respond(responder, Err(ReadError::TimedOut))
+
+        for expired in self.rounds.take_if(has_expired) {
+            match expired.caller.completion {
+                // A leader has confirmed the read, but this server has not applied its index.
+                Completion::Read(responder, _) if expired.was_confirmed => {
+                    node.respond(responder, Err(ReadError::TimedOut));
                 }
-                other => node.complete(other.fail(NoLeader::default())),
+                completion => node.complete(completion.fail(NoLeader::default())),
             }
         }
     }
 
     /// Fails all responses because the node stops. Reads of other servers get no response.
     pub(super) fn fail_all(&mut self, node: &mut NodeContext, reason: &StopReason) {
-        let others = self.take(|_| true).filter(|completion| !is_remote_read(completion));
-        node.complete_all(others.map(|completion| completion.fail(reason.clone())));
+        let pending = self.take(|_| true).filter(|completion| !is_remote_read(completion));
+        node.complete_all(pending.map(|completion| completion.fail(reason.clone())));
     }
 
     pub(super) fn free_memory(&mut self) {
@@ -186,7 +226,8 @@ impl Reads {
         if !node.env.config.lease_reads || !self.rounds.has_pending() {
             return LeaseState::Expired;
         }
-        // If the process was paused, `turn.now` may be older than the reads.
+
+        // If the process was paused, `node.now` may be older than the reads.
         let state = self.lease.state(node.env.runtime.now(), &node.core);
         if state != LeaseState::Expired {
             let count = self.rounds.confirm_pending(node.core.commit());
@@ -204,10 +245,15 @@ impl Reads {
 
     /// Returns an obstacle if the oldest round has been in progress for two election timeouts.
     pub(super) fn tick(&mut self, node: &NodeContext) -> Option<Obstacle> {
-        let (oldest, (last, ticks)) = (self.rounds.oldest(), self.oldest_round);
-        let ticks = if oldest.is_some() && oldest == last { ticks + 1 } else { 0 };
-        self.oldest_round = (oldest, ticks);
-        let waited = node.env.config.tick * ticks;
+        let oldest = self.rounds.oldest();
+        if oldest.is_some() && oldest == self.oldest_round {
+            self.oldest_round_ticks += 1;
+        } else {
+            self.oldest_round = oldest;
+            self.oldest_round_ticks = 0;
+        }
+
+        let waited = node.env.config.tick * self.oldest_round_ticks;
         let is_stalled = waited >= 2 * node.env.config.election_timeout;
         is_stalled.then_some(Obstacle::ReadsUnconfirmed)
     }
@@ -218,32 +264,38 @@ impl Reads {
         if self.rounds.len() == 0 {
             return 0;
         }
-        // Another server may already have shown a membership change that this state machine does
-        // not know yet. A read that ends now would return an older state than that one.
-        let (applied, mut callers) = (node.shared.readable(node.core.applied().index), 0);
-        // A server that forwarded a read waits until it has applied the index itself.
-        let mut confirmed = self.rounds.take_confirmed(|check| !is_local_read(&check.completion));
-        confirmed.extend(self.rounds.take_up_to(applied));
-        for (index, check) in confirmed {
-            match check.completion {
+
+        // The state may lag behind the applied entries while a membership change is deferred.
+        // Another server may already have shown that change, so reads must wait for it.
+        let readable = node.shared.readable(node.core.applied().index);
+
+        // Only local reads wait for the state machine. A server that has forwarded a read waits
+        // until it has applied the index itself.
+        let mut ready = self.rounds.take_confirmed(|pending| !is_local_read(&pending.completion));
+        ready.extend(self.rounds.take_up_to(readable));
+
+        let mut local_reads = 0;
+        for (index, pending) in ready {
+            match pending.completion {
                 Completion::Read(responder, _) if responder.is_local() => {
-                    callers += 1;
-                    responder.respond_locally(Ok(applied.max(index)));
+                    local_reads += 1;
+                    responder.respond_locally(Ok(readable.max(index)));
                 }
                 Completion::Read(responder, _) => {
-                    // The reader waits until its server can apply this index.
+                    // The sender must apply this index, so do not delay announcing its commit.
                     node.core.note_awaited_commit();
                     node.respond(responder, Ok(index));
                 }
-                decided => node.complete(decided),
+                // The result of a membership change or a transfer, which needs no index.
+                decision => node.complete(decision),
             }
         }
-        callers
+        local_reads
     }
 
     fn take(&mut self, filter: impl Fn(&Completion) -> bool) -> impl Iterator<Item = Completion> {
-        let taken = self.rounds.take_if(|check| filter(&check.completion));
-        taken.into_iter().map(|(_, check)| check.completion)
+        let taken = self.rounds.take_if(|pending| filter(&pending.completion));
+        taken.into_iter().map(|read| read.caller.completion)
     }
 }
 
@@ -257,13 +309,13 @@ fn is_remote_read(completion: &Completion) -> bool {
 
 /// Returns how many read rounds may be in progress.
 fn max_read_rounds(node: &NodeContext) -> usize {
-    // A lease needs the promises of a majority for the same round.
+    // A lease needs the promises of a quorum for the same round.
     let is_for_lease = node.env.config.lease_reads && node.core.is_leader();
     if is_for_lease { 1 } else { MAX_READ_ROUNDS }
 }
 
 /// With one round at a time, a read would wait for the end of the round before its own. With 64
-/// clients on tokio, several rounds raise the rate by 15 %.
+/// clients on tokio, several rounds raise the throughput by 15 %.
 const MAX_READ_ROUNDS: usize = 4;
 /// The number of additional request timeouts for which a read waits for the check of a backup. The
 /// documentation of `StateMachine::membership_changed` contains the total.

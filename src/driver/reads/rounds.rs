@@ -7,13 +7,25 @@ use std::collections::{BTreeMap, VecDeque};
 pub(crate) struct ReadRounds<T> {
     /// Reads that do not belong to a round yet.
     pending: Vec<T>,
-    /// The numbers and the callers of the rounds in progress.
-    rounds: VecDeque<(u64, Vec<T>)>,
+    /// The rounds in progress, oldest first.
+    rounds: VecDeque<Round<T>>,
     last_round: u64,
     /// Confirmed reads, by the index that must be applied first.
     confirmed: BTreeMap<u64, Vec<T>>,
     /// The total number of reads.
     count: usize,
+}
+
+#[derive(Debug)]
+struct Round<T> {
+    number: u64,
+    callers: Vec<T>,
+}
+
+/// A read that was removed before it could complete.
+pub(crate) struct RemovedRead<T> {
+    pub(crate) caller: T,
+    pub(crate) was_confirmed: bool,
 }
 
 impl<T> ReadRounds<T> {
@@ -46,14 +58,16 @@ impl<T> ReadRounds<T> {
         if self.rounds.len() >= max_rounds {
             return None;
         }
+
         self.last_round += 1;
-        self.rounds.push_back((self.last_round, std::mem::take(&mut self.pending)));
+        let callers = std::mem::take(&mut self.pending);
+        self.rounds.push_back(Round { number: self.last_round, callers });
         Some(self.last_round)
     }
 
     /// Returns the oldest round in progress.
     pub(crate) fn oldest(&self) -> Option<u64> {
-        self.rounds.front().map(|(round, _)| *round)
+        self.rounds.front().map(|round| round.number)
     }
 
     /// Returns whether reads wait for the start of a round.
@@ -70,33 +84,35 @@ impl<T> ReadRounds<T> {
 
     /// Abandons all rounds, for example after a leader change. Their reads join the next one.
     pub(crate) fn abandon_all(&mut self) {
-        self.pending.extend(self.rounds.drain(..).flat_map(|(_, callers)| callers));
+        self.pending.extend(self.rounds.drain(..).flat_map(|round| round.callers));
     }
 
     /// Abandons round `number` if it is still in progress, for example because a message was lost.
     /// Its reads join the next one.
     pub(crate) fn abandon(&mut self, number: u64) {
-        if let Some(at) = self.rounds.iter().position(|(round, _)| *round == number)
-            && let Some((_, callers)) = self.rounds.remove(at)
+        if let Some(offset) = self.rounds.iter().position(|round| round.number == number)
+            && let Some(round) = self.rounds.remove(offset)
         {
-            self.pending.extend(callers);
+            self.pending.extend(round.callers);
         }
     }
 
     /// Confirms round `number` at `index`, and all earlier ones: the leader still led after they
     /// had begun, and had committed at least as much. Responses to abandoned rounds are ignored.
     pub(crate) fn confirm(&mut self, number: u64, index: u64) {
-        while self.rounds.front().is_some_and(|(round, _)| *round <= number)
-            && let Some((_, callers)) = self.rounds.pop_front()
+        while self.rounds.front().is_some_and(|round| round.number <= number)
+            && let Some(round) = self.rounds.pop_front()
         {
-            self.confirmed.entry(index).or_default().extend(callers);
+            self.confirmed.entry(index).or_default().extend(round.callers);
         }
     }
 
     /// Removes and returns all reads whose index is applied, with that index.
     pub(crate) fn take_up_to(&mut self, applied: u64) -> Vec<(u64, T)> {
         let mut taken = Vec::new();
-        while let Some(first) = self.confirmed.first_entry().filter(|e| *e.key() <= applied) {
+        while let Some(first) = self.confirmed.first_entry()
+            && *first.key() <= applied
+        {
             let index = *first.key();
             taken.extend(first.remove().into_iter().map(|caller| (index, caller)));
         }
@@ -109,24 +125,30 @@ impl<T> ReadRounds<T> {
     pub(crate) fn take_confirmed(&mut self, is_remote: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
         let mut taken = Vec::new();
         for (&index, callers) in &mut self.confirmed {
-            taken.extend(callers.extract_if(.., |c| is_remote(c)).map(|caller| (index, caller)));
+            let remote = callers.extract_if(.., |caller| is_remote(caller));
+            taken.extend(remote.map(|caller| (index, caller)));
         }
         self.confirmed.retain(|_, callers| !callers.is_empty());
         self.count -= taken.len();
         taken
     }
 
-    /// Removes and returns all reads for which `filter` returns `true`. The flag states whether the
-    /// read was confirmed.
-    pub(crate) fn take_if(&mut self, filter: impl Fn(&T) -> bool) -> Vec<(bool, T)> {
+    /// Removes and returns all reads for which `filter` returns `true`.
+    pub(crate) fn take_if(&mut self, filter: impl Fn(&T) -> bool) -> Vec<RemovedRead<T>> {
         let mut taken = Vec::new();
-        let rounds = self.rounds.iter_mut().map(|(_, callers)| callers);
-        for callers in rounds.chain([&mut self.pending]) {
-            taken.extend(callers.extract_if(.., |c| filter(c)).map(|caller| (false, caller)));
+
+        let in_rounds = self.rounds.iter_mut().map(|round| &mut round.callers);
+        for callers in in_rounds.chain([&mut self.pending]) {
+            for caller in callers.extract_if(.., |caller| filter(caller)) {
+                taken.push(RemovedRead { caller, was_confirmed: false });
+            }
         }
         for callers in self.confirmed.values_mut() {
-            taken.extend(callers.extract_if(.., |c| filter(c)).map(|caller| (true, caller)));
+            for caller in callers.extract_if(.., |caller| filter(caller)) {
+                taken.push(RemovedRead { caller, was_confirmed: true });
+            }
         }
+
         self.count -= taken.len();
         taken
     }
