@@ -21,13 +21,14 @@ use crate::transport::probe::AppliedMessage;
 
 #[derive(Default)]
 pub(super) struct Leadership {
-    /// There is at most one. It is pending until the target leads or this server serves again.
+    /// The current transfer. It is pending until the target leads or this server serves again.
     transfer: Option<PendingTransfer>,
     preferred_leader: PreferredLeader,
     /// The time at which a leader whose state machine hangs contacts the other voters again.
     next_applied_request: Option<Instant>,
-    /// How long this leader stays after the transfer of its shutdown, and the end of that time.
+    /// How long this leader stays after the transfer that precedes its shutdown.
     linger: Duration,
+    /// The time at which `linger` ends, and the node stops.
     stop_at: Option<Instant>,
 }
 
@@ -41,6 +42,7 @@ struct PendingTransfer {
 }
 
 impl Leadership {
+    /// Starts a transfer if this server leads, and sends the request to the leader otherwise.
     pub(super) fn request_transfer(
         &mut self,
         node: &mut NodeContext,
@@ -55,6 +57,8 @@ impl Leadership {
         Next::Nothing
     }
 
+    /// Starts to transfer the leadership to `target`. If no transfer is possible or needed, returns
+    /// the response instead.
     pub(super) fn transfer(
         &mut self,
         node: &mut NodeContext,
@@ -66,6 +70,7 @@ impl Leadership {
             let result = Err(NoLeader::default().into());
             return Next::Complete(Completion::Transfer(responder, result));
         }
+
         let result = match node.core.membership().member(target) {
             None => Err(TransferError::NotFound { id: target }),
             Some(member) if member.role == Role::Learner => {
@@ -78,19 +83,26 @@ impl Leadership {
                 return Next::Nothing;
             }
         };
+
+        // The result is only true if this server still leads, which a read round must confirm.
         Next::Confirm(Completion::Transfer(responder, result), deadline)
     }
 
-    /// Transfers the leadership before a change `after` which this leader is no voter, if possible.
+    /// Transfers the leadership before a change that removes or demotes this leader. If that is not
+    /// possible, returns the change for this leader to propose itself.
     pub(super) fn leave(
         &mut self,
         node: &mut NodeContext,
         request: ChangeRequest,
-        after: &Membership,
+        new_membership: &Membership,
     ) -> Next {
-        let target =
-            node.core.successor(|voter| after.is_voter(voter.id)).filter(|_| !self.is_busy());
-        let Some(target) = target else { return Next::Propose(request) };
+        if self.is_busy() {
+            return Next::Propose(request);
+        }
+        let Some(target) = node.core.successor(|voter| new_membership.is_voter(voter.id)) else {
+            return Next::Propose(request);
+        };
+
         let deadline = request.deadline;
         self.start(node, target, Trigger::Change(request), deadline);
         Next::Nothing
@@ -102,23 +114,26 @@ impl Leadership {
     /// If it `expects_commands` of other servers, it stays to reject those that are on their way.
     /// Without a response, their senders could not pass them to the next leader.
     pub(super) fn request_shutdown(&mut self, node: &mut NodeContext, expects_commands: bool) {
-        if self.stop_at.is_some()
-            || matches!(self.transfer, Some(PendingTransfer { trigger: Trigger::Shutdown, .. }))
-        {
+        let is_already_stopping = self.stop_at.is_some()
+            || matches!(self.transfer, Some(PendingTransfer { trigger: Trigger::Shutdown, .. }));
+        if is_already_stopping {
             return;
         }
-        if node.core.can_serve()
-            && let Some(target) = node.core.successor(|_| true)
-        {
-            // It would otherwise stop before the target of an earlier transfer can campaign.
-            self.fail_all(node, &StopReason::Shutdown);
-            if expects_commands && node.shared.commands.is_closed() {
-                self.linger = node.env.config.heartbeat_interval;
-            }
-            let deadline = node.now + node.env.config.election_timeout;
-            return self.start(node, target, Trigger::Shutdown, deadline);
+
+        let successor = if node.core.can_serve() { node.core.successor(|_| true) } else { None };
+        let Some(target) = successor else {
+            node.shutdown.begin(StopReason::Shutdown);
+            return;
+        };
+
+        // Replace an earlier transfer, so that the node does not stop before a target can campaign.
+        self.fail_all(node, &StopReason::Shutdown);
+
+        if expects_commands && node.shared.commands.is_closed() {
+            self.linger = node.env.config.heartbeat_interval;
         }
-        node.shutdown.begin(StopReason::Shutdown);
+        let deadline = node.now + node.env.config.election_timeout;
+        self.start(node, target, Trigger::Shutdown, deadline);
     }
 
     /// Fails the transfer because the node stops. Another server that requested it gets no
@@ -145,42 +160,54 @@ impl Leadership {
         self.transfer = Some(PendingTransfer { target, trigger, deadline, has_begun: false });
     }
 
-    /// Passes a transfer of this turn to the core. `before` may append the last entries.
+    /// Passes a transfer of this turn to the core, which appends nothing from then on.
     pub(super) fn begin_transfer(
         &mut self,
         node: &mut NodeContext,
-        before: impl FnOnce(&mut NodeContext),
+        append_last_entries: impl FnOnce(&mut NodeContext),
     ) {
-        let Some(transfer) = self.transfer.as_mut().filter(|one| !one.has_begun) else { return };
+        let Some(transfer) = &mut self.transfer else { return };
+        if transfer.has_begun {
+            return;
+        }
         transfer.has_begun = true;
+
         // A later message of this turn may have ended the leadership. The engine of a follower
         // would forward the transfer to the new leader.
         if node.core.is_leader() {
-            before(node);
+            append_last_entries(node);
             node.reporter.transfer_started(transfer.target, node.core.term());
             node.core.handle_transfer(transfer.target.to_raft());
         }
     }
 
-    /// Responds to the caller of a transfer that has ended, or continues with the removal of this
-    /// server.
+    /// Checks whether the leadership transfer has ended, and continues with what has triggered it:
+    /// the removal or demotion of this server, a request, or a shutdown.
     pub(super) fn finish_transfer(&mut self, node: &mut NodeContext) -> Next {
-        if self.stop_at.is_some_and(|at| at <= node.now) {
+        // A former leader that has delayed its shutdown (see below) stops when that time is over.
+        if self.stop_at.is_some_and(|stop_at| stop_at <= node.now) {
             node.shutdown.begin(StopReason::Shutdown);
         }
+
         let Some((trigger, result)) = self.take_ended(node.now, &node.core) else {
             return Next::Nothing;
         };
         if result.is_err() {
             node.reporter.transfer_failed();
         }
+
         match trigger {
             // No other server can lead. This leader commits its own removal and steps down.
             Trigger::Change(request) if node.core.is_leader() => Next::Propose(request),
+            // This server sends the change of a local caller to the new leader.
             Trigger::Change(request) if request.responder.is_local() => Next::Change(request),
-            // The server that sent the request sends it to the new leader.
+            // Another server has requested the change, and retries at the new leader.
             Trigger::Change(request) => request.reject(NoLeader::default()),
+
             Trigger::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
+
+            // Stay a little longer to reject the commands that are still on their way here, so that
+            // their senders can retry at the new leader.
             Trigger::Shutdown if !self.linger.is_zero() && !node.core.is_leader() => {
                 self.stop_at = Some(node.now + self.linger);
                 Next::Nothing
@@ -198,7 +225,11 @@ impl Leadership {
 
     /// Returns the purpose and the result of a transfer that has ended.
     fn take_ended(&mut self, now: Instant, core: &Core) -> Option<(Trigger, TransferResult)> {
-        let transfer = self.transfer.as_ref().filter(|one| one.has_begun)?;
+        let transfer = self.transfer.as_ref()?;
+        if !transfer.has_begun {
+            return None;
+        }
+
         let result = if core.is_leader() {
             match core.transfer_target() {
                 Some(_) => return None,
@@ -210,19 +241,23 @@ impl Leadership {
         } else if core.leader().is_some() || transfer.deadline <= now {
             Err(TransferError::TimedOut)
         } else {
+            // The election is still in progress.
             return None;
         };
-        self.transfer.take().map(|transfer| (transfer.trigger, result))
+
+        let ended = self.transfer.take()?;
+        Some((ended.trigger, result))
     }
 
     /// Reports a state machine that hangs. A leader also requests the last applied entry of the
     /// other voters. Call this once per tick.
     pub(super) fn watch_state_machine(&mut self, node: &mut NodeContext) {
         let stall = node.shared.watch_state_machine();
-        let is_due = self.next_applied_request.is_none_or(|at| at <= node.now);
+        let is_due = self.next_applied_request.is_none_or(|due| due <= node.now);
         if stall.is_none() || !is_due || !self.may_transfer(node) {
             return;
         }
+
         self.next_applied_request = Some(node.now + node.env.config.election_timeout);
         node.send_to_voters(AppliedMessage::Request);
     }
@@ -245,12 +280,13 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership to a voter with a higher priority, unless the members or the state of
-    /// the cluster are being replaced.
-    pub(super) fn prefer_leader(&mut self, node: &mut NodeContext, is_changing: bool) -> Next {
-        if is_changing || self.is_busy() {
+    /// Transfers leadership to a voter with a higher priority, unless this leader `must_stay`, for
+    /// example because the members or the state of the cluster are being replaced.
+    pub(super) fn prefer_leader(&mut self, node: &mut NodeContext, must_stay: bool) -> Next {
+        if must_stay || self.is_busy() {
             return Next::Nothing;
         }
+
         let Some(target) = self.preferred_leader.next(node) else { return Next::Nothing };
         let deadline = node.now + node.env.config.request_timeout;
         self.transfer(node, target, Responder::None, deadline)
@@ -262,7 +298,7 @@ impl Leadership {
 
     /// Returns whether this leader will transfer its leadership without a call.
     pub(super) fn has_duties(node: &NodeContext) -> bool {
-        find_preferred(&node.core).into_iter().any(|(_, id)| !node.has_failed(id))
+        find_preferred(&node.core).into_iter().any(|voter| !node.has_failed(voter.id))
     }
 
     fn may_transfer(&self, node: &NodeContext) -> bool {

@@ -18,22 +18,31 @@ use crate::results::event::EventKind;
 use crate::storage::{Entry, StorageError};
 
 impl LogWriter {
-    /// Starts the background task of a log in files, or lets that of its host wake this node.
-    pub(super) fn start_maintenance(&mut self, NodeContext { env, shared, .. }: &NodeContext) {
-        if let Some(maintenance) = env.maintenance.as_ref().filter(|_| env.config.fsync_watermark) {
+    /// Starts the background task of a log in files. The groups of a host share one such task, so a
+    /// group only registers to be woken by it.
+    pub(super) fn start_maintenance(&mut self, node: &NodeContext) {
+        let NodeContext { env, shared, .. } = node;
+        let Some(maintenance) = &env.maintenance else { return };
+        if env.config.fsync_watermark {
             maintenance.await_watermark();
         }
-        if let Some(maintenance) = env.own_maintenance() {
+
+        if env.own_maintenance().is_some() {
             self.maintenance = Some(RunningMaintenance(Arc::clone(maintenance)));
             let task = maintenance.run(Arc::clone(&env.runtime));
             spawn_job(&*env.runtime, shared, async move {
-                task.await.map_or_else(|error| JobDone::Failed(error.into()), |()| JobDone::Ended)
+                match task.await {
+                    Ok(()) => JobDone::Ended,
+                    Err(error) => JobDone::Failed(error.into()),
+                }
             });
-        } else if let Some(maintenance) = &env.maintenance {
+        } else {
             let shared = Arc::downgrade(shared);
-            // A node whose queue is full is awake.
             maintenance.on_pressure(Arc::new(move || {
-                let _ = shared.upgrade().map(|shared| shared.calls.push(Call::Wake).is_ok());
+                if let Some(shared) = shared.upgrade() {
+                    // If the mailbox is full, the node is awake already.
+                    let _ = shared.calls.push(Call::Wake);
+                }
             }));
         }
     }
@@ -59,6 +68,7 @@ impl LogWriter {
         }
     }
 
+    /// Passes the entries that were read for a lagging follower to the core.
     pub(super) fn entries_fetched(
         node: &mut NodeContext,
         fetch: Fetch,
@@ -72,56 +82,72 @@ impl LogWriter {
                 node.shared.warn_out_of_files(&error);
                 node.core.handle_fetch_failed();
             }
-            // The state contains applied entries, so a snapshot can replace them.
-            Err(error)
-                if node.core.positions().of(EntryIndex(fetch.range.start))
-                    <= node.core.applied().index
-                    && node
-                        .env
-                        .maintenance
-                        .as_ref()
-                        .is_some_and(|log| log.note_corruption(&error)) =>
-            {
-                node.core.handle_fetch_failed();
-            }
-            Err(error) => node.shutdown.fail(error.into()),
+            Err(error) => Self::fetch_failed(node, &fetch, error),
         }
+    }
+
+    /// Stops the node because its log is unreadable, unless a snapshot can repair the log.
+    fn fetch_failed(node: &mut NodeContext, fetch: &Fetch, error: StorageError) {
+        // The state contains the effects of applied entries, so a snapshot can replace them.
+        let first_position = node.core.positions().of(EntryIndex(fetch.range.start));
+        let is_applied = first_position <= node.core.applied().index;
+        if is_applied && let Some(maintenance) = &node.env.maintenance {
+            let is_corruption = maintenance.note_corruption(&error);
+            if is_corruption {
+                node.core.handle_fetch_failed();
+                return;
+            }
+        }
+
+        node.shutdown.fail(error.into());
     }
 
     /// Measures the write that has just finished, and warns if it was slow. Returns whether it
     /// included an fsync.
     pub(super) fn finish_timing(&mut self, node: &NodeContext) -> bool {
         let Some(time) = self.take_sync_time(node.now) else { return false };
-        if time.is_zero() || time < node.env.config.election_timeout / SLOW_PART {
-            return true;
+
+        let is_slow = !time.is_zero() && time >= node.env.config.election_timeout / SLOW_PART;
+        if is_slow {
+            self.report_slow_fsync(node, time);
         }
+        true
+    }
+
+    /// Logs a rate-limited warning. A group informs its host instead.
+    fn report_slow_fsync(&mut self, node: &NodeContext, time: Duration) {
         if let Some(host) = &node.env.host {
             host.note_slow_disk();
-        } else if self.next_warning.is_none_or(|at| at <= node.now) {
+        } else if self.next_warning.is_none_or(|due| due <= node.now) {
             self.next_warning = Some(node.now + WARNING_INTERVAL);
             tracing::warn!(?time, "the disk is slow: an fsync of the log delays commands");
         }
-        true
     }
 
     /// Checks the disk. Returns an obstacle if the disk does not respond.
     pub(super) fn tick(&mut self, node: &NodeContext) -> Option<Obstacle> {
         self.check_space(node.now);
+
+        // The disk is stalled if a write or a read is late by an election timeout.
         let timeout = node.env.config.election_timeout;
-        let stalled = self.slowest_operation(node.now).filter(|(_, delay)| *delay >= timeout);
-        let stalled_since = stalled.map(|(began, _)| began);
-        if let Some(host) = node.env.host.as_ref().filter(|_| stalled.is_some()) {
+        let stalled_since = match self.slowest_operation(node.now) {
+            Some(operation) if operation.delay(node.now) >= timeout => Some(operation.began),
+            _ => None,
+        };
+        let is_stalled = stalled_since.is_some();
+        if is_stalled && let Some(host) = &node.env.host {
             host.note_slow_disk();
         }
-        if std::mem::replace(&mut self.reported_stall, stalled_since) != stalled_since {
+
+        // Report the beginning and the end of each stall once.
+        if self.reported_stall != stalled_since {
+            self.reported_stall = stalled_since;
             node.shared.show(|status| status.disk_stalled_since = stalled_since);
-            node.shared.record(match stalled_since {
-                Some(_) => EventKind::DiskStalled,
-                None => EventKind::DiskResponds,
-            });
+            let event = if is_stalled { EventKind::DiskStalled } else { EventKind::DiskResponds };
+            node.shared.record(event);
         }
 
-        stalled_since.map(|_| self.stall_obstacle(node))
+        is_stalled.then(|| self.stall_obstacle(node))
     }
 
     /// Returns what a stalled disk means for a leader.

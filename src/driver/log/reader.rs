@@ -46,8 +46,8 @@ struct PendingRead<'a> {
 impl Drop for PendingRead<'_> {
     fn drop(&mut self) {
         let mut pending = lock(&self.reader.pending);
-        if let Some(at) = pending.iter().position(|began| *began == self.began) {
-            pending.swap_remove(at);
+        if let Some(offset) = pending.iter().position(|began| *began == self.began) {
+            pending.swap_remove(offset);
         }
     }
 }

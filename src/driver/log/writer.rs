@@ -21,12 +21,12 @@ pub(crate) struct LogWriter {
     write: Write,
     /// `true` if the store had little space after the last write.
     is_full: bool,
-    /// W6: the store gets no further write.
+    /// After a failed write, the store must get no further one (W6 in `src/core/engine`).
     has_failed: bool,
     /// The time at which the store last checked whether it has space again.
     space_checked_at: Option<Instant>,
-    /// The beginning of the current write, and the time that a slow disk may need for its size.
-    current: Option<(Instant, Duration)>,
+    /// The timing of the current write.
+    current: Option<DiskOperation>,
     /// Whether the current write includes an fsync.
     is_synced: bool,
     /// The duration of the last write with an fsync, beyond the time for its size.
@@ -45,6 +45,26 @@ pub(super) struct RunningMaintenance(pub(super) Arc<dyn Maintain>);
 impl Drop for RunningMaintenance {
     fn drop(&mut self) {
         self.0.stop();
+    }
+}
+
+/// The timing of a pending write or read.
+#[derive(Clone, Copy)]
+pub(super) struct DiskOperation {
+    pub(super) began: Instant,
+    /// The time that a slow disk may need for the size of the operation.
+    transfer_time: Duration,
+}
+
+impl DiskOperation {
+    /// Creates an operation that gets no additional time for its size.
+    fn new(began: Instant) -> Self {
+        Self { began, transfer_time: Duration::ZERO }
+    }
+
+    /// Returns how long the operation has taken so far, beyond the time for its size.
+    pub(super) fn delay(self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.began).saturating_sub(self.transfer_time)
     }
 }
 
@@ -88,8 +108,9 @@ impl LogWriter {
     /// Starts to write a job of the core. The writer must be idle.
     pub(crate) fn write(&mut self, mut job: WriteJob, now: Instant) {
         let bytes: usize = job.batch.entries.iter().map(|entry| entry.data.len()).sum();
-        let allowed = Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND);
-        self.current = Some((now, allowed));
+        let transfer_time = Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND);
+        self.current = Some(DiskOperation { began: now, transfer_time });
+
         let batch = std::mem::take(&mut job.batch);
         self.start(Write::Job(job), batch);
     }
@@ -99,16 +120,19 @@ impl LogWriter {
         self.start(Write::Initialization, batch);
     }
 
-    /// Lets a full store check regularly whether it has space again, and an idle one finish the
-    /// work that it does during writes.
+    /// Starts an empty write if the idle store needs one: a full store then checks whether it has
+    /// space again, and any store finishes the maintenance that it only does during writes.
     pub(crate) fn check_space(&mut self, now: Instant) {
-        let is_due = self
+        if !self.is_idle() {
+            return;
+        }
+
+        let is_check_due = self
             .space_checked_at
-            .is_none_or(|at| now.saturating_duration_since(at) >= SPACE_CHECK_INTERVAL);
-        let has_work = || self.maintenance.as_ref().is_some_and(|running| running.0.needs_write());
-        if self.is_idle() && (self.is_full && is_due || has_work()) {
+            .is_none_or(|checked| now.saturating_duration_since(checked) >= SPACE_CHECK_INTERVAL);
+        if (self.is_full && is_check_due) || self.maintenance_needs_write() {
             self.space_checked_at = Some(now);
-            self.current = Some((now, Duration::ZERO));
+            self.current = Some(DiskOperation::new(now));
             self.start(Write::SpaceCheck, WriteBatch::default());
         }
     }
@@ -137,31 +161,41 @@ impl LogWriter {
                 return Poll::Pending;
             }
         };
+
         self.is_full = log.is_full();
-        self.has_failed |= result.is_err();
         self.state = StoreState::Idle(log);
-        Poll::Ready(result.map(|()| std::mem::replace(&mut self.write, Write::Initialization)))
+        if let Err(error) = result {
+            self.has_failed = true;
+            return Poll::Ready(Err(error));
+        }
+
+        let write = std::mem::replace(&mut self.write, Write::Initialization);
+        Poll::Ready(Ok(write))
     }
 
-    /// Returns the beginning of the current write of a job.
+    /// Returns the beginning of the current write, if it is a job of the core.
     pub(crate) fn write_began(&self) -> Option<Instant> {
-        self.current.filter(|_| matches!(self.write, Write::Job(_))).map(|(began, _)| began)
+        match self.write {
+            Write::Job(_) => self.current.map(|write| write.began),
+            Write::Initialization | Write::SpaceCheck => None,
+        }
     }
 
     /// Measures the write that has just finished. Returns `None` if it had no fsync.
     pub(super) fn take_sync_time(&mut self, now: Instant) -> Option<Duration> {
-        let (began, allowed) = self.current.take().filter(|_| self.is_synced)?;
-        self.last_sync = now.saturating_duration_since(began).saturating_sub(allowed);
+        let write = self.current.take()?;
+        if !self.is_synced {
+            return None;
+        }
+
+        self.last_sync = write.delay(now);
         Some(self.last_sync)
     }
 
-    /// Returns the beginning of the slowest pending write or read, and its delay so far.
-    pub(super) fn slowest_operation(&self, now: Instant) -> Option<(Instant, Duration)> {
-        let read = self.reader.oldest_read().map(|began| (began, Duration::ZERO));
-        let delays = self.current.into_iter().chain(read).map(|(began, allowed)| {
-            (began, now.saturating_duration_since(began).saturating_sub(allowed))
-        });
-        delays.max_by_key(|(_, delay)| *delay)
+    /// Returns the pending write or read with the longest delay.
+    pub(super) fn slowest_operation(&self, now: Instant) -> Option<DiskOperation> {
+        let read = self.reader.oldest_read().map(DiskOperation::new);
+        [self.current, read].into_iter().flatten().max_by_key(|operation| operation.delay(now))
     }
 
     pub(super) fn oldest_read(&self) -> Option<Instant> {
@@ -169,7 +203,7 @@ impl LogWriter {
     }
 
     pub(crate) fn disk_state(&self, now: Instant) -> DiskState {
-        let pending = self.slowest_operation(now).map(|(_, delay)| delay);
+        let pending = self.slowest_operation(now).map(|operation| operation.delay(now));
         DiskState { last_sync: self.last_sync, pending, is_writing: !self.is_idle() }
     }
 
@@ -185,8 +219,15 @@ impl LogWriter {
         Arc::clone(&self.reader) as _
     }
 
+    fn maintenance_needs_write(&self) -> bool {
+        self.maintenance.as_ref().is_some_and(|running| running.0.needs_write())
+    }
+
     fn start(&mut self, write: Write, batch: WriteBatch) {
-        (self.write, self.is_synced) = (write, batch.sync);
+        self.write = write;
+        self.is_synced = batch.sync;
+
+        // The future owns the store during the write, and returns it with the result.
         let StoreState::Idle(mut log) = std::mem::replace(&mut self.state, StoreState::Taken)
         else {
             unreachable!("a write starts only while the writer is idle");
@@ -200,7 +241,7 @@ impl LogWriter {
 
 /// The time between two checks whether a full store has space again.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The rate of a slow disk. The first write to a new segment also fills it with zeros.
+/// The throughput of a slow disk. The first write to a new segment also fills it with zeros.
 const MIN_BYTES_PER_SECOND: f64 = 16e6;
 
 #[cfg(test)]
