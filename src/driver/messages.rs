@@ -102,7 +102,7 @@ pub(crate) enum Call {
 #[derive(Debug)]
 pub(crate) enum PeerTestState {
     Done(Result<(), String>),
-    /// It has confirmed no request.
+    /// The other server has confirmed no request.
     Ignored,
     Running,
 }
@@ -176,19 +176,19 @@ impl Call {
             Self::Progress(responder) => responder.fail(NoLeader::default()),
             Self::Propose(_, caller) => caller.respond(Err(reason.into())),
             Self::ProposeMany(batch) => {
-                batch
-                    .into_iter()
-                    .for_each(|(_, caller)| caller.respond(Err(reason.clone().into())));
+                for (_, caller) in batch {
+                    caller.respond(Err(reason.clone().into()));
+                }
             }
-            // Its caller watches the status.
+            // The caller watches the status.
             Self::Query(_) => {}
-            // Their callers have timeouts.
+            // The callers have timeouts.
             Self::Probe(..) | Self::Survey(..) => {}
             Self::Read(responder) => responder.fail(reason),
-            // Its caller waits until the stores are released.
+            // The caller waits until the stores are released.
             Self::Shutdown | Self::Wake => {}
             Self::Snapshot(responder) => responder.fail(reason),
-            // Its caller notices that the responder is dropped.
+            // The caller notices that the responder is dropped.
             Self::AppendAfter { .. } | Self::TestPeer(..) => {}
             Self::Transfer { responder, .. } => responder.fail(reason),
         }
@@ -207,7 +207,7 @@ pub(crate) struct ProposeCaller {
     /// entry is committed.
     pub(crate) may_take_long: bool,
     /// The command belongs to the same atomic batch as the one before it. Both must be in the same
-    /// proposal. Otherwise, this one could be applied without the other.
+    /// proposal. Otherwise, one could be applied without the other.
     pub(crate) continues_atomic_batch: bool,
     /// The leader has returned the index of the entry, which may differ from the position.
     pub(crate) has_entry_index: bool,
@@ -256,22 +256,26 @@ impl Budget {
         Arc::new(Self { used: AtomicUsize::new(0), max: self.max, common: Some(Arc::clone(self)) })
     }
 
-    /// Reserves `bytes`. The error is the limit. If nothing else is reserved, a share of any size
-    /// fits.
+    /// Reserves `bytes`, or returns the limit if they do not fit. If nothing else is reserved, a
+    /// share of any size fits.
     pub(crate) fn take(self: &Arc<Self>, bytes: usize) -> Result<Permit, usize> {
-        let before = self.used.fetch_add(bytes, Ordering::Relaxed);
+        // Count the bytes first. If they do not fit, dropping the permit releases them again.
+        let used_before = self.used.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { budget: Arc::clone(self), bytes };
-        let (mut total, mut is_fair) = (before, true);
+
+        // A group of a host may use only as much as it leaves free for the other groups.
+        let mut total_before = used_before;
         if let Some(common) = &self.common {
-            total = common.used.fetch_add(bytes, Ordering::Relaxed);
-            let free = self.max.saturating_sub(total + bytes);
-            is_fair = before == 0 || before + bytes <= free;
+            total_before = common.used.fetch_add(bytes, Ordering::Relaxed);
+            let free = self.max.saturating_sub(total_before + bytes);
+            let is_fair = used_before == 0 || used_before + bytes <= free;
+            if !is_fair {
+                return Err(self.max);
+            }
         }
-        if is_fair && (total == 0 || total + bytes <= self.max) {
-            Ok(permit)
-        } else {
-            Err(self.max)
-        }
+
+        let fits = total_before == 0 || total_before + bytes <= self.max;
+        if fits { Ok(permit) } else { Err(self.max) }
     }
 
     pub(crate) fn is_used(&self) -> bool {
@@ -289,7 +293,10 @@ impl Permit {
     /// Takes over the shares of other permits of the same budget, so that one operation releases
     /// all of them.
     pub(super) fn merge<'a>(&mut self, others: impl Iterator<Item = &'a mut Self>) {
-        self.bytes += others.map(|other| std::mem::take(&mut other.bytes)).sum::<usize>();
+        for other in others {
+            self.bytes += other.bytes;
+            other.bytes = 0;
+        }
     }
 }
 
@@ -406,12 +413,13 @@ pub(super) enum Next {
     Change(ChangeRequest),
     /// Sends a result now.
     Complete(Completion),
-    /// Sends a result once a read round has confirmed that this server leads. It has a deadline.
+    /// Sends a result once a read round has confirmed that this server leads, or fails at the
+    /// deadline.
     Confirm(Completion, Instant),
     /// Transfers the leadership before a change after which this leader is no voter.
     Leave(ChangeRequest, Box<Membership>),
     Nothing,
-    /// Proposes such a change without a transfer.
+    /// Proposes a change after which this leader is no voter, without a leadership transfer.
     Propose(ChangeRequest),
 }
 
@@ -498,7 +506,9 @@ impl Bundle {
     }
 
     pub(super) fn fail(self, error: &ProposeError) {
-        self.callers.into_iter().for_each(|caller| caller.respond(Err(error.clone())));
+        for caller in self.callers {
+            caller.respond(Err(error.clone()));
+        }
     }
 }
 
@@ -622,7 +632,7 @@ pub(super) enum JobDone {
 /// The reason why older snapshots stay.
 #[derive(Debug)]
 pub(super) enum PruneError {
-    /// The newest one is corrupt.
+    /// The newest snapshot is corrupt.
     Corrupt(StorageError),
     Failed,
 }

@@ -46,13 +46,13 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// Takes `bytes` if they fit.
+    /// Takes `bytes` if they fit. Returns `false` if these or earlier bytes were refused.
     pub(super) fn take(&mut self, bytes: u64) -> bool {
-        match self.bytes.checked_sub(bytes).filter(|_| self.burst_bytes > 0) {
-            Some(rest) => {
-                (self.bytes, self.burst_bytes) = (rest, self.burst_bytes.saturating_sub(bytes))
-            }
-            None => self.refused = Some(bytes),
+        if bytes <= self.bytes && self.burst_bytes > 0 {
+            self.bytes -= bytes;
+            self.burst_bytes = self.burst_bytes.saturating_sub(bytes);
+        } else {
+            self.refused = Some(bytes);
         }
         self.refused.is_none()
     }

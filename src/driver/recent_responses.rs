@@ -35,19 +35,20 @@ impl RecentResponses {
     ) {
         self.bytes += response.len();
         self.responses.push_back((log_id, response));
+
         let max_responses = &limits.max_recent_responses;
         while (max_responses.is_exceeded(self.responses.len() as u64) || self.bytes > max_bytes)
-            && let Some((log_id, dropped)) = self.responses.pop_front()
+            && let Some((dropped_id, dropped)) = self.responses.pop_front()
         {
             self.bytes -= dropped.len();
-            self.complete_from = Some(log_id.index + 1);
+            self.complete_from = Some(dropped_id.index + 1);
         }
     }
 
     /// Adds the responses to later entries.
     pub(super) fn append(&mut self, later: Self, limits: &Limits, max_bytes: usize) {
         if later.complete_from.is_some() {
-            // The limits were reached within these responses.
+            // `later` has reached the limits and dropped its oldest responses, which leaves a gap.
             self.clear();
             self.complete_from = later.complete_from;
         }
@@ -63,21 +64,25 @@ impl RecentResponses {
 
     pub(super) fn clear(&mut self) {
         self.responses.clear();
-        (self.bytes, self.complete_from) = (0, None);
+        self.bytes = 0;
+        self.complete_from = None;
     }
 
-    /// Returns the result of the command at `log_id`, which was applied.
+    /// Returns the result of the command that was appended at `log_id`. The state machine must have
+    /// applied the log up to this index.
     pub(super) fn find(&self, log_id: LogId) -> Result<Applied, ProposeError> {
-        let found =
-            self.responses.binary_search_by_key(&log_id.index, |(position, _)| position.index);
-        let known = self.complete_from.is_some_and(|from| from <= log_id.index);
-        match found.ok().map(|at| &self.responses[at]) {
-            Some((position, response)) if *position == log_id => {
-                Ok(Applied { log_id, response: response.clone() })
-            }
-            Some(_) => Err(ProposeError::Superseded),
-            None if known => Err(ProposeError::Superseded),
-            None => Err(ProposeError::Unknown),
+        let search = self.responses.binary_search_by_key(&log_id.index, |(id, _)| id.index);
+        let Ok(offset) = search else {
+            // A missing response proves something only if no response from this index was dropped.
+            let is_complete = self.complete_from.is_some_and(|from| from <= log_id.index);
+            return Err(if is_complete { ProposeError::Superseded } else { ProposeError::Unknown });
+        };
+
+        let (applied_id, response) = &self.responses[offset];
+        if *applied_id != log_id {
+            // The leader of another term has used this index.
+            return Err(ProposeError::Superseded);
         }
+        Ok(Applied { log_id, response: response.clone() })
     }
 }

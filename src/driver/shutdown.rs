@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Instant;
 
 use futures::future::{join, select};
@@ -24,57 +24,91 @@ impl Driver {
         let reason = self.node.shutdown.reason.take().unwrap_or(StopReason::Shutdown);
         let reason = self.directory.check_shutdown(&self.node, reason).await;
         let start = self.node.env.runtime.now();
+
+        // On a clean shutdown, save the time that this leader has counted: without a successor, it
+        // continues from there after its restart. Then inform the other servers.
         if reason == StopReason::Shutdown {
-            // A leader without a successor continues with this entry after its restart.
             append_final_time(&mut self.node, &mut self.log_time);
             self.node.announce_shutdown().await;
         }
+
+        // After data loss, the last write forbids further starts. It comes first, because the
+        // application may end its process as soon as it sees the reason. For a slow disk, `finish`
+        // waits again below.
         if matches!(reason, StopReason::DataLoss(_)) {
-            // The application may end its process as soon as it sees the reason, so the write that
-            // forbids further starts comes first. `finish` waits longer for a slow disk.
             let timeout = self.node.env.config.election_timeout;
             let mut deadline = self.node.env.runtime.timer(start + timeout);
-            self.finish_writes(true, &mut deadline).await;
+            self.finish_writes(&reason, &mut deadline).await;
         }
+
+        self.stop_serving(&reason, start);
+
+        // Wait for the remaining work. There are no more ticks, so a separate timer fails the
+        // callers whose commands the state machine does not apply in time.
+        let expire_callers = self.expire_applying_callers();
+        let protect_data = Directory::protect_after_data_loss(&self.node, &reason);
+        select(pin!(self.finish(start, &reason, protect_data)), pin!(expire_callers)).await;
+    }
+
+    /// Records why the node stops, fails the pending calls, and rejects new calls and messages.
+    fn stop_serving(&mut self, reason: &StopReason, now: Instant) {
         self.node.shared.record(EventKind::Stopped(reason.clone()));
         self.node.shared.set_stop_reason(reason.clone());
+
         // Pending writes can take a while to finish, but this server no longer leads.
         self.node.shared.status.publish(|state, status| {
-            (state.leader, state.can_serve, state.is_asleep) = (None, false, false);
-            (status.role, status.no_leader_since) = (RaftRole::Follower, Some(start));
+            state.leader = None;
+            state.can_serve = false;
+            state.is_asleep = false;
+            status.role = RaftRole::Follower;
+            status.no_leader_since = Some(now);
             status.silent.clear();
             true
         });
-        self.fail_all(&reason);
+
+        self.fail_all(reason);
         self.node.shared.inbound.close();
-        let has_failed = reason != StopReason::Shutdown;
-        if has_failed {
-            // Callers need not wait for a state machine that may hang.
+        if *reason != StopReason::Shutdown {
+            // After a failure, callers need not wait for a state machine that may hang.
             self.node.shared.applying_callers.fail_all();
         }
-        let (runtime, shared) = (Arc::clone(&self.node.env.runtime), Arc::clone(&self.node.shared));
-        let tick = self.node.env.config.tick;
-        let expire = async move {
-            loop {
-                runtime.timer(runtime.now() + tick).await;
-                shared.applying_callers.expire(runtime.now(), false);
-            }
-        };
-        let keep = Directory::protect_after_data_loss(&self.node, &reason);
-        select(pin!(self.finish(start, has_failed, keep)), pin!(expire)).await;
     }
 
-    /// Waits for the tasks of the node and for `keep`, at most for one request timeout from `start`
-    /// on.
-    async fn finish(&mut self, start: Instant, has_failed: bool, keep: BoxFuture<'static>) {
+    /// Returns an endless future that fails the callers of the state machine at their deadlines.
+    fn expire_applying_callers(&self) -> impl Future<Output = ()> + use<> {
+        let runtime = Arc::clone(&self.node.env.runtime);
+        let shared = Arc::clone(&self.node.shared);
+        let tick = self.node.env.config.tick;
+        async move {
+            loop {
+                runtime.timer(runtime.now() + tick).await;
+                shared.applying_callers.expire(runtime.now());
+            }
+        }
+    }
+
+    /// Waits for the tasks of the node and for `protect_data`, at most for one request timeout from
+    /// `start` on.
+    async fn finish(
+        &mut self,
+        start: Instant,
+        reason: &StopReason,
+        protect_data: BoxFuture<'static>,
+    ) {
         let timeout = self.node.env.config.request_timeout;
-        // Leaves time for the last write if the transport hangs. Its tasks may then still run.
+
+        // The transport gets only half of the time, which leaves time for the last write if it
+        // hangs. Its tasks may then still run.
         let mut deadline = self.node.env.runtime.timer(start + timeout / 2);
         let detach = self.node.network.transport().detach(self.node.env.group);
-        select(join(detach, keep), &mut deadline).await;
+        select(join(detach, protect_data), &mut deadline).await;
+
+        // Complete the log.
         deadline.as_mut().reset(start + timeout);
         self.log.stop_maintenance();
-        self.finish_writes(has_failed, &mut deadline).await;
+        self.finish_writes(reason, &mut deadline).await;
+
+        // Stop the other tasks that use the stores.
         self.snapshots.cancel_transfers();
         self.machine.queue.stop();
         finish_jobs(&self.node.shared, &mut deadline).await;
@@ -85,26 +119,40 @@ impl Driver {
 
     /// Writes everything that is pending. After a failure, only waits for the current write, which
     /// uses the store.
-    async fn finish_writes(&mut self, has_failed: bool, deadline: &mut ShutdownDeadline) {
-        // Only the last write prevents that a server with data loss takes part again.
-        let has_loss = matches!(self.node.core.stop_reason(), Some(StopReason::DataLoss(_)));
-        let has_failed = has_failed && !has_loss || self.log.has_failed();
-        if !has_failed {
+    async fn finish_writes(&mut self, reason: &StopReason, deadline: &mut ShutdownDeadline) {
+        // Data loss is an exception: only the last write keeps this server from taking part again.
+        let has_lost_data = matches!(self.node.core.stop_reason(), Some(StopReason::DataLoss(_)));
+        let is_clean = *reason == StopReason::Shutdown;
+        let may_write = (is_clean || has_lost_data) && !self.log.has_failed();
+        if may_write {
             self.node.core.flush();
         }
+
         loop {
-            let written = poll_fn(|cx| match self.log.is_idle() {
-                true => Poll::Ready(true),
-                false if deadline.as_mut().poll(cx).is_ready() => Poll::Ready(false),
-                false => self.log.poll(cx).map(|written| written.is_ok()),
-            });
-            if !written.await || has_failed {
+            let has_succeeded = poll_fn(|cx| self.poll_current_write(cx, deadline)).await;
+            if !has_succeeded || !may_write {
                 return;
             }
+
             self.write_log();
             if self.log.is_idle() {
                 return;
             }
         }
+    }
+
+    /// Waits for the current write, if any. Returns `false` if it fails or misses the deadline.
+    fn poll_current_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        deadline: &mut ShutdownDeadline,
+    ) -> Poll<bool> {
+        if self.log.is_idle() {
+            return Poll::Ready(true);
+        }
+        if deadline.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(false);
+        }
+        self.log.poll(cx).map(|result| result.is_ok())
     }
 }

@@ -20,9 +20,10 @@ impl<T> AppendedCallers<T> {
 
     /// Adds a caller for the entry at `log_id`.
     pub(crate) fn register(&mut self, log_id: LogId, caller: T) {
+        // Keep `pending` sorted, also if a later leader reuses an index.
         if self.pending.back().is_some_and(|(last, _)| last.index >= log_id.index) {
-            let at = self.pending.partition_point(|(position, _)| position.index < log_id.index);
-            self.displaced.extend(self.pending.drain(at..));
+            let kept = self.pending.partition_point(|(position, _)| position.index < log_id.index);
+            self.displaced.extend(self.pending.drain(kept..));
         }
         self.pending.push_back((log_id, caller));
     }
@@ -41,13 +42,16 @@ impl<T> AppendedCallers<T> {
     /// Removes and returns all callers for which `filter` returns `true`. Deadlines need not have
     /// the same order as entries, so this checks all callers.
     pub(crate) fn take_if(&mut self, filter: impl Fn(LogId, &T) -> bool) -> Vec<T> {
-        if !self.pending.iter().chain(&self.displaced).any(|(at, caller)| filter(*at, caller)) {
+        let is_match = |(log_id, caller): &(LogId, T)| filter(*log_id, caller);
+        if !self.pending.iter().chain(&self.displaced).any(is_match) {
             return Vec::new();
         }
-        let (taken, remaining): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.pending).into_iter().partition(|(at, one)| filter(*at, one));
+
+        let pending = std::mem::take(&mut self.pending);
+        let (taken, remaining): (Vec<_>, Vec<_>) = pending.into_iter().partition(is_match);
         self.pending = remaining.into();
-        let displaced = self.displaced.extract_if(.., |(at, caller)| filter(*at, caller));
+
+        let displaced = self.displaced.extract_if(.., |entry| is_match(entry));
         taken.into_iter().chain(displaced).map(|(_, caller)| caller).collect()
     }
 

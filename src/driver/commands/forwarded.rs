@@ -54,6 +54,7 @@ impl ForwardedCommands {
         if !queue.requests.is_empty() && queue.bytes + bytes > max_bytes {
             return Err(request);
         }
+
         queue.bytes += bytes;
         queue.requests.push_back(request);
         Ok(())
@@ -69,9 +70,13 @@ impl ForwardedCommands {
         if let Some(me) = me {
             self.queues.entry(me).or_default();
         }
+
+        // Select the server that has added the fewest bytes to the log.
         let queues = self.queues.iter_mut();
         let pending = queues.filter(|(id, queue)| !queue.requests.is_empty() || Some(**id) == me);
         let (next, queue) = pending.min_by_key(|(_, queue)| queue.position.max(self.position))?;
+
+        // A server that was idle must not have saved up its share.
         queue.position = queue.position.max(self.position);
         self.position = queue.position;
         Some(*next)
@@ -104,9 +109,9 @@ impl ForwardedCommands {
 
     /// Removes all requests.
     pub(crate) fn clear(&mut self) -> Vec<RequestId> {
-        let all = self.remove_if(|_| true);
+        let removed = self.remove_if(|_| true);
         self.queues.clear();
-        all
+        removed
     }
 
     fn remove_if(&mut self, is_removed: impl Fn(&ForwardedRequest) -> bool) -> Vec<RequestId> {

@@ -7,7 +7,7 @@
 /// may run the driver directly after the first of them: tokio, for instance, next runs the task
 /// that was woken last. Without a pause, the first request gets its own log write. The others miss
 /// this write, and requests never share a write again. With 64 durable clients on tokio, the pause
-/// doubles the rate.
+/// doubles the throughput.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCommit {
     /// The number of callers that received a response since requests were last taken.
@@ -21,7 +21,9 @@ pub(crate) struct GroupCommit {
 impl GroupCommit {
     pub(crate) fn responses_sent(&mut self, count: usize) {
         self.responses += count;
-        self.has_paused &= count == 0;
+        if count > 0 {
+            self.has_paused = false;
+        }
     }
 
     /// Records that the callers have run since they received their responses.
@@ -41,9 +43,15 @@ impl GroupCommit {
     /// than at the last decision. So a single client never waits, and callers that send no further
     /// request cause only one pause.
     pub(crate) fn should_wait(&mut self, pending: usize) -> bool {
-        let wait = pending > self.pending && pending < self.responses;
-        *self = if wait { Self { pending, ..*self } } else { Self::default() };
-        wait
+        let is_growing = pending > self.pending;
+        let expects_more = pending < self.responses;
+        if is_growing && expects_more {
+            self.pending = pending;
+            return true;
+        }
+
+        *self = Self::default();
+        false
     }
 }
 

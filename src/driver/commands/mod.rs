@@ -25,7 +25,7 @@ use crate::error::{NoLeader, Removed};
 use crate::results::operations::ProposeError;
 use crate::results::wire::storage_full;
 use crate::storage::EntryKind;
-use crate::transport::{Rejection, Reply, RequestBody, RequestId};
+use crate::transport::{Peer, Rejection, Reply, RequestBody, RequestId};
 
 pub(super) struct Commands {
     pub(super) own: OwnCommands,
@@ -79,138 +79,218 @@ impl Commands {
             if reached_limit(node).is_some() {
                 return None;
             }
-            let me = self.own.has_queued().then_some(node.env.id);
-            let next = self.forwarded.next_server(me)?;
-            if let Some(bytes) = self.forwarded.peek(next).map(disk_bytes_of)
-                && !self.note_space(node, allowance.take(bytes))
-            {
+
+            // All servers with queued commands get the same share of the log, including this one.
+            let this_server = self.own.has_queued().then_some(node.env.id);
+            let server = self.forwarded.next_server(this_server)?;
+            let Some(forwarded) = self.forwarded.peek(server) else {
+                return self.next_own_proposal(node, allowance);
+            };
+
+            // Commands stay in their queue until the disk has space for them.
+            let has_space = allowance.take(disk_bytes_of(forwarded));
+            self.note_space(node, has_space);
+            if !has_space {
                 return None;
             }
-            let Some(ForwardedRequest { id, kind, commands, .. }) = self.forwarded.take(next)
-            else {
-                let max_bytes = allowance.bytes.min(allowance.burst_bytes);
-                let bundle = self.own.next_bundle(&node.env.config, max_bytes)?;
-                if !self.note_space(node, allowance.take(disk_bytes_of(&bundle.commands))) {
-                    self.own.put_back(bundle);
-                    return None;
-                }
-                let (kind, timeout) = (bundle.kind(), node.env.config.request_timeout);
-                node.metrics.queue_time.record(bundle.waited(node.now, timeout));
-                let from = Proposer::Callers(bundle.callers);
-                return Some(Proposal { kind, commands: bundle.commands, from });
-            };
+
+            let ForwardedRequest { id, kind, commands, .. } = self.forwarded.take(server)?;
             match node.shared.refusal(id.origin) {
-                // The server would not receive the entries.
-                Some(refusal) => node.respond_to(id, Err(refusal)),
+                // The cluster has removed the server, so it would not receive the entries.
+                Some(rejection) => node.respond_to(id, Err(rejection)),
                 None => return Some(Proposal { kind, commands, from: Proposer::Server(id) }),
             }
         }
         None
     }
 
-    /// Appends commands to the log after the internal entry `first`, if this server leads.
+    /// Returns the next commands of callers in this process, if the disk has space for them.
+    fn next_own_proposal(
+        &mut self,
+        node: &mut NodeContext,
+        allowance: &mut Allowance,
+    ) -> Option<Proposal> {
+        let max_bytes = allowance.bytes.min(allowance.burst_bytes);
+        let bundle = self.own.next_bundle(&node.env.config, max_bytes)?;
+
+        let has_space = allowance.take(disk_bytes_of(&bundle.commands));
+        self.note_space(node, has_space);
+        if !has_space {
+            self.own.put_back(bundle);
+            return None;
+        }
+
+        let queue_time = bundle.waited(node.now, node.env.config.request_timeout);
+        node.metrics.queue_time.record(queue_time);
+        Some(Proposal {
+            kind: bundle.kind(),
+            commands: bundle.commands,
+            from: Proposer::Callers(bundle.callers),
+        })
+    }
+
+    /// Appends commands to the log after the internal `time_entry`. Rejects them if this server
+    /// does not lead.
     pub(super) fn propose(
         &mut self,
         node: &mut NodeContext,
-        first: Option<Bytes>,
+        time_entry: Option<Bytes>,
         proposal: Proposal,
     ) {
         let Proposal { kind, commands, from } = proposal;
-        let server = if let Proposer::Server(id) = &from { id.origin } else { node.env.id };
+
+        // Count the commands against their server's share of the log.
+        let server = match &from {
+            Proposer::Callers(_) => node.env.id,
+            Proposer::Server(id) => id.origin,
+        };
         self.forwarded.proposed(server, &commands);
-        match (from, node.core.handle_commands(first, kind, commands)) {
-            (Proposer::Callers(callers), Some(runs)) => {
-                self.own.appended(&runs, callers, node.core.applied().index);
-            }
-            (Proposer::Callers(callers), None) => {
-                callers.into_iter().for_each(|one| one.respond(Err(NoLeader::default().into())));
-            }
-            (Proposer::Server(id), runs) => {
-                // The caller waits until its server can apply the commands.
+
+        let positions = node.core.handle_commands(time_entry, kind, commands);
+        match from {
+            // Local callers wait until the state machine has applied these positions.
+            Proposer::Callers(callers) => match positions {
+                Some(runs) => self.own.appended(&runs, callers, node.core.applied().index),
+                None => {
+                    for caller in callers {
+                        caller.respond(Err(NoLeader::default().into()));
+                    }
+                }
+            },
+            // Another server only receives the positions. Its callers wait until it has applied
+            // them itself, so do not delay the announcement of their commit.
+            Proposer::Server(id) => {
                 node.core.note_awaited_commit();
-                let reply = runs.map(|runs| Reply::appended(runs, node.core.positions()));
-                node.respond_to(id, reply.ok_or(Rejection::NotLeader));
+                let result = match positions {
+                    Some(runs) => Ok(Reply::appended(runs, node.core.positions())),
+                    None => Err(Rejection::NotLeader),
+                };
+                node.respond_to(id, result);
             }
         }
     }
 
     /// Forwards the commands of callers in this process to the leader, and rejects those of other
-    /// servers. Commands wait while this server `is_full`.
-    pub(super) fn forward(&mut self, node: &mut NodeContext, is_full: bool) {
+    /// servers.
+    pub(super) fn forward(&mut self, node: &mut NodeContext, is_disk_full: bool) {
         for id in self.forwarded.clear() {
             node.respond_to(id, Err(Rejection::NotLeader));
         }
-        let is_needed = self.own.has_queued() && !node.core.is_leader();
-        let has_space = self.note_space(node, !(is_needed && is_full));
-        if !is_needed || !has_space || node.core.is_installing() || node.requests.is_paused() {
+
+        if !self.own.has_queued() || node.core.is_leader() {
+            self.lacks_space_since = None;
             return;
         }
-        let Some(leader) = node.network.leader(&node.core) else { return };
-        while node.requests.may_forward(node.now)
-            && let Some(bundle) = self.own.next_bundle(&node.env.config, u64::MAX)
-        {
-            let waited = bundle.waited(node.now, node.env.config.request_timeout);
-            let Some(permit) = node.requests.reserve(memory_of(&bundle.commands)) else {
-                node.env.config.limits.max_forwarded_bytes.count_if(true);
-                // The next response of the leader frees capacity.
-                return self.own.put_back(bundle);
-            };
-            let commands = bundle.commands.clone();
-            let body = RequestBody::Propose { kind: bundle.kind(), commands };
-            let deadline = bundle.deadline().unwrap_or(node.now);
-            let kind = RequestKind::Propose { bundle, _permit: permit };
-            if let Err(RequestKind::Propose { bundle, .. }) =
-                node.send_request(&leader, body, kind, deadline)
-            {
-                // The request was not sent, so the commands can be forwarded later.
-                return self.own.put_back(bundle);
-            }
-            node.metrics.queue_time.record(waited);
+
+        // Commands wait while this server could not apply them, or must not contact the leader.
+        self.note_space(node, !is_disk_full);
+        if is_disk_full || node.core.is_installing() || node.requests.is_paused() {
+            return;
+        }
+
+        if let Some(leader) = node.network.leader(&node.core) {
+            self.send_queued(node, &leader);
         }
     }
 
-    /// Handles the response to forwarded commands. Those that had no effect can be forwarded again
-    /// until their deadline. Returns an error if the cluster has removed this server.
+    /// Sends queued commands to the leader, until the queue is empty or a limit is reached.
+    fn send_queued(&mut self, node: &mut NodeContext, leader: &Peer) {
+        while node.requests.may_forward(node.now) {
+            let Some(bundle) = self.own.next_bundle(&node.env.config, u64::MAX) else { return };
+            let queue_time = bundle.waited(node.now, node.env.config.request_timeout);
+
+            // Limit the bytes in flight. The next response of the leader frees capacity.
+            let Some(permit) = node.requests.reserve(memory_of(&bundle.commands)) else {
+                node.env.config.limits.max_forwarded_bytes.count_if(true);
+                self.own.put_back(bundle);
+                return;
+            };
+
+            // The pending request keeps the commands, for a retry after a rejection.
+            let commands = bundle.commands.clone();
+            let body = RequestBody::Propose { kind: bundle.kind(), commands };
+            let deadline = bundle.deadline().unwrap_or(node.now);
+            let pending = RequestKind::Propose { bundle, _permit: permit };
+            let result = node.send_request(leader, body, pending, deadline);
+            if let Err(RequestKind::Propose { bundle, .. }) = result {
+                // The request was not sent, so the commands can be forwarded later.
+                self.own.put_back(bundle);
+                return;
+            }
+
+            node.metrics.queue_time.record(queue_time);
+        }
+    }
+
+    /// Handles the leader's response to forwarded commands. Returns an error if the cluster has
+    /// removed this server.
     pub(super) fn handle_response(
         &mut self,
         node: &mut NodeContext,
-        number: u64,
+        request_number: u64,
         mut bundle: Bundle,
         result: Result<Reply, Rejection>,
     ) -> Result<(), Removed> {
         let positions = node.core.positions();
         match result {
+            // The index of an entry is the position of its command only until batches are active.
+            // This server may not know of their activation yet, so `start_applying` checks again.
             Ok(Reply::Appended { first }) if !positions.may_be_batch(EntryIndex(first.index)) => {
-                // This server may not know yet that the index is no position.
-                bundle.callers.iter_mut().for_each(|caller| caller.has_entry_index = true);
+                for caller in &mut bundle.callers {
+                    caller.has_entry_index = true;
+                }
                 let count = u32::try_from(bundle.callers.len()).unwrap_or(u32::MAX);
-                self.handle_appended(node, number, &[Run { first, count }], bundle);
+                self.handle_appended(node, request_number, &[Run { first, count }], bundle);
             }
-            Ok(Reply::Scattered { runs }) => self.handle_appended(node, number, &runs, bundle),
-            Ok(_) | Err(Rejection::Unknown) => bundle.fail(&ProposeError::Unknown),
-            Err(Rejection::Removed(removed)) => {
+            Ok(Reply::Scattered { runs }) => {
+                self.handle_appended(node, request_number, &runs, bundle)
+            }
+            // Without their positions, this server cannot learn the outcome of the commands.
+            Ok(_) => bundle.fail(&ProposeError::Unknown),
+            Err(rejection) => self.handle_rejection(node, request_number, bundle, rejection)?,
+        }
+        Ok(())
+    }
+
+    /// Fails forwarded commands that the leader has rejected, or queues them again if a retry is
+    /// safe and can succeed. Returns an error if the cluster has removed this server.
+    fn handle_rejection(
+        &mut self,
+        node: &mut NodeContext,
+        request_number: u64,
+        bundle: Bundle,
+        rejection: Rejection,
+    ) -> Result<(), Removed> {
+        match rejection {
+            // The commands may be in the log, so a retry could apply them twice.
+            Rejection::Unknown => bundle.fail(&ProposeError::Unknown),
+            // The event loop rejects the whole queue when it receives this error.
+            Rejection::Removed(removed) => {
                 self.own.put_back(bundle);
                 return Err(removed);
             }
-            Err(Rejection::TooLarge { max_bytes }) => {
+            // Fail the commands that exceed the leader's limit, and retry the others.
+            Rejection::TooLarge { max_bytes } => {
                 self.own.put_back_unless(bundle, |command, _| {
                     let bytes = command.len();
                     (bytes > max_bytes).then_some(ProposeError::TooLarge { bytes, max_bytes })
                 });
             }
-            // Callers that have little time left are rejected.
-            Err(Rejection::Expired { limit }) => {
+            // The commands have waited too long at an overloaded leader. Retry only for the callers
+            // that have more than half of the request timeout left.
+            Rejection::Expired { limit } => {
                 let min_deadline = node.now + node.env.config.request_timeout / 2;
                 self.own.put_back_unless(bundle, |_, caller| {
                     let is_late = caller.deadline.is_some_and(|deadline| deadline <= min_deadline);
                     is_late.then_some(ProposeError::Overloaded { limit })
                 });
             }
-            Err(rejection) => match ProposeError::from_rejection(&rejection) {
+            _ => match ProposeError::from_rejection(&rejection) {
                 Some(error) => bundle.fail(&error),
+                // The cause is temporary, such as a leader change. Retry with a backoff.
                 None => {
                     let tick = node.env.config.tick;
-                    node.requests.backoff.rejected(number, &rejection, node.now, tick);
+                    node.requests.backoff.rejected(request_number, &rejection, node.now, tick);
                     self.own.put_back(bundle);
                 }
             },
@@ -218,17 +298,20 @@ impl Commands {
         Ok(())
     }
 
+    /// Registers the callers of forwarded commands at the positions that the leader has returned.
     fn handle_appended(
         &mut self,
         node: &mut NodeContext,
-        number: u64,
+        request_number: u64,
         runs: &[Run],
         bundle: Bundle,
     ) {
-        if runs.iter().map(|run| u64::from(run.count)).sum::<u64>() != bundle.callers.len() as u64 {
+        let position_count: u64 = runs.iter().map(|run| u64::from(run.count)).sum();
+        if position_count != bundle.callers.len() as u64 {
             return bundle.fail(&ProposeError::Unknown);
         }
-        node.requests.backoff.accepted(number);
+
+        node.requests.backoff.accepted(request_number);
         self.own.appended(runs, bundle.callers, node.core.applied().index);
     }
 
@@ -242,11 +325,13 @@ impl Commands {
         deadline: Instant,
     ) {
         self.last_forwarded = Some(node.now);
+
         let max_bytes = node.env.config.max_command_bytes;
         if commands.iter().any(|command| command.len() > max_bytes) {
             return node.respond_to(id, Err(Rejection::TooLarge { max_bytes }));
         }
-        // The rest of the time is for the response, and for applying the commands.
+
+        // Leave a quarter of the time for the response, and for applying the commands.
         let expires_at = deadline - deadline.saturating_duration_since(node.now) / 4;
         let request = ForwardedRequest { id, kind, commands, expires_at };
         let limit = node.env.config.limits.max_forwarded_bytes.max();
@@ -255,45 +340,73 @@ impl Commands {
         }
     }
 
-    /// Fails the commands whose deadline has passed. Unless space `may_recover` by itself,
-    /// also fails those that have waited for it.
+    /// Fails the commands whose deadline has passed, with an error that names what delayed them.
     pub(super) fn expire(
         &mut self,
         node: &mut NodeContext,
-        may_recover: impl Fn(&NodeContext) -> bool,
+        may_regain_space: impl Fn(&NodeContext) -> bool,
     ) {
-        let max_wait = SPACE_TIMEOUTS * node.env.config.election_timeout;
-        if self.lacks_space_since.is_some_and(|since| since + max_wait <= node.now)
-            && !may_recover(node)
-        {
-            self.own.reject_queued(&ProposeError::StorageFull);
-            for id in self.forwarded.clear() {
-                node.respond_to(id, Err(storage_full()));
-            }
-        }
+        self.reject_if_disk_stays_full(node, may_regain_space);
+
+        // Find out why commands are still in the queues.
         let lacks_space = self.lacks_space_since.is_some();
-        let limit = reached_limit(node).filter(|_| node.core.is_leader());
-        let limit = limit.or_else(|| node.requests.leader_limit());
+        let overload_limit = match reached_limit(node) {
+            Some(limit) if node.core.is_leader() => Some(limit),
+            _ => node.requests.leader_limit(),
+        };
+
+        // Expire the commands of other servers.
         for id in self.forwarded.expire(node.now) {
-            let limit = limit.unwrap_or_else(|| node.env.config.limits.max_forwarded_bytes.max());
-            let rejection = if lacks_space { storage_full() } else { Rejection::Expired { limit } };
+            let rejection = if lacks_space {
+                storage_full()
+            } else {
+                let queue_limit = node.env.config.limits.max_forwarded_bytes.max();
+                Rejection::Expired { limit: overload_limit.unwrap_or(queue_limit) }
+            };
             node.respond_to(id, Err(rejection));
         }
-        let reason = match limit {
-            _ if lacks_space => ProposeError::StorageFull,
-            Some(limit) => ProposeError::Overloaded { limit },
-            None => ProposeError::NoLeader(NoLeader::default()),
+
+        // Expire the commands of callers in this process. Some committed entries get more time,
+        // unless the state machine hangs.
+        let queue_error = if lacks_space {
+            ProposeError::StorageFull
+        } else if let Some(limit) = overload_limit {
+            ProposeError::Overloaded { limit }
+        } else {
+            ProposeError::NoLeader(NoLeader::default())
         };
-        let hangs = node.shared.with_state(|state| state.stalled_at.is_some());
-        let commit = if hangs { 0 } else { node.core.commit() };
-        self.own.expire(node.now, commit, &reason);
-        self.lacks_space_since = self.lacks_space_since.filter(|_| self.has_queued());
+        let is_stalled = node.shared.with_state(|state| state.stalled_at.is_some());
+        let will_apply_up_to = if is_stalled { None } else { Some(node.core.commit()) };
+        self.own.expire(node.now, will_apply_up_to, &queue_error);
+
+        if self.lacks_space_since.is_some() && !self.has_queued() {
+            self.lacks_space_since = None;
+        }
+    }
+
+    /// Rejects all queued commands before their deadlines if they have waited for disk space for
+    /// some time, and the shortage will not end by itself.
+    fn reject_if_disk_stays_full(
+        &mut self,
+        node: &mut NodeContext,
+        may_regain_space: impl Fn(&NodeContext) -> bool,
+    ) {
+        let max_wait = SPACE_TIMEOUTS * node.env.config.election_timeout;
+        let has_waited = self.lacks_space_since.is_some_and(|since| since + max_wait <= node.now);
+        if !has_waited || may_regain_space(node) {
+            return;
+        }
+
+        self.own.reject_queued(&ProposeError::StorageFull);
+        for id in self.forwarded.clear() {
+            node.respond_to(id, Err(storage_full()));
+        }
     }
 
     /// Returns whether commands of other servers may be on their way. Idle groups of a host do not
     /// count, because thousands of them would delay its shutdown.
     pub(super) fn expects_forwarded(&self, node: &NodeContext) -> bool {
-        let is_recent = |at| node.now < at + node.env.config.request_timeout;
+        let is_recent = |received| node.now < received + node.env.config.request_timeout;
         node.env.host.is_none() || self.last_forwarded.is_some_and(is_recent)
     }
 
@@ -305,10 +418,13 @@ impl Commands {
         self.own.has_queued() || !self.forwarded.is_empty()
     }
 
-    /// Records whether the next commands have space, and returns that.
-    fn note_space(&mut self, node: &NodeContext, has_space: bool) -> bool {
-        self.lacks_space_since = (!has_space).then(|| self.lacks_space_since.unwrap_or(node.now));
-        has_space
+    /// Records whether the disk has space for the next commands.
+    fn note_space(&mut self, node: &NodeContext, has_space: bool) {
+        if has_space {
+            self.lacks_space_since = None;
+        } else if self.lacks_space_since.is_none() {
+            self.lacks_space_since = Some(node.now);
+        }
     }
 }
 
@@ -319,18 +435,22 @@ fn disk_bytes_of(commands: &[Bytes]) -> u64 {
 /// Returns the limit that this leader has reached if it accepts no further commands, because
 /// too many entries are not durable or not applied.
 fn reached_limit(node: &NodeContext) -> Option<usize> {
-    let (core, config) = (&node.core, &node.env.config);
+    let core = &node.core;
+    let config = &node.env.config;
+
     let unapplied = core.commands_between(core.applied().index, core.last().index);
     let limit = &config.limits.max_unapplied_entries;
     if limit.is_exceeded(unapplied) {
         return Some(limit.max());
     }
+
     let limit = &config.limits.max_unwritten_bytes;
     if limit.is_exceeded(core.unwritten_bytes()) {
         return Some(limit.max());
     }
-    let max_cache_bytes = usize::try_from(config.max_log_cache_bytes);
-    let max_bytes = max_cache_bytes.unwrap_or(usize::MAX).max(config.max_pending_bytes);
+
+    let max_cache_bytes = usize::try_from(config.max_log_cache_bytes).unwrap_or(usize::MAX);
+    let max_bytes = max_cache_bytes.max(config.max_pending_bytes);
     (core.cached_bytes() > max_bytes as u64).then_some(max_bytes)
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct OwnCommands {
     applying: Arc<ApplyingCallers>,
     /// The last index that was passed to the state machine's task.
     last_applying: u64,
-    /// The term of the last entry that was passed to it, or 0.
+    /// The term of the last entry that was passed to the state machine's task, or 0.
     applying_term: u64,
     /// Callers of forwarded commands whose position became known only after their entry was passed
     /// to the state machine's task.
@@ -58,24 +58,38 @@ impl OwnCommands {
         self.queued.push_back((command, caller));
     }
 
-    /// Takes as many commands from the queue as fit into one proposal. Atomic batches stay
-    /// complete.
+    /// Takes as many commands from the queue as fit into one proposal. Returns `None` if the queue
+    /// is empty.
+    ///
+    /// An atomic batch is never split. A single command counts as a batch of one.
     pub(crate) fn next_bundle(&mut self, config: &Config, max_disk_bytes: u64) -> Option<Bundle> {
         let max_commands = config.limits.max_bundle_commands.cap(self.queued.len());
         let max_bytes = config.max_proposal_bytes();
-        let kind = self.queued.front()?.1.kind;
-        let (mut bytes, mut on_disk, mut complete) = (0, 0, 0);
-        let end = self.queued.iter().enumerate().find_map(|(at, (command, caller))| {
+        let (_, first_caller) = self.queued.front()?;
+        let kind = first_caller.kind;
+
+        // The bundle ends before the first batch that exceeds a limit or has another kind of entry.
+        let mut bundle_len = self.queued.len();
+        let mut batch_start = 0;
+        let mut bytes = 0;
+        let mut bytes_on_disk = 0;
+        for (offset, (command, caller)) in self.queued.iter().enumerate() {
             if !caller.continues_atomic_batch {
-                complete = at;
+                batch_start = offset;
             }
             bytes += command.len() as u64;
-            on_disk += disk_bytes(command);
-            let is_short = bytes <= max_bytes && on_disk <= max_disk_bytes;
-            let fits = at < max_commands && is_short && caller.kind == kind;
-            (complete > 0 && !fits).then_some(complete)
-        });
-        let (commands, callers) = self.queued.drain(..end.unwrap_or(self.queued.len())).unzip();
+            bytes_on_disk += disk_bytes(command);
+
+            let is_small_enough = bytes <= max_bytes && bytes_on_disk <= max_disk_bytes;
+            let fits = offset < max_commands && is_small_enough && caller.kind == kind;
+            // The first batch is always taken, so that a large one cannot block the queue.
+            if !fits && batch_start > 0 {
+                bundle_len = batch_start;
+                break;
+            }
+        }
+
+        let (commands, callers) = self.queued.drain(..bundle_len).unzip();
         Some(Bundle { commands, callers })
     }
 
@@ -95,18 +109,24 @@ impl OwnCommands {
     ) {
         let batches = bundle.callers.chunk_by(|_, next| next.continues_atomic_batch);
         let lengths: Vec<usize> = batches.map(<[ProposeCaller]>::len).collect();
+
         let mut commands = bundle.commands.into_iter().zip(bundle.callers);
-        let mut others = Vec::new();
+        let mut retries = Vec::new();
         for length in lengths {
             let batch: Vec<_> = commands.by_ref().take(length).collect();
             match batch.iter().find_map(|(command, caller)| rejection(command, caller)) {
                 Some(error) => {
-                    batch.into_iter().for_each(|(_, caller)| caller.respond(Err(error.clone())));
+                    for (_, caller) in batch {
+                        caller.respond(Err(error.clone()));
+                    }
                 }
-                None => others.extend(batch),
+                None => retries.extend(batch),
             }
         }
-        others.into_iter().rev().for_each(|command| self.queued.push_front(command));
+
+        for command in retries.into_iter().rev() {
+            self.queued.push_front(command);
+        }
     }
 
     /// Registers `callers`, whose commands are in the log at these positions. The state machine has
@@ -120,6 +140,8 @@ impl OwnCommands {
                 self.late.push((log_id, caller));
             }
         }
+
+        // The response of a leader may arrive after the state machine has moved on.
         if runs.first().is_some_and(|run| run.first.term < self.applying_term) {
             self.reject_superseded();
         }
@@ -138,17 +160,24 @@ impl OwnCommands {
         } else if self.late.is_empty() {
             self.responses.clear();
         }
+
+        // A committed entry of a new term rules out all entries of older terms after it.
         let mut callers = self.appended.take_up_to(job.last.index);
-        if std::mem::replace(&mut self.applying_term, job.last.term) != job.last.term {
+        if self.applying_term != job.last.term {
+            self.applying_term = job.last.term;
             self.reject_superseded();
         }
-        // The leader did not know that this index is no position.
-        let is_misplaced = |(at, caller): &mut (LogId, ProposeCaller)| {
-            caller.has_entry_index && job.positions.may_be_batch(EntryIndex(at.index))
+
+        // The leader may have returned the index of an entry, not knowing that batches are active
+        // there. That index is not the position of the command, so its response cannot be found.
+        let is_misplaced = |(log_id, caller): &mut (LogId, ProposeCaller)| {
+            caller.has_entry_index && job.positions.may_be_batch(EntryIndex(log_id.index))
         };
         for (_, caller) in callers.extract_if(.., is_misplaced) {
             caller.respond(Err(ProposeError::Unknown));
         }
+
+        // An atomic batch counts as one call.
         let count = callers.iter().filter(|(_, caller)| !caller.continues_atomic_batch).count();
         self.applying.extend(callers);
         count
@@ -186,27 +215,51 @@ impl OwnCommands {
         self.respond_late(applied);
     }
 
-    /// Fails the calls whose deadline has passed. `commit` is the last committed index, or 0 if the
-    /// state machine hangs, and `reason` the error of the calls still in the queue.
-    pub(crate) fn expire(&mut self, now: Instant, commit: u64, reason: &ProposeError) {
-        let is_expired = |at: LogId, caller: &ProposeCaller| match at.index <= commit {
-            true => caller.is_expired_after_commit(now),
-            false => caller.is_expired(now),
+    /// Fails the calls whose deadline has passed. Commands that are still in the queue fail with
+    /// `queue_error`. The others are in a log, so their outcome is unknown.
+    ///
+    /// `will_apply_up_to` is the commit index, or `None` if the state machine hangs. Up to this
+    /// index, the deadline does not apply to entries that are expected to take long.
+    pub(crate) fn expire(
+        &mut self,
+        now: Instant,
+        will_apply_up_to: Option<u64>,
+        queue_error: &ProposeError,
+    ) {
+        let is_expired = |log_id: LogId, caller: &ProposeCaller| match will_apply_up_to {
+            Some(commit) if log_id.index <= commit => caller.is_expired_after_commit(now),
+            _ => caller.is_expired(now),
         };
+
         for caller in self.appended.take_if(is_expired) {
             caller.respond(Err(ProposeError::Unknown));
         }
-        self.applying.expire(now, commit == 0);
-        for (_, caller) in self.late.extract_if(.., |(at, caller)| is_expired(*at, caller)) {
+
+        match will_apply_up_to {
+            Some(_) => self.applying.expire(now),
+            None => self.applying.expire_while_stalled(now),
+        }
+
+        for (_, caller) in self.late.extract_if(.., |(id, caller)| is_expired(*id, caller)) {
             caller.respond(Err(ProposeError::Unknown));
         }
+
+        self.expire_queued(now, queue_error);
+    }
+
+    fn expire_queued(&mut self, now: Instant, error: &ProposeError) {
         // Commands that were put back may precede older ones, so the whole queue is searched.
-        if self.queued.iter().any(|(_, caller)| caller.is_expired(now)) {
-            let all = std::mem::take(&mut self.queued).into_iter();
-            let (expired, others): (Vec<_>, _) =
-                all.partition(|(_, caller)| caller.is_expired(now));
-            self.queued = others.into();
-            expired.into_iter().for_each(|(_, caller)| caller.respond(Err(reason.clone())));
+        if !self.queued.iter().any(|(_, caller)| caller.is_expired(now)) {
+            return;
+        }
+
+        let queued = std::mem::take(&mut self.queued);
+        let (expired, remaining): (Vec<_>, Vec<_>) =
+            queued.into_iter().partition(|(_, caller)| caller.is_expired(now));
+        self.queued = remaining.into();
+
+        for (_, caller) in expired {
+            caller.respond(Err(error.clone()));
         }
     }
 
@@ -222,6 +275,8 @@ impl OwnCommands {
         for (_, caller) in self.queued.drain(..) {
             caller.respond(Err(ProposeError::Stopped(reason.clone())));
         }
+
+        // Commands that are in a log may still be applied.
         let late = self.late.drain(..).map(|(_, caller)| caller);
         for caller in self.appended.take_all().chain(late) {
             caller.respond(Err(ProposeError::Unknown));
@@ -248,11 +303,12 @@ impl OwnCommands {
     /// Rejects the commands of earlier terms that lie behind a committed entry of a later one. The
     /// terms in a log never decrease, and an idle leader might never reach their positions.
     fn reject_superseded(&mut self) {
-        for caller in self.appended.take_if(|at, _| at.term < self.applying_term) {
+        for caller in self.appended.take_if(|log_id, _| log_id.term < self.applying_term) {
             caller.respond(Err(ProposeError::Superseded));
         }
     }
 
+    /// Responds to the late callers whose entries have been applied, from the kept responses.
     fn respond_late(&mut self, applied: u64) {
         for (log_id, caller) in self.late.extract_if(.., |(log_id, _)| log_id.index <= applied) {
             caller.respond(self.responses.find(log_id));

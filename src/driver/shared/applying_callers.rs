@@ -15,10 +15,11 @@ pub(crate) struct ApplyingCallers(Mutex<Vec<(LogId, ProposeCaller)>>);
 
 impl ApplyingCallers {
     pub(crate) fn extend(&self, callers: Vec<(LogId, ProposeCaller)>) {
-        let mut all = lock(&self.0);
-        match all.is_empty() {
-            true => *all = callers,
-            false => all.extend(callers),
+        let mut waiting = lock(&self.0);
+        if waiting.is_empty() {
+            *waiting = callers;
+        } else {
+            waiting.extend(callers);
         }
     }
 
@@ -35,19 +36,21 @@ impl ApplyingCallers {
         let later = callers.split_off(count);
         let mut taken = std::mem::replace(&mut *callers, later);
         drop(callers);
+
         if let Some(((_, first), others)) = taken.split_first_mut() {
             first.permit.merge(others.iter_mut().map(|(_, other)| &mut other.permit));
         }
         taken
     }
 
-    /// Fails the calls whose deadline has passed. Entries that load a state have more time, unless
-    /// the state machine hangs.
-    pub(crate) fn expire(&self, now: Instant, hangs: bool) {
-        self.fail(|caller| match hangs {
-            true => caller.is_expired(now),
-            false => caller.is_expired_after_commit(now),
-        });
+    /// Fails the calls whose deadline has passed. Entries that load a state have more time.
+    pub(crate) fn expire(&self, now: Instant) {
+        self.fail(|caller| caller.is_expired_after_commit(now));
+    }
+
+    /// Fails all calls whose deadline has passed, because the state machine hangs.
+    pub(crate) fn expire_while_stalled(&self, now: Instant) {
+        self.fail(|caller| caller.is_expired(now));
     }
 
     /// Fails all calls, because no task responds to them any more.
