@@ -38,17 +38,22 @@ impl CatchUpRounds {
         let target = core.commit();
         let round = self.0.entry(id).or_insert(Round { target, began: now, is_ready: false });
         let duration = now.duration_since(round.began);
+
         let MemberProgress { matched, responds, .. } =
             core.progress(id.to_raft()).unwrap_or_default();
         let is_short = responds && duration <= max_duration;
+
+        // The next round begins when the server has reached the target of the current one.
         if matched >= round.target && !duration.is_zero() {
             *round = Round { target, began: now, is_ready: is_short };
         }
-        round.is_ready &= is_short;
+        if !is_short {
+            round.is_ready = false;
+        }
         round.is_ready
     }
 
-    /// Forgets all other servers.
+    /// Forgets the servers for which `is_relevant` returns `false`.
     pub(crate) fn retain(&mut self, is_relevant: impl Fn(NodeId) -> bool) {
         self.0.retain(|id, _| is_relevant(*id));
     }

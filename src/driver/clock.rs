@@ -12,7 +12,7 @@ pub(super) struct Clock {
     timer: Option<Pin<Box<dyn Timer>>>,
     next_tick: Instant,
     interval: Duration,
-    /// The timer will wake the event loop. Asking it again in each turn would only cost time.
+    /// The timer will wake the event loop. Polling it again in each turn would only cost time.
     is_armed: bool,
 }
 
@@ -27,7 +27,7 @@ impl Clock {
     pub(super) fn stop(&mut self, runtime: &dyn Runtime, now: Instant, pause: Option<Duration>) {
         // The settings may contain times that are too long for the clock.
         let last_tick = pause.and_then(|pause| now.checked_add(pause));
-        self.timer = last_tick.map(|at| runtime.timer(at));
+        self.timer = last_tick.map(|deadline| runtime.timer(deadline));
         self.next_tick = last_tick.unwrap_or(now);
         self.is_armed = false;
     }
@@ -45,12 +45,18 @@ impl Clock {
     /// Returns whether a tick is due, and schedules the next one.
     pub(super) fn poll_tick(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
         let Some(timer) = &mut self.timer else { return false };
+
         // The clock decides, not the timer: a timer may report late on a busy runtime.
-        if now < self.next_tick && (self.is_armed || timer.as_mut().poll(cx).is_pending()) {
-            self.is_armed = true;
-            return false;
+        if now < self.next_tick {
+            if !self.is_armed {
+                self.is_armed = timer.as_mut().poll(cx).is_pending();
+            }
+            if self.is_armed {
+                return false;
+            }
         }
         self.is_armed = false;
+
         // Missed ticks count as one. After a long pause, this server processes pending messages
         // before it starts an election.
         self.next_tick += self.interval;

@@ -10,86 +10,98 @@ use super::Driver;
 use super::context::NodeContext;
 use super::forming::FirstWrite;
 use super::health::HealthExchange;
-use super::leadership::Leadership;
 use super::log::writer::{LogWriter, Write};
 use super::log_time::LogClock;
 use super::machine::Machine;
-use super::members::Members;
-use super::messages::{ApplyTask, Call, Completion, Inbound, JobDone, Next, Responder};
+use super::messages::{
+    AppliedEntries, ApplyTask, Call, Completion, Cost, Deletion, Inbound, JobDone, Next,
+    ProgressResult, Responder, SaveError, SnapshotKind, TakenSnapshot, UploadEvent,
+};
 use super::peers::replies::progress_result;
-use super::reads::Reads;
 use super::report::reporter::Source;
-use crate::common::id::NodeId;
+use crate::common::id::{LogId, NodeId};
 use crate::error::Removed;
 use crate::results::operations::ProposeError;
 use crate::results::wire::log_full;
-use crate::storage::EntryKind;
+use crate::storage::{EntryKind, StorageError};
 use crate::transport::health::SurveyRequest;
 use crate::transport::{MessageBody, Rejection, RequestBody};
 
 impl Driver {
+    /// Passes a call of the application to the feature that executes it.
     pub(super) fn handle_call(&mut self, call: Call) {
         self.note_use();
-        let Self {
-            node,
-            commands,
-            forming,
-            leadership,
-            log,
-            machine,
-            members,
-            reads,
-            snapshots,
-            ..
-        } = self;
-        let deadline = node.now + node.env.config.request_timeout;
+        let node = &mut self.node;
+        let default_deadline = node.now + node.env.config.request_timeout;
+
         match call {
-            Call::AppendAfter { last, commands, responder } => {
-                self.append_after(last, commands, responder);
-            }
-            Call::Bootstrap { members, token, responder } => {
-                write_first(forming.bootstrap(node, members, &token, responder), log, machine);
-            }
-            Call::Change(request) => self.pass(Next::Change(*request)),
-            Call::CheckUpload(responder) => machine.request_upload_check(responder),
-            Call::Export(copies, responder) => snapshots.request_export(node, copies, responder),
-            Call::Join { addresses, responder } => {
-                forming.join(node, addresses, responder, deadline)
-            }
-            Call::Probe(to, probe) => node.send_probe(to, MessageBody::Probe(probe.encode())),
-            Call::Progress(responder) if node.core.can_serve() => {
-                responder.respond_locally(Ok(snapshots.add_progress(members.progress(node))));
-            }
-            Call::Progress(responder) => {
-                let deadline = node.now + node.env.config.election_timeout;
-                node.call_leader(RequestBody::Progress, progress_result, responder, deadline);
-            }
+            // Commands and reads. Queued ones are submitted together at the end of the turn.
             Call::Propose(command, mut caller) => {
-                caller.deadline.get_or_insert(deadline);
-                commands.own.enqueue(command, caller);
+                caller.deadline.get_or_insert(default_deadline);
+                self.commands.own.enqueue(command, caller);
             }
             Call::ProposeMany(batch) => {
                 for (command, mut caller) in batch {
-                    caller.deadline.get_or_insert(deadline);
-                    commands.own.enqueue(command, caller);
+                    caller.deadline.get_or_insert(default_deadline);
+                    self.commands.own.enqueue(command, caller);
                 }
             }
-            Call::Query(query) => node.send_probes(query, |_| true),
-            Call::Read(responder) => {
-                reads.complete_when_confirmed(node, Completion::read(responder), deadline);
+            Call::AppendAfter { last, commands, responder } => {
+                self.append_after(last, commands, responder);
             }
-            Call::Shutdown => leadership.request_shutdown(node, commands.expects_forwarded(node)),
-            Call::Snapshot(responder) => snapshots.request(node, responder),
+            Call::Read(responder) => {
+                let read = Completion::read(responder);
+                self.reads.complete_when_confirmed(node, read, default_deadline);
+            }
+
+            // Membership and leadership.
+            Call::Bootstrap { members, token, responder } => {
+                let write = self.forming.bootstrap(node, members, &token, responder);
+                self.start_first_write(write);
+            }
+            Call::Join { addresses, responder } => {
+                self.forming.join(node, addresses, responder, default_deadline);
+            }
+            Call::Change(request) => self.pass(Next::Change(*request)),
+            Call::Transfer { to, responder, deadline } => {
+                let next = self.leadership.request_transfer(node, to, responder, deadline);
+                self.pass(next);
+            }
+
+            // Snapshots and backups.
+            Call::CheckUpload(responder) => self.machine.request_upload_check(responder),
+            Call::Export(copies, responder) => {
+                self.snapshots.request_export(node, copies, responder)
+            }
+            Call::Snapshot(responder) => self.snapshots.request(node, responder),
+
+            // Inquiries about other servers.
+            Call::Probe(to, probe) => node.send_probe(to, MessageBody::Probe(probe.encode())),
+            Call::Progress(responder) => self.request_progress(responder),
+            Call::Query(query) => node.send_probes(query, |_| true),
             Call::Survey(number, request) => self.survey(self.node.env.id, number, request),
             Call::TestPeer(since, responder) => {
                 self.witness.peer_test.request(node, since, responder);
             }
-            Call::Transfer { to, responder, deadline } => {
-                let next = leadership.request_transfer(node, to, responder, deadline);
-                self.pass(next);
+
+            Call::Shutdown => {
+                let expects_commands = self.commands.expects_forwarded(node);
+                self.leadership.request_shutdown(node, expects_commands);
             }
-            // It has woken the node like every call.
+            // `note_use` above has already woken the node.
             Call::Wake => {}
+        }
+    }
+
+    /// Responds with the replication progress of all members, which only the leader knows.
+    fn request_progress(&mut self, responder: Responder<ProgressResult>) {
+        let Self { node, members, snapshots, .. } = self;
+        if node.core.can_serve() {
+            let progress = snapshots.add_progress(members.progress(node));
+            responder.respond_locally(Ok(progress));
+        } else {
+            let deadline = node.now + node.env.config.election_timeout;
+            node.call_leader(RequestBody::Progress, progress_result, responder, deadline);
         }
     }
 
@@ -98,91 +110,140 @@ impl Driver {
         HealthExchange::survey(&mut self.node, requester, number, request, is_log_full);
     }
 
-    /// Bypasses the queue, in which other commands could come first, and which forwards its
-    /// commands to the next leader.
+    /// Appends commands if this server leads and its log ends at `last`, and responds with the new
+    /// end. Otherwise, drops the responder.
+    ///
+    /// The commands bypass the queue, in which other commands could come first, and which forwards
+    /// its commands to the next leader.
     fn append_after(&mut self, last: u64, commands: Vec<Bytes>, responder: Responder<u64>) {
         let Self { node, log, machine, snapshots, .. } = self;
-        let may_append = node.core.last().index == last
-            && node.core.can_propose()
+        if node.core.last().index != last {
+            return;
+        }
+
+        let accepts_commands = node.core.can_propose()
             && !node.core.awaits_batches()
-            && !log.is_full()
-            && !machine.replacement.rejects_commands(node.now)
-            && snapshots.full_log(node).is_none();
-        if may_append && node.core.handle_commands(None, EntryKind::Application, commands).is_some()
-        {
+            && !machine.replacement.rejects_commands(node.now);
+        if !accepts_commands || log.is_full() || snapshots.full_log(node).is_some() {
+            return;
+        }
+
+        let positions = node.core.handle_commands(None, EntryKind::Application, commands);
+        if positions.is_some() {
             responder.respond_locally(node.core.last().index);
         }
     }
 
+    /// Passes the result of work outside the event loop to the features that wait for it.
     pub(super) fn handle_job(&mut self, job: JobDone) {
         self.wake_up();
-        let Self { node, commands, forming, log, log_time, machine, snapshots, .. } = self;
+        let Self { node, commands, forming, machine, snapshots, .. } = self;
+
         match job {
-            JobDone::Applied(entries) => {
-                machine.applied(node, &entries);
-                log_time.applied(node, &entries);
-                snapshots.applied(entries.cost);
-                commands.own.applied(node.core.applied().index, entries.responses, &node.shared);
-                self.send_confirmed();
-            }
+            // The state machine.
+            JobDone::Applied(entries) => self.handle_applied(entries),
+            JobDone::ApplierIdle => machine.queue.finished(),
             JobDone::Compacted(error) => {
                 machine.entries_compacted(node, error);
                 commands.own.entries_compacted();
             }
+
+            // Divergence checks: each server appends a digest of its state to the log.
             JobDone::Digested { at, digest } => {
                 if let Some((entry, caller)) = Machine::report_state(node, at, digest) {
                     commands.own.enqueue(entry, caller);
                 }
             }
-            JobDone::Ended => {}
+            JobDone::StateReported { server, at, digest } => {
+                machine.state_reported(node, server, at, digest);
+            }
+
+            // Saving and sending the state.
+            JobDone::SnapshotTaken(result) if forming.is_founding() => {
+                self.handle_first_snapshot(result);
+            }
+            JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
+            JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(node, taken),
+            JobDone::NotSynced { synced, last_change } => {
+                snapshots.not_synced(node, synced, last_change);
+            }
+            JobDone::StateTested(result) => snapshots.state_tested(node, result),
             JobDone::Exported(captures) => snapshots.exported(node, captures),
-            JobDone::Failed(reason) => node.shutdown.fail(reason),
-            JobDone::Fetched(fetch, entries) => LogWriter::entries_fetched(node, fetch, entries),
+            JobDone::SnapshotSent { peer, number, arrived } => {
+                snapshots.sent(node, peer, number, arrived);
+            }
+
+            // Restoring the state from a snapshot or a backup.
+            JobDone::Restored { log_id, kind, cost } => self.handle_restored(log_id, kind, cost),
             JobDone::NotRestored(meta, error) => {
                 machine.restore_failed(meta);
                 snapshots.restore_failed(node, &error);
             }
-            JobDone::NotSynced { synced, last_change } => {
-                snapshots.not_synced(node, synced, last_change)
-            }
-            JobDone::OldDataDeleted(result) => {
-                if let Some(event) = self.directory.old_data_deleted(node, result) {
-                    node.report_lost_disks(Source::Directory, self.directory.lost_disks(node));
-                    node.shared.record(event);
-                }
-            }
-            JobDone::Pruned(at, result) => snapshots.pruned(node, at, result),
-            JobDone::Restored { log_id, kind, cost } => {
-                machine.restored(node, log_id);
-                // Responses to commands in the snapshot are not available.
-                commands.own.skip_to(log_id.index, log_id.index);
-                snapshots.restored(node, log_id, kind, cost);
-                self.send_confirmed();
-            }
+            JobDone::Upload(event) => self.handle_upload(&event),
+
+            // Reads and maintenance of the stores.
+            JobDone::Fetched(fetch, entries) => LogWriter::entries_fetched(node, fetch, entries),
+            JobDone::OldDataDeleted(result) => self.handle_old_data_deleted(result),
+            JobDone::Pruned(log_id, result) => snapshots.pruned(node, log_id, result),
             JobDone::Scrubbed(corrupt) => snapshots.scrubbed(node, corrupt),
-            JobDone::SnapshotSent { peer, number, arrived } => {
-                snapshots.sent(node, peer, number, arrived)
-            }
-            JobDone::SnapshotTaken(result) if forming.is_founding() => {
-                result.iter().for_each(|taken| snapshots.first_taken(node, taken));
-                write_first(forming.first_snapshot_taken(node, result), log, machine);
-            }
-            JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
-            JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(node, taken),
-            JobDone::ApplierIdle => machine.queue.finished(),
-            JobDone::StateReported { server, at, digest } => {
-                machine.state_reported(node, server, at, digest)
-            }
-            JobDone::StateTested(result) => snapshots.state_tested(node, result),
-            JobDone::Upload(event) => {
-                if machine.handle_upload(node, &event) {
-                    snapshots.request_file();
-                }
-                self.send_confirmed();
-            }
+
+            JobDone::Ended => {}
+            JobDone::Failed(reason) => node.shutdown.fail(reason),
         }
     }
 
+    /// Records that the state machine has applied entries, and completes the reads that waited.
+    fn handle_applied(&mut self, entries: AppliedEntries) {
+        let Self { node, commands, log_time, machine, snapshots, .. } = self;
+        machine.applied(node, &entries);
+        log_time.applied(node, &entries);
+        snapshots.applied(entries.cost);
+        commands.own.applied(node.core.applied().index, entries.responses, &node.shared);
+
+        self.send_confirmed();
+    }
+
+    /// Continues to form a cluster after the attempt to write its first snapshot.
+    fn handle_first_snapshot(&mut self, result: Result<TakenSnapshot, SaveError>) {
+        let Self { node, forming, snapshots, .. } = self;
+        if let Ok(taken) = &result {
+            snapshots.first_taken(node, taken);
+        }
+
+        let write = forming.first_snapshot_taken(node, result);
+        self.start_first_write(write);
+    }
+
+    /// Records that the state machine has loaded a snapshot, and completes the reads that waited.
+    fn handle_restored(&mut self, log_id: LogId, kind: SnapshotKind, cost: Cost) {
+        let Self { node, commands, machine, snapshots, .. } = self;
+        machine.restored(node, log_id);
+        // Responses to commands in the snapshot are not available.
+        commands.own.skip_to(log_id.index, log_id.index);
+        snapshots.restored(node, log_id, kind, cost);
+
+        self.send_confirmed();
+    }
+
+    fn handle_upload(&mut self, event: &UploadEvent) {
+        let has_kept_old_state = self.machine.handle_upload(&self.node, event);
+        if has_kept_old_state {
+            self.snapshots.request_file();
+        }
+
+        // Reads may have waited for the check of the backup.
+        self.send_confirmed();
+    }
+
+    fn handle_old_data_deleted(&mut self, result: Result<Deletion, StorageError>) {
+        let Self { node, directory, .. } = self;
+        if let Some(event) = directory.old_data_deleted(node, result) {
+            node.report_lost_disks(Source::Directory, directory.lost_disks(node));
+            node.shared.record(event);
+        }
+    }
+
+    /// Handles an event of the transport.
     pub(super) fn handle_inbound(&mut self, inbound: Inbound) {
         self.wake_for(&inbound);
         match inbound {
@@ -203,93 +264,149 @@ impl Driver {
     /// Handles a write to the log that is durable.
     pub(super) fn handle_written(&mut self, write: Write) {
         self.space.log_written(self.log.is_full());
-        let Self { node, commands, forming, machine, snapshots, .. } = self;
+
         match write {
             Write::Initialization => {
-                if let Some(first) = forming.initialized(node) {
-                    commands.own.skip_to(first.index, first.index);
+                if let Some(first) = self.forming.initialized(&mut self.node) {
+                    self.commands.own.skip_to(first.index, first.index);
                 }
             }
             Write::Job(job) => {
-                match job.installs {
-                    Some(_) => node.core.handle_installed(job.number),
-                    None => node.core.handle_persisted(job.number),
+                if job.installs.is_some() {
+                    self.handle_installed(job.number);
+                } else {
+                    self.node.core.handle_persisted(job.number);
                 }
-                if let Some(meta) = node.core.snapshot().filter(|_| job.installs.is_some()) {
-                    snapshots.installed(node, meta);
-                    commands.own.skip_to(meta.log_id.index, node.core.applied().index);
-                    machine.queue.request_restore(meta.clone());
+
+                // Votes and acknowledgements may only be sent now that the write is durable.
+                for message in job.then_send {
+                    self.node.send(message);
                 }
-                job.then_send.into_iter().for_each(|outgoing| node.send(outgoing));
             }
             Write::SpaceCheck => {}
         }
     }
 
+    /// Handles a write that has replaced the log by a snapshot, which the state machine loads next.
+    fn handle_installed(&mut self, write_number: u64) {
+        let Self { node, commands, machine, snapshots, .. } = self;
+        node.core.handle_installed(write_number);
+
+        if let Some(meta) = node.core.snapshot() {
+            snapshots.installed(node, meta);
+            commands.own.skip_to(meta.log_id.index, node.core.applied().index);
+            machine.queue.request_restore(meta.clone());
+        }
+    }
+
     /// Proposes the commands in the queues, or forwards them to the leader.
     pub(super) fn propose_queued(&mut self) {
-        let Self { node, commands, leadership, log_time, machine, snapshots, space, .. } = self;
+        let Self { node, commands, leadership, log_time, space, .. } = self;
+
+        // A leader cannot propose once its leadership transfer has begun.
         leadership.begin_transfer(node, |node| append_final_time(node, log_time));
         if !node.core.can_propose() {
-            return commands.forward(node, space.refuses_appends());
+            commands.forward(node, space.refuses_appends());
+            return;
         }
+
+        // Until the activation of batches is committed, the positions of new commands are unknown.
         if node.core.awaits_batches() {
             return;
         }
-        if !commands.has_queued() {
-            return;
+
+        if commands.has_queued() {
+            self.append_queued();
         }
-        let mut allowance = space.allowance(node);
-        let mut clock = Some(log_time);
-        while let Some(proposal) = commands.next_proposal(node, &mut allowance) {
-            let (kind, config) = (proposal.kind, &node.env.config);
-            if kind.is_command() && machine.replacement.rejects_commands(node.now) {
-                proposal.reject(node, &ProposeError::StateReplaced, Rejection::StateReplaced);
-            } else if kind.is_command()
-                && let Some(reason) = snapshots.full_log(node)
-            {
-                let rejection = log_full(&reason);
-                proposal.reject(node, &ProposeError::LogFull { reason: reason.into() }, rejection);
-            } else {
-                for entry in proposal.commands.iter().take_while(|_| kind == EntryKind::System) {
-                    machine.replacement.proposed(entry, node.now, config.request_timeout);
-                }
-                let time = clock.take().and_then(|clock| clock.before_commands(node));
-                let time = time.map(|entry| entry.encode());
-                commands.propose(node, time, proposal);
-            }
-        }
-        allowance.refused.into_iter().for_each(|bytes| space.proposal_refused(node, bytes));
     }
 
-    /// Passes the next work to the state machine's task, if it is free.
+    /// Appends queued commands to the log of this leader, as far as limits and disk space permit.
+    fn append_queued(&mut self) {
+        let Self { node, commands, log_time, machine, snapshots, space, .. } = self;
+        let mut allowance = space.allowance(node);
+        let mut is_first_proposal = true;
+
+        while let Some(proposal) = commands.next_proposal(node, &mut allowance) {
+            // Reject commands while a backup replaces the state, and while the log is full because
+            // snapshots fail. Internal entries are still accepted.
+            if proposal.kind.is_command() {
+                if machine.replacement.rejects_commands(node.now) {
+                    proposal.reject(node, &ProposeError::StateReplaced, Rejection::StateReplaced);
+                    continue;
+                }
+                if let Some(reason) = snapshots.full_log(node) {
+                    let rejection = log_full(&reason);
+                    let error = ProposeError::LogFull { reason: reason.into() };
+                    proposal.reject(node, &error, rejection);
+                    continue;
+                }
+            }
+
+            // Internal entries may begin or end the restore of a backup.
+            if proposal.kind == EntryKind::System {
+                for entry in &proposal.commands {
+                    machine.replacement.proposed(entry, node.now, node.env.config.request_timeout);
+                }
+            }
+
+            // Advance the replicated clock before the commands, so that earlier time does not count
+            // against the TTLs that they set.
+            let mut time_entry = None;
+            if is_first_proposal {
+                time_entry = log_time.before_commands(node).map(|entry| entry.encode());
+                is_first_proposal = false;
+            }
+
+            commands.propose(node, time_entry, proposal);
+        }
+
+        if let Some(bytes) = allowance.refused {
+            space.proposal_refused(node, bytes);
+        }
+    }
+
+    /// Passes the most urgent work to the state machine's task, if that task is free.
     pub(super) fn start_apply(&mut self) {
         let Self { node, commands, machine, sleep, snapshots, event_loop, .. } = self;
-        // Entries behind a snapshot cannot be applied before it is restored.
-        if machine.queue.is_busy() || machine.queue.has_restore() && snapshots.must_wait(node) {
+        if machine.queue.is_busy() {
+            return;
+        }
+
+        // The entries after an installed snapshot cannot be applied before it is restored. If the
+        // snapshot store has failed, all work therefore waits for the retry.
+        if machine.queue.has_restore() && snapshots.must_wait(node) {
             return;
         }
         if let Some(meta) = machine.queue.take_restore() {
             return machine.queue.start(ApplyTask::Restore(meta));
         }
+
+        // Capture the state if a follower or a backup needs it, or if a snapshot is due.
         if let Some(task) = snapshots.start_export(node, |node| machine.export_position(node)) {
             return machine.queue.start(task);
         }
-        if machine.allows_snapshot(node)
-            && let Some(meta) = snapshots.start_due(node, sleep.is_near(node.env.ticks.election))
-        {
-            return machine.queue.start(ApplyTask::Capture(meta));
+        if machine.allows_snapshot(node) {
+            let sleeps_soon = sleep.is_near(node.env.ticks.election);
+            if let Some(meta) = snapshots.start_due(node, sleeps_soon) {
+                return machine.queue.start(ApplyTask::Capture(meta));
+            }
         }
+
+        // Continue with the check of an uploaded backup.
         if let Some(task) = machine.take_upload_task() {
             return machine.queue.start(task);
         }
+
+        // Apply committed entries. They may include forwarded commands whose positions the leader
+        // has not reported yet. In that case, keep the responses until their callers are known.
         let Some(job) = node.core.take_apply() else { return };
         let keep_responses = node.requests.has_commands();
-        let callers = commands.own.start_applying(&job, keep_responses);
-        event_loop.group_commit.responses_sent(callers);
+        let call_count = commands.own.start_applying(&job, keep_responses);
+        event_loop.group_commit.responses_sent(call_count);
         machine.queue.start_entries(ApplyTask::Apply { job, keep_responses }, node.now);
     }
 
+    /// Sends the responses that a read round has confirmed.
     pub(super) fn send_confirmed(&mut self) {
         let callers = self.reads.send_confirmed(&mut self.node);
         self.event_loop.group_commit.responses_sent(callers);
@@ -302,31 +419,33 @@ impl Driver {
         self.reads.reject_local(&mut self.node, removed);
     }
 
-    pub(super) fn pass(&mut self, next: Next) {
-        pass(next, &mut self.node, &mut self.leadership, &mut self.members, &mut self.reads);
+    /// Passes the request of one feature to the feature that executes it, which may return a
+    /// further request. This takes at most four steps: `Change`, `Leave`, `Propose`, `Confirm`.
+    pub(super) fn pass(&mut self, mut next: Next) {
+        let Self { node, leadership, members, reads, .. } = self;
+        loop {
+            next = match next {
+                Next::Change(request) => members.request_change(node, request),
+                Next::Complete(completion) => return node.complete(completion),
+                Next::Confirm(completion, deadline) => {
+                    return reads.complete_when_confirmed(node, completion, deadline);
+                }
+                Next::Leave(request, new_membership) => {
+                    leadership.leave(node, request, &new_membership)
+                }
+                Next::Nothing => return,
+                Next::Propose(request) => members.propose_leaving(node, request),
+            };
+        }
     }
-}
 
-/// Passes on what a feature wants from another one, and then what that one wants. This takes at
-/// most four steps: `Change`, `Leave`, `Propose`, `Confirm`.
-fn pass(
-    mut next: Next,
-    node: &mut NodeContext,
-    leadership: &mut Leadership,
-    members: &mut Members,
-    reads: &mut Reads,
-) {
-    loop {
-        next = match next {
-            Next::Change(request) => members.request_change(node, request),
-            Next::Complete(completion) => return node.complete(completion),
-            Next::Confirm(completion, deadline) => {
-                return reads.complete_when_confirmed(node, completion, deadline);
-            }
-            Next::Leave(request, after) => leadership.leave(node, request, &after),
-            Next::Nothing => return,
-            Next::Propose(request) => members.propose_leaving(node, request),
-        };
+    /// Starts a write with which this server becomes part of a cluster, if there is one.
+    fn start_first_write(&mut self, write: Option<FirstWrite>) {
+        match write {
+            Some(FirstWrite::Log(batch)) => self.log.initialize(*batch),
+            Some(FirstWrite::Snapshot(meta)) => self.machine.queue.start(ApplyTask::Capture(meta)),
+            None => {}
+        }
     }
 }
 
@@ -334,14 +453,5 @@ fn pass(
 pub(super) fn append_final_time(node: &mut NodeContext, log_time: &mut LogClock) {
     if let Some(entry) = log_time.final_entry(node) {
         node.append_internal(&entry);
-    }
-}
-
-/// Starts a write with which this server becomes part of a cluster.
-fn write_first(write: Option<FirstWrite>, log: &mut LogWriter, machine: &mut Machine) {
-    match write {
-        Some(FirstWrite::Log(batch)) => log.initialize(*batch),
-        Some(FirstWrite::Snapshot(meta)) => machine.queue.start(ApplyTask::Capture(meta)),
-        None => {}
     }
 }

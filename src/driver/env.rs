@@ -34,7 +34,10 @@ pub(super) struct Env {
 impl Env {
     /// Returns the maintenance of the log if this node runs it. In a host, the catalog does.
     pub(super) fn own_maintenance(&self) -> Option<&Arc<dyn Maintain>> {
-        self.maintenance.as_ref().filter(|_| self.host.is_none())
+        if self.host.is_some() {
+            return None;
+        }
+        self.maintenance.as_ref()
     }
 
     /// Returns the entry that this server should have in the membership.

@@ -61,7 +61,8 @@ impl StoreUser {
 
 impl Drop for StoreUser {
     fn drop(&mut self) {
-        if self.0.store_users.fetch_sub(1, Ordering::AcqRel) == 1 {
+        let users_before = self.0.store_users.fetch_sub(1, Ordering::AcqRel);
+        if users_before == 1 {
             self.0.publish_stop();
         }
     }
@@ -76,27 +77,30 @@ pub(super) fn spawn_job(
     let job = Guarded { task: Box::pin(caught(job)), guard: StoreUser::new(shared) };
     let span = shared.span.clone();
     let work = async move {
-        let (done, user) = job.run().await;
-        let done = done.unwrap_or_else(|panic| {
+        let (result, user) = job.run().await;
+        let done = result.unwrap_or_else(|panic| {
             JobDone::Failed(StopReason::Engine(format!("a job of the node panicked: {panic}")))
         });
+
+        // Release the stores first: the result wakes `finish_jobs`, which then counts their users.
         let shared = Arc::clone(&user.0);
-        // The result wakes a driver that waits for the end of this job.
         drop(user);
         shared.job_done(done);
     };
     runtime.spawn(Box::pin(work.instrument(span)));
 }
 
-/// Waits until no job uses the stores any more. The caller is the event loop, which uses them too.
+/// Waits until no job uses the stores any more, or until the deadline. The one remaining user is
+/// the event loop, which calls this function.
 pub(super) async fn finish_jobs(shared: &SharedNode, deadline: &mut ShutdownDeadline) {
     let mut jobs = Vec::new();
     while shared.store_users.load(Ordering::Acquire) > 1 {
-        let expired = poll_fn(|cx| match shared.jobs.poll_take(cx, &mut jobs) {
+        let has_expired = poll_fn(|cx| match shared.jobs.poll_take(cx, &mut jobs) {
             Poll::Ready(()) => Poll::Ready(false),
             Poll::Pending => deadline.as_mut().poll(cx).map(|()| true),
-        });
-        if expired.await {
+        })
+        .await;
+        if has_expired {
             return;
         }
         jobs.clear();

@@ -137,18 +137,23 @@ struct EventLoop {
 }
 
 impl Driver {
+    /// Runs the event loop until the node stops, and then shuts the node down.
     async fn run_loop(mut self: Box<Self>) {
         // The first turn may be a whole tick away.
         self.node.announce_vacancy();
+
         while !self.node.shutdown.has_begun() {
             poll_fn(|cx| self.take_turns(cx)).await;
-            let have_responses = !self.machine.queue.is_busy();
-            // Without this, many requests or messages would starve the other tasks of the executor.
+
+            // If the state machine's task is idle, it has responded to all its callers.
+            let callers_have_responses = !self.machine.queue.is_busy();
+            // Yield, so that a stream of requests cannot starve the other tasks of the executor.
             yield_now().await;
-            if have_responses {
+            if callers_have_responses {
                 self.event_loop.group_commit.callers_have_run();
             }
         }
+
         if self.node.shutdown.reason == Some(StopReason::Shutdown) {
             self.witness.release(&mut self.node).await;
         }
@@ -163,8 +168,9 @@ impl Driver {
             if self.take_turn(cx).is_pending() {
                 return self.poll_idle();
             }
-            // Finished writes and jobs need no pause. There are few of them, and callers and other
-            // servers wait for what follows.
+
+            // Yield before new requests, but not before finished writes and jobs. There are few of
+            // those, and callers and other servers wait for their effects.
             if self.node.shutdown.has_begun() || self.has_requests() {
                 break;
             }
@@ -176,10 +182,12 @@ impl Driver {
     /// should run before this node sends the commit index without their next commands.
     fn poll_idle(&mut self) -> Poll<()> {
         self.announce_commit();
+
         let waits_for_callers = self.node.core.has_new_commit() && !self.machine.queue.is_busy();
-        match waits_for_callers || self.node.shutdown.has_begun() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if waits_for_callers || self.node.shutdown.has_begun() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 
@@ -190,25 +198,30 @@ impl Driver {
             || self.node.shared.calls.len() > 0
     }
 
-    /// Processes the events that are available. Returns `Pending` if there are none.
+    /// Processes the available events, and executes their effects. Returns `Pending` if there are
+    /// no events.
     fn take_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.node.now = self.node.env.runtime.now();
-        let mut busy = self.poll_log(cx);
-        busy |= self.poll_jobs(cx);
-        busy |= self.witness.poll(&mut self.node, cx);
+
+        // Finished work comes first. If it has failed and stops the node, no new work may begin.
+        let write_finished = self.poll_log(cx);
+        let jobs_finished = self.poll_jobs(cx);
+        let witness_finished = self.witness.poll(&mut self.node, cx);
+        let has_finished_work = write_finished || jobs_finished || witness_finished;
         if self.node.shutdown.has_begun() {
             return Poll::Ready(());
         }
-        busy |= self.poll_inbound(cx);
-        if self.event_loop.clock.poll_tick(self.node.now, cx) {
-            self.node.shared.note_tick(Some(self.node.now));
-            self.handle_tick();
-            busy = true;
-        }
-        busy |= self.poll_calls(cx);
-        if !busy {
+
+        // New work comes from other servers, the clock and the application.
+        let has_messages = self.poll_inbound(cx);
+        let has_ticked = self.poll_tick(cx);
+        let has_calls = self.poll_calls(cx);
+        let has_new_work = has_messages || has_ticked || has_calls;
+        if !has_finished_work && !has_new_work {
             return Poll::Pending;
         }
+
+        // All events of the turn share one round of I/O.
         self.node.stop_if_core_failed();
         if !self.node.shutdown.has_begun() {
             self.execute(cx);
@@ -216,104 +229,159 @@ impl Driver {
         Poll::Ready(())
     }
 
+    /// Handles the result of the current log write. Returns whether a write has finished.
     fn poll_log(&mut self, cx: &mut Context<'_>) -> bool {
-        let began = self.log.write_began();
-        let Poll::Ready(written) = self.log.poll(cx) else { return false };
-        if written.is_ok() && self.log.finish_timing(&self.node) {
-            self.health.handle_synced(&mut self.node, |now| self.log.disk_state(now));
+        let write_began = self.log.write_began();
+        let Poll::Ready(result) = self.log.poll(cx) else { return false };
+
+        // Record the latency of the disk, for health reports and metrics.
+        if result.is_ok() {
+            let had_fsync = self.log.finish_timing(&self.node);
+            if had_fsync {
+                self.health.handle_synced(&mut self.node, |now| self.log.disk_state(now));
+            }
         }
-        if let Some(began) = began {
-            let duration = self.node.now.saturating_duration_since(began);
+        if let Some(write_began) = write_began {
+            let duration = self.node.now.saturating_duration_since(write_began);
             self.event_loop.timings.log_written(duration, &self.node.metrics);
         }
-        match written {
+
+        match result {
             Ok(write) => self.handle_written(write),
-            // W6: the content of the disk is unknown now. Nothing is reported, sent or retried.
+            // After a failed write, the content of the disk is unknown. Nothing may be reported,
+            // sent or retried (W6 in `src/core/engine`).
             Err(error) => self.node.shutdown.fail(error.into()),
         }
         true
     }
 
+    /// Handles the results of work outside the event loop. Returns whether there were any.
     fn poll_jobs(&mut self, cx: &mut Context<'_>) -> bool {
         let mut jobs = mem::take(&mut self.event_loop.jobs);
-        let busy = self.node.shared.jobs.poll_take(cx, &mut jobs).is_ready();
-        jobs.drain(..).for_each(|job| self.handle_job(job));
+        let has_jobs = self.node.shared.jobs.poll_take(cx, &mut jobs).is_ready();
+        for job in jobs.drain(..) {
+            self.handle_job(job);
+        }
         self.event_loop.jobs = jobs;
-        busy
+        has_jobs
     }
 
+    /// Handles a limited number of events of the transport. Returns whether there were any.
     fn poll_inbound(&mut self, cx: &mut Context<'_>) -> bool {
         let EventLoop { inbound, unprocessed, .. } = &mut self.event_loop;
         if unprocessed.is_empty() {
             let _ = self.node.shared.inbound.poll_take(cx, inbound);
             unprocessed.extend(inbound.drain(..));
         }
+
         let count = self.node.env.config.limits.max_inbound_per_turn.cap(unprocessed.len());
         for _ in 0..count {
-            let Some(inbound) = self.event_loop.unprocessed.pop_front() else { break };
-            self.handle_inbound(inbound);
+            let Some(event) = self.event_loop.unprocessed.pop_front() else { break };
+            self.handle_inbound(event);
         }
         count > 0
     }
 
+    /// Handles the next tick if it is due. Returns whether it was.
+    fn poll_tick(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_due = self.event_loop.clock.poll_tick(self.node.now, cx);
+        if is_due {
+            self.node.shared.note_tick(Some(self.node.now));
+            self.handle_tick();
+        }
+        is_due
+    }
+
+    /// Handles the calls of the application. Returns whether there were any.
     fn poll_calls(&mut self, cx: &mut Context<'_>) -> bool {
         let pending = self.node.shared.calls.len();
         if pending > 0 && self.event_loop.group_commit.should_wait(pending) {
-            // Counts as busy, so that the next turn follows as soon as the other tasks have run.
+            // More calls are expected, which can share a write with these. The deferred calls count
+            // as an event, so that the next turn follows as soon as the other tasks have run.
             return true;
         }
+
         let mut calls = mem::take(&mut self.event_loop.calls);
-        let busy = self.node.shared.calls.poll_take(cx, &mut calls).is_ready();
-        calls.drain(..).for_each(|call| self.handle_call(call));
+        let has_calls = self.node.shared.calls.poll_take(cx, &mut calls).is_ready();
+        for call in calls.drain(..) {
+            self.handle_call(call);
+        }
         self.event_loop.calls = calls;
-        busy
+        has_calls
     }
 
     /// Executes the effects of this turn's events.
     fn execute(&mut self, cx: &mut Context<'_>) {
         self.witness.start_operation(&mut self.node, cx);
+
+        // A new leader, or the removal of this server, affects the pending requests.
         if self.node.reporter.has_leader_changed(&self.node.core) {
             self.handle_leader_change();
         }
         if let Err(removed) = self.node.shared.check_member() {
             self.reject_pending(removed);
         }
+
+        // Submit the commands and reads that this turn has collected.
         self.propose_queued();
         self.reads.start_round(&mut self.node);
         self.node.stop_if_core_failed();
         if self.node.shutdown.has_begun() {
             return;
         }
-        let output = self.node.core.output();
-        let (rounds, lease) = (mem::take(&mut output.reads), output.lease.take());
-        self.reads.confirm(&self.node, rounds, lease);
-        self.send_confirmed();
-        // The next round confirms the reads that have arrived during the last one.
-        self.reads.start_round(&mut self.node);
+
+        // Respond to the operations that have completed.
+        self.finish_reads();
         let changes = mem::take(&mut self.node.core.output().changes);
         self.members.finish_changes(&mut self.node, changes);
         let next = self.leadership.finish_transfer(&mut self.node);
         self.pass(next);
-        self.node.announce_vacancy();
-        self.node.send_messages();
-        let sends = mem::take(&mut self.node.core.output().snapshots);
-        self.snapshots.start_transfers(&mut self.node, sends);
-        let fetches = mem::take(&mut self.node.core.output().fetches);
-        self.log.fetch_entries(&self.node, fetches);
-        self.space.publish_claim(&self.node);
-        self.write_log();
-        // The write begins now, and not after the other tasks have run. Only `poll_log` takes its
-        // result, so W4 holds also if the write ends at once.
-        self.log.advance(cx);
+
+        // Start the work of the network, the disk and the state machine.
+        self.start_io(cx);
         self.start_apply();
         self.announce_commit();
         self.node.stop_if_core_failed();
+
+        // Make the new state visible to the application.
         self.node.publish();
         self.event_loop.timings.turn_ended(&self.node.core, self.node.now, &self.node.metrics);
         self.node.metrics.turn_ended(&self.node.core);
         self.forming.finish_joining(&self.node, self.machine.queue.has_restore());
     }
 
+    /// Handles the ReadIndex rounds that a quorum has confirmed, and starts the next round.
+    fn finish_reads(&mut self) {
+        let output = self.node.core.output();
+        let rounds = mem::take(&mut output.reads);
+        let lease = output.lease.take();
+        self.reads.confirm(&self.node, rounds, lease);
+        self.send_confirmed();
+
+        // The next round confirms the reads that have arrived during the last one.
+        self.reads.start_round(&mut self.node);
+    }
+
+    /// Starts the network and disk I/O that the core has requested.
+    fn start_io(&mut self, cx: &mut Context<'_>) {
+        self.node.announce_vacancy();
+        self.node.send_messages();
+
+        // Lagging followers need a snapshot, or entries that are only on the disk.
+        let transfers = mem::take(&mut self.node.core.output().snapshots);
+        self.snapshots.start_transfers(&mut self.node, transfers);
+        let fetches = mem::take(&mut self.node.core.output().fetches);
+        self.log.fetch_entries(&self.node, fetches);
+
+        self.space.publish_claim(&self.node);
+        self.write_log();
+        // Poll the write, so that it begins now and not after the other tasks have run. Even if it
+        // ends at once, only `poll_log` takes its result, which reports it to the core before the
+        // messages that depend on it are sent (W4 in `src/core/engine`).
+        self.log.advance(cx);
+    }
+
+    /// Starts the next write of the core, unless a write is in progress.
     fn write_log(&mut self) {
         if self.log.is_idle()
             && let Some(job) = self.node.core.take_write()
@@ -334,6 +402,7 @@ impl Driver {
         if may_wait || !self.node.core.has_new_commit() {
             return;
         }
+
         self.node.core.announce_commit();
         self.node.stop_if_core_failed();
         if !self.node.shutdown.has_begun() {

@@ -39,7 +39,7 @@ fn fail_calls(shared: &SharedNode, tasks: &Mailbox<ApplyTask>) {
     }
     shared.inbound.close();
     shared.applying_callers.fail_all();
-    // The runtime may have dropped this task, too.
+    // The runtime may have dropped the state machine's task, too.
     let _ = tasks.push_last(ApplyTask::Stop);
 }
 
@@ -49,35 +49,45 @@ impl Driver {
     /// The driver is boxed. Otherwise, the future of each function that takes it by value would
     /// contain another copy, and an idle node would need 60 KB more.
     pub(super) fn spawn(self: Box<Self>, applier: Applier) {
-        let (runtime, span) = (Arc::clone(&self.node.env.runtime), self.node.shared.span.clone());
+        let runtime = Arc::clone(&self.node.env.runtime);
+        let span = self.node.shared.span.clone();
         spawn_job(&*runtime, &self.node.shared, applier.run());
+
         let guard = TaskGuard {
             shared: Arc::clone(&self.node.shared),
             tasks: self.machine.queue.mailbox(),
             _user: StoreUser::new(&self.node.shared),
         };
-        // The future of an async function contains each value that is passed on several times.
+        // Box the future, too: each async function that passes it on would contain another copy.
         let event_loop = Guarded { task: Box::pin(self.run()), guard };
         runtime.spawn(Box::pin(async move { drop(event_loop.run().await) }.instrument(span)));
     }
 
+    /// Runs the event loop, and cleans up in its place if it panics.
     async fn run(self: Box<Self>) {
-        let (shared, tasks) = (Arc::clone(&self.node.shared), self.machine.queue.mailbox());
-        let (transport, group) = (Arc::clone(self.node.network.transport()), self.node.env.group);
-        let (runtime, timeout) =
-            (Arc::clone(&self.node.env.runtime), self.node.env.config.request_timeout);
+        // A panic drops the driver, so keep what the cleanup needs.
+        let shared = Arc::clone(&self.node.shared);
+        let tasks = self.machine.queue.mailbox();
+        let transport = Arc::clone(self.node.network.transport());
+        let group = self.node.env.group;
+        let runtime = Arc::clone(&self.node.env.runtime);
+        let timeout = self.node.env.config.request_timeout;
+
         let Err(panic) = caught(self.run_loop()).await else {
             // Another node may start at this address as soon as the stop is known.
             drop(transport);
             return shared.publish_stop();
         };
+
+        // The event loop has panicked. Fail its calls, and wait for the jobs that use the stores.
         let reason = StopReason::Engine(format!("the node's task panicked: {panic}"));
         shared.record(EventKind::Stopped(reason.clone()));
         shared.set_stop_reason(reason);
         fail_calls(&shared, &tasks);
         let mut deadline = runtime.timer(runtime.now() + timeout);
         finish_jobs(&shared, &mut deadline).await;
-        // Callers must not wait for a transport that hangs.
+
+        // Publish the stop first, so that callers do not wait for a transport that hangs.
         shared.publish_stop();
         select(transport.detach(group), &mut deadline).await;
     }

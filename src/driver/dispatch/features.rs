@@ -1,11 +1,10 @@
-//! What every feature must answer: a tick has passed, may the node sleep, and the node stops.
+//! What every feature must handle: a tick has passed, may the node sleep, and the node stops.
 //!
 //! Each of these three functions names all fields of the [`Driver`], without `..`. A new feature
 //! therefore does not compile before it has a place in each of them.
 
 use std::time::Duration;
 
-use super::{pass, write_first};
 use crate::driver::Driver;
 use crate::driver::context::NodeContext;
 use crate::driver::forming::state::Forming;
@@ -18,32 +17,58 @@ use crate::error::StopReason;
 use crate::transport::Rejection;
 
 impl Driver {
+    /// Advances the clock of the core, and runs the periodic work of all features.
     pub(crate) fn handle_tick(&mut self) {
         if self.sleep.is_asleep() {
-            // `max_sleep` has ended.
+            // A sleeping node only gets a tick when `max_sleep` has ended.
             self.wake_up();
         }
+
+        // No `..`, so that the compiler reminds us to add a new feature to one of the phases below.
         #[rustfmt::skip]
         let Self {
-            node, commands, directory, forming, leadership, log, log_time, machine, members, reads,
-            snapshots, space, witness, event_loop, health, sleep: _,
+            node, snapshots,
+            commands: _, directory: _, event_loop: _, forming: _, health: _, leadership: _, log: _,
+            log_time: _, machine: _, members: _, reads: _, sleep: _, space: _, witness: _,
         } = self;
+
         if let Some(config) = node.shared.take_changed_config() {
             node.env.config = config;
             snapshots.settings_changed(node);
         }
+
         node.core.handle_tick();
-        // The next command may be late, or never arrive.
+        // The commit index usually travels with the next command, which may be late or never come.
         node.core.note_awaited_commit();
+        // Requests that the leader has rejected may be retried now.
         node.requests.resume();
 
+        self.manage_disk_space();
+        self.expire_operations();
+        self.check_health();
+        self.manage_cluster();
+        self.append_periodic_entries();
+        self.maintain_own_membership();
+        self.report_progress();
+        self.consider_sleep();
+    }
+
+    /// Checks the free disk space, and lets snapshots replace a log that is too large or corrupt.
+    fn manage_disk_space(&mut self) {
+        let Self { node, machine, snapshots, space, .. } = self;
         if let Some(obstacle) = space.find_obstacle(node) {
             step_down_if_replaceable(node, obstacle);
         }
+
         let is_restoring = machine.replacement.blocks_snapshots();
         let pressure = space.tick(node, snapshots.disk_use(node), is_restoring);
         snapshots.scrub(node);
         snapshots.reclaim(node, pressure);
+    }
+
+    /// Fails the operations whose deadline has passed.
+    fn expire_operations(&mut self) {
+        let Self { node, commands, members, reads, snapshots, space, .. } = self;
         commands.expire(node, |node| space.may_recover(node));
         reads.expire(node);
         for request in node.requests.expire(node.now) {
@@ -53,10 +78,17 @@ impl Driver {
             }
         }
         members.expire(node);
-        snapshots.expire_transfers(node);
-        node.shared.reception.discard_up_to(node.core.commit());
 
+        snapshots.expire_transfers(node);
+        // A partly received snapshot is useless once the log has caught up with it.
+        node.shared.reception.discard_up_to(node.core.commit());
+    }
+
+    /// Checks the disk, the data directory, the read rounds and the state machine of this server.
+    fn check_health(&mut self) {
+        let Self { node, directory, health, leadership, log, reads, space, .. } = self;
         health.tick(node, log.disk_state(node.now), space.is_full());
+
         if let Some(obstacle) = log.tick(node) {
             step_down_if_replaceable(node, obstacle);
         }
@@ -67,27 +99,66 @@ impl Driver {
             step_down_if_replaceable(node, obstacle);
         }
         leadership.watch_state_machine(node);
-        pass(members.run_autopilot(node), node, leadership, members, reads);
+    }
+
+    /// Starts the automatic changes of the members, the leader, the version and the witness.
+    fn manage_cluster(&mut self) {
+        let next = self.members.run_autopilot(&mut self.node);
+        self.pass(next);
+
+        self.transfer_to_better_leader();
+
+        let next = self.members.raise_version(&mut self.node);
+        self.pass(next);
+
+        let next = self.witness.tick(&mut self.node);
+        self.pass(next);
+        self.node.witness_vote = self.witness.vote_availability(&self.node);
+    }
+
+    /// Transfers the leadership if this leader's disk is full, or a voter has a higher priority.
+    fn transfer_to_better_leader(&mut self) {
+        let Self { node, leadership, machine, members, space, .. } = self;
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();
         let must_stay = is_changing || Space::is_preferred_leader_full(node);
-        space.successor(node).into_iter().for_each(|id| leadership.hand_over(node, id));
-        pass(leadership.prefer_leader(node, must_stay), node, leadership, members, reads);
-        pass(members.raise_version(node), node, leadership, members, reads);
-        pass(witness.tick(node), node, leadership, members, reads);
-        node.witness_vote = witness.vote_availability(node);
+
+        if let Some(successor) = space.successor(node) {
+            leadership.hand_over(node, successor);
+        }
+
+        let next = leadership.prefer_leader(node, must_stay);
+        self.pass(next);
+    }
+
+    /// Lets a leader append the internal entries that are due.
+    fn append_periodic_entries(&mut self) {
+        let Self { node, log_time, machine, .. } = self;
         machine.cancel_upload(node);
         append_time(node, log_time, machine.replacement.blocks_snapshots());
         machine.compare_states(node);
-        pass(members.update_own_entry(node), node, leadership, members, reads);
-        write_first(forming.tick(node, machine.queue.is_busy()), log, machine);
-        if node.probe_members() {
-            Forming::locate_moved_members(node);
-        }
+    }
 
+    /// Updates this server's entry in the membership, continues to form or join a cluster, and
+    /// looks for the other members if all of them are silent.
+    fn maintain_own_membership(&mut self) {
+        let next = self.members.update_own_entry(&mut self.node);
+        self.pass(next);
+
+        let write = self.forming.tick(&mut self.node, self.machine.queue.is_busy());
+        self.start_first_write(write);
+
+        let has_probed = self.node.probe_members();
+        if has_probed {
+            Forming::locate_moved_members(&mut self.node);
+        }
+    }
+
+    /// Publishes which members are silent, and their replication progress.
+    fn report_progress(&mut self) {
+        let Self { node, members, snapshots, event_loop, .. } = self;
         node.report_silence();
         let progress = snapshots.add_progress(members.progress(node));
         node.publish_progress(progress, &event_loop.timings);
-        self.consider_sleep();
     }
 
     /// Returns whether something is in progress or due on this server, so that it must stay awake.
@@ -104,6 +175,7 @@ impl Driver {
             // Only groups sleep, and their host watches the directory. They have no witness.
             directory: _, witness: _,
         } = self;
+
         node.shared.check_member().is_err()
             || node.core.leader().is_none()
             || !node.core.is_settled()
@@ -129,6 +201,7 @@ impl Driver {
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
             health: _, space: _,
         } = self;
+
         for call in node.shared.calls.close() {
             call.fail(reason);
         }
@@ -150,10 +223,13 @@ impl Driver {
         machine.replacement.handle_leader_change();
         log_time.handle_leader_change();
         snapshots.cancel_transfers();
-        // `announce_commit` sends it.
+
+        // `announce_commit` decides when followers learn the commit index, instead of the engine.
         node.core.defer_commit_index();
         reads.handle_leader_change(node);
-        // The old leader responds soon or not at all.
+
+        // The old leader responds soon or not at all. Commands that are safe to retry need not wait
+        // for it once the new leader is known.
         node.requests.handle_leader_change(node.now + node.env.config.election_timeout);
         if node.core.leader().is_some() {
             for request in node.requests.take_repeatable(node.core.term()) {
@@ -172,11 +248,10 @@ impl Driver {
     /// take a snapshot, or to scrub.
     pub(crate) fn max_sleep(&self) -> Option<Duration> {
         let Self { node, log_time, snapshots, .. } = self;
-        let step = log_time.time_to_entry(node.now).filter(|_| node.core.is_leader());
-        [step, snapshots.time_to_snapshot(node), snapshots.time_to_scrub(node)]
-            .into_iter()
-            .flatten()
-            .min()
+        let to_entry = if node.core.is_leader() { log_time.time_to_entry(node.now) } else { None };
+        let to_snapshot = snapshots.time_to_snapshot(node);
+        let to_scrub = snapshots.time_to_scrub(node);
+        [to_entry, to_snapshot, to_scrub].into_iter().flatten().min()
     }
 
     /// Returns whether the node needs no entries before its newest snapshot for a start.
@@ -192,11 +267,13 @@ impl Driver {
         node.shared.inbound.free_memory();
         node.shared.jobs.free_memory();
         node.shared.status.free_memory();
+
         commands.own.free_memory();
         reads.free_memory();
         event_loop.deduplicator.free_memory();
         event_loop.timings.free_memory();
-        // This may be a turn that still processes some of them.
+
+        // Only shrink these queues, because the current turn may still be processing their items.
         event_loop.calls.shrink_to_fit();
         event_loop.jobs.shrink_to_fit();
         event_loop.inbound.shrink_to_fit();
@@ -209,6 +286,7 @@ fn append_time(node: &mut NodeContext, log_time: &mut LogClock, is_uploading: bo
     if !node.core.can_serve() {
         return;
     }
+
     if let Some(entry) = log_time.session_entry(node) {
         node.append_internal(&entry);
     }

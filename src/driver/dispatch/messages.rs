@@ -1,6 +1,5 @@
 //! Passes the messages of other servers to the core, or to the feature that they concern.
 
-use super::write_first;
 use crate::common::id::NodeId;
 use crate::driver::Driver;
 use crate::driver::messages::RequestKind;
@@ -8,28 +7,26 @@ use crate::transport::probe::{AppliedMessage, CheckMessage, Probe, ShutdownMessa
 use crate::transport::{Message, MessageBody, RaftKind, Response};
 
 impl Driver {
+    /// Records that another server is alive, and passes its message to the core or to a feature.
     pub(super) fn handle_message(&mut self, message: Message) {
         let from = message.from;
-        // The address of a server that does not know the cluster is not remembered. Such a server
-        // could use the id of a member, and would receive that member's messages.
-        let is_member = !message.cluster.is_nil();
-        let (network, membership) = (&mut self.node.network, self.node.core.membership());
-        if is_member && !network.note_sender(membership, from, &message.from_address) {
-            return self.node.shared.count(|counters| counters.misdirected += 1);
-        }
-        match &message.body {
-            // The core records its own messages.
-            MessageBody::Raft(_) => {}
-            _ if !is_member => {}
-            body => {
-                self.node.core.handle_heard(from.to_raft());
-                if matches!(body, MessageBody::Response(_)) {
-                    self.node.core.observe().handle_response(from.to_raft());
-                }
+
+        // Remember the address of the sender only if it knows the id of the cluster. Any other
+        // server could use the id of a member, and would then receive that member's messages.
+        let knows_cluster = !message.cluster.is_nil();
+        if knows_cluster {
+            let membership = self.node.core.membership();
+            let has_unique_id =
+                self.node.network.note_sender(membership, from, &message.from_address);
+            if !has_unique_id {
+                self.node.shared.count(|counters| counters.misdirected += 1);
+                return;
             }
+            self.record_contact(from, &message.body);
         }
+
         match message.body {
-            // The host has removed the messages that are not for this node.
+            // Such messages are for a `Host` and its groups, not for this node.
             MessageBody::Host(_) => {}
             MessageBody::Probe(content) => {
                 if let Some(probe) = Probe::decode(content) {
@@ -37,6 +34,7 @@ impl Driver {
                 }
             }
             MessageBody::Raft(mut raft) => {
+                // Drop the entries for which the disk has no space.
                 if !raft.entries.is_empty() {
                     self.space.limit_append(&self.node, &mut raft);
                 }
@@ -46,32 +44,54 @@ impl Driver {
                 self.node.core.handle_message(from.to_raft(), raft);
             }
             MessageBody::Request(request) => self.handle_request(from, request),
-            // An unknown host must not end other requests.
-            MessageBody::Response(response)
-                if is_member
-                    || self.node.shared.local().cluster.is_nil()
-                    || self.node.requests.is_discovery(response.id.number)
-                    || self.members.admission.has_contacted(from, response.id.number) =>
-            {
-                self.handle_response(from, response);
+            MessageBody::Response(response) => {
+                if knows_cluster || self.expects_response_from_outside(from, response.id.number) {
+                    self.handle_response(from, response);
+                }
             }
-            MessageBody::Response(_) => {}
         }
     }
 
+    /// Tells the health model that a message has arrived. A response also proves a round trip.
+    fn record_contact(&mut self, from: NodeId, body: &MessageBody) {
+        // The core records Raft messages itself.
+        if matches!(body, MessageBody::Raft(_)) {
+            return;
+        }
+
+        self.node.core.handle_heard(from.to_raft());
+        if matches!(body, MessageBody::Response(_)) {
+            self.node.core.observe().handle_response(from.to_raft());
+        }
+    }
+
+    /// Returns whether a server outside of the cluster may respond to a request. It must not be
+    /// able to end the requests that were sent to members.
+    fn expects_response_from_outside(&self, from: NodeId, request_number: u64) -> bool {
+        let is_uninitialized = self.node.shared.local().cluster.is_nil();
+        is_uninitialized
+            || self.node.requests.is_discovery(request_number)
+            || self.members.admission.has_contacted(from, request_number)
+    }
+
+    /// Passes a probe, which is a message without a tracked response, to its feature.
     fn handle_probe(&mut self, from: NodeId, probe: Probe) {
         let Self { node, health, leadership, log, members, witness, .. } = self;
         match probe {
+            // Another server wants to know how far this one has applied the log, or the reverse.
             Probe::Applied(AppliedMessage::Request) => {
                 let applied = node.core.applied().index;
                 node.send_probe(from, AppliedMessage::Response { applied, sends_reports: true });
             }
             Probe::Applied(AppliedMessage::Response { applied, sends_reports }) => {
+                // Older releases send no health reports, so this response stands in for one.
                 if !sends_reports {
                     health.handle_old_response(node, from.to_raft(), applied);
                 }
                 leadership.handle_applied(node, from, applied);
             }
+
+            // Health checks, which only members may request.
             Probe::Check(_) if node.core.membership().member(from).is_none() => {}
             Probe::Check(CheckMessage::Groups { number, server, groups }) => {
                 if let Some(host) = node.env.server.groups() {
@@ -81,6 +101,19 @@ impl Driver {
             Probe::Check(CheckMessage::Survey { number, request }) => {
                 self.survey(from, number, request);
             }
+
+            // The sender announces its own shutdown, or the shutdown of another member.
+            Probe::Shutdown(ShutdownMessage::Own) => {
+                node.core.observe().handle_shutdown(from.to_raft());
+                members.autopilot.shutdown_announced(node, from);
+                node.report_shutdown(from);
+            }
+            Probe::Shutdown(ShutdownMessage::Member { id }) => {
+                node.core.observe().handle_shutdown(id.to_raft());
+                members.autopilot.shutdown_announced(node, id);
+            }
+
+            // Each of the remaining probes belongs to the protocol of one feature.
             Probe::Failover(message) => node.handle_failover_message(from, &message),
             Probe::Health(message) => {
                 health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
@@ -91,15 +124,6 @@ impl Driver {
                 }
             }
             Probe::Query(message) => node.handle_query_message(from, message),
-            Probe::Shutdown(ShutdownMessage::Own) => {
-                node.core.observe().handle_shutdown(from.to_raft());
-                members.autopilot.shutdown_announced(node, from);
-                node.report_shutdown(from);
-            }
-            Probe::Shutdown(ShutdownMessage::Member { id }) => {
-                node.core.observe().handle_shutdown(id.to_raft());
-                members.autopilot.shutdown_announced(node, id);
-            }
             Probe::Sleep(message) => self.handle_sleep_message(from, message),
             Probe::Space(message) => self.space.handle_message(node, from, message),
             Probe::StoreTest(message) => witness.peer_test.handle_message(node, from, message),
@@ -107,33 +131,46 @@ impl Driver {
         }
     }
 
-    fn handle_response(&mut self, from: NodeId, Response { id, result }: Response) {
-        let Self { node, commands, forming, log, machine, members, reads, .. } = self;
+    /// Passes a response to the feature that has sent the request.
+    fn handle_response(&mut self, from: NodeId, response: Response) {
+        let Self { node, commands, forming, members, reads, .. } = self;
+        let Response { id, result } = response;
+
+        // Ignore responses for another server, or for an earlier start of this process.
         if id.incarnation != node.env.incarnation || id.origin != node.env.id {
             return;
         }
+
+        // Any response of a joining server proves that this leader can reach it.
         if let Some(joiner) = members.admission.take_contacted(from, id.number) {
             let next = members.admit(node, joiner);
-            return self.pass(next);
+            self.pass(next);
+            return;
         }
+
+        // The request may have ended already, for example with a timeout.
         let Some(request) = node.requests.take(id.number) else { return };
-        let checked = match request {
-            RequestKind::Call(_) => return request.respond(result),
+        match request {
+            RequestKind::Call(_) => request.respond(result),
             RequestKind::Discover { round, address } => {
                 let write = forming.handle_introduction(node, round, &address, result);
-                return write_first(write, log, machine);
+                self.start_first_write(write);
             }
-            RequestKind::FirstCommit => return node.reporter.catch_up.handle_response(&result),
+            RequestKind::FirstCommit => node.reporter.catch_up.handle_response(&result),
             RequestKind::Join => {
-                return write_first(forming.handle_join_response(node, result), log, machine);
+                let write = forming.handle_join_response(node, result);
+                self.start_first_write(write);
             }
             RequestKind::Propose { bundle, .. } => {
-                commands.handle_response(node, id.number, bundle, result)
+                if let Err(removed) = commands.handle_response(node, id.number, bundle, result) {
+                    self.reject_pending(removed);
+                }
             }
-            RequestKind::ReadIndex(round) => reads.handle_response(node, round, result),
-        };
-        if let Err(removed) = checked {
-            self.reject_pending(removed);
+            RequestKind::ReadIndex(round) => {
+                if let Err(removed) = reads.handle_response(node, round, result) {
+                    self.reject_pending(removed);
+                }
+            }
         }
     }
 }

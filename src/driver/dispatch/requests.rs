@@ -4,107 +4,150 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
+use crate::driver::messages::{ChangeRequest, Completion, Responder};
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
 use crate::membership::{Intent, Member};
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Route};
 
 impl Driver {
-    /// Checks a request as its row in `src/transport/request.rs` demands, and executes or forwards
-    /// it. A server that knows the id of the cluster can connect before it is a member.
+    /// Checks whether another server may send a request, and executes or forwards it.
+    ///
+    /// `src/transport/request.rs` defines who may send each request. The connection alone proves
+    /// too little: a server that knows the id of the cluster can connect before it is a member.
     pub(super) fn handle_request(&mut self, from: NodeId, request: Request) {
         let id = request.id;
-        if let Err(rejection) = self.members.admission.check_secret(&self.node, &request) {
-            if let (Some(address), Some(rejection)) = (joiner_address(&request.body), rejection) {
+
+        // A server that wants to join must prove that it knows the join secret, if there is one.
+        if let Err(response) = self.members.admission.check_secret(&self.node, &request) {
+            if let Some(rejection) = response
+                && let Some(address) = joiner_address(&request.body)
+            {
                 self.node.network.respond_to_joiner(id, address, Err(rejection));
             }
             return;
         }
+
         let timeout = Duration::from_millis(request.timeout_ms.into());
         let deadline = self.node.now + timeout.min(self.node.env.config.request_timeout);
-        let members_only = match request.body.properties().route {
-            Route::AnyToAny => return self.execute_request(id, request.body, deadline),
-            Route::AnyToLeader => false,
-            Route::MemberToLeader => true,
-        };
-        // Only members forward requests. Otherwise, an unknown server could use the id of a member.
-        // There is no response: this may be a duplicate of an executed request, which a server
-        // forwarded before its removal.
-        if members_only && from != id.origin && !self.is_member(from) {
-            return self.members.admission.report_unknown(&self.node, from);
+
+        match request.body.properties().route {
+            Route::AnyToAny => self.execute_request(id, request.body, deadline),
+            // Not deduplicated, so that unknown hosts cannot evict the requests of members.
+            Route::AnyToLeader => self.handle_request_for_leader(from, request, deadline),
+            Route::MemberToLeader => {
+                // Only members may forward requests, or an unknown server could use the id of a
+                // member. Send no rejection: this may be a duplicate of an executed request, which
+                // a server forwarded before its removal.
+                let is_forwarded = from != id.origin;
+                if is_forwarded && !self.is_member(from) {
+                    self.members.admission.report_unknown(&self.node, from);
+                    return;
+                }
+
+                let is_new = self.event_loop.deduplicator.accept(&request, self.node.core.term());
+                if is_new {
+                    self.handle_request_for_leader(from, request, deadline);
+                }
+            }
         }
-        // Unknown hosts must not evict the requests of members from the deduplicator.
-        if members_only && !self.event_loop.deduplicator.accept(&request, self.node.core.term()) {
-            return;
-        }
-        // The sender assumed that this server leads in a term, but it does not. The request may be
-        // a duplicate of one that was executed before a restart, or so long ago that the
-        // deduplicator has evicted it.
-        let direct = request.hops == MAX_HOPS;
-        let leads = self.node.core.is_leader() && self.node.core.term() == request.term;
-        let evicted = self.event_loop.deduplicator.may_have_evicted(request.term);
-        if request.needs_deduplication() && direct && !leads && evicted {
+    }
+
+    /// Executes a request if this server leads, and forwards it to the leader otherwise.
+    fn handle_request_for_leader(&mut self, from: NodeId, request: Request, deadline: Instant) {
+        let id = request.id;
+        if self.may_be_forgotten_duplicate(&request) {
             return self.node.respond_to(id, Err(Rejection::Unknown));
         }
+
         if !self.node.core.is_leader() {
             return self.forward_request(request);
         }
         if request.is_outdated(self.node.core.term()) {
             return self.node.respond_to(id, Err(Rejection::NotLeader));
         }
-        // This check comes last: the checks above find duplicates, and a duplicate of an executed
-        // request must not be rejected as if it had no effect.
-        let refusal = self.node.shared.refusal(id.origin).filter(|_| members_only);
-        if let Some(refusal) = refusal {
-            return self.node.respond_to(id, Err(refusal));
+
+        // Check the membership of the origin last. The earlier checks find duplicates, and a
+        // duplicate of an executed request must not be rejected as if it had no effect.
+        let members_only = request.body.properties().route == Route::MemberToLeader;
+        if members_only {
+            // The cluster may have removed the origin.
+            if let Some(rejection) = self.node.shared.refusal(id.origin) {
+                return self.node.respond_to(id, Err(rejection));
+            }
+            if !self.is_member(id.origin) {
+                // The sender may retry, because a new leader may not know the newest member yet.
+                self.members.admission.report_unknown(&self.node, from);
+                return self.node.respond_to(id, Err(Rejection::NotLeader));
+            }
         }
-        if members_only && !self.is_member(id.origin) {
-            // The sender may retry, because a new leader may not know the newest member yet.
-            self.members.admission.report_unknown(&self.node, from);
-            return self.node.respond_to(id, Err(Rejection::NotLeader));
-        }
+
+        // A read needs no ReadIndex round if its sender and this leader form a quorum.
         if matches!(request.body, RequestBody::ReadIndex)
             && from == id.origin
             && let Some(index) = self.node.core.short_read(from.to_raft(), request.term)
         {
-            // The reader waits until its server can apply this index.
+            // The sender must apply this index, so do not delay the announcement of its commit.
             self.node.core.note_awaited_commit();
             return self.node.respond_to(id, Ok(Reply::ReadAt { index }));
         }
+
         self.execute_request(id, request.body, deadline);
+    }
+
+    /// Returns whether this server may have executed `request` without remembering it.
+    ///
+    /// The sender of such a request assumed that this server leads in a term, but it does not. It
+    /// may have done so before a restart, or so long ago that the deduplicator has evicted the
+    /// request.
+    fn may_be_forgotten_duplicate(&self, request: &Request) -> bool {
+        let is_direct = request.hops == MAX_HOPS;
+        let leads_in_term = self.node.core.is_leader() && self.node.core.term() == request.term;
+        let may_be_evicted = self.event_loop.deduplicator.may_have_evicted(request.term);
+        request.needs_deduplication() && is_direct && !leads_in_term && may_be_evicted
     }
 
     fn is_member(&self, id: NodeId) -> bool {
         self.node.core.membership().all_members().any(|member| member.id == id)
     }
 
+    /// Passes a request that has passed all checks to the feature that executes it.
     fn execute_request(&mut self, id: RequestId, body: RequestBody, deadline: Instant) {
-        let Self { node, commands, leadership, members, snapshots, .. } = self;
-        let next = match body {
+        let Self { node, commands, leadership, members, reads, snapshots, .. } = self;
+        match body {
             RequestBody::Change { change, options } => {
-                let (intent, responder) = (Intent::Plain(change), Responder::remote(id));
-                members.change(node, ChangeRequest { intent, options, responder, deadline })
+                let request = ChangeRequest {
+                    intent: Intent::Plain(change),
+                    options,
+                    responder: Responder::remote(id),
+                    deadline,
+                };
+                let next = members.change(node, request);
+                self.pass(next);
             }
-            RequestBody::Discover { sender, .. } => return self.introduce(id, sender),
+            RequestBody::Discover { sender, .. } => self.introduce(id, sender),
             RequestBody::Join { member, .. } => {
-                members.add_joiner(node, id, member, deadline, snapshots.unreadable_state())
+                let unreadable_state = snapshots.unreadable_state();
+                let next = members.add_joiner(node, id, member, deadline, unreadable_state);
+                self.pass(next);
             }
             RequestBody::Propose { kind, commands: entries } => {
-                return commands.queue_forwarded(node, id, kind, entries, deadline);
+                commands.queue_forwarded(node, id, kind, entries, deadline);
             }
             RequestBody::Progress => {
-                let progress = encode_progress(&snapshots.add_progress(members.progress(node)));
-                return node.respond_to(id, Ok(Reply::Progress { progress }));
+                let progress = snapshots.add_progress(members.progress(node));
+                let reply = Reply::Progress { progress: encode_progress(&progress) };
+                node.respond_to(id, Ok(reply));
             }
             RequestBody::ReadIndex => {
-                Next::Confirm(Completion::read(Responder::remote(id)), deadline)
+                let read = Completion::read(Responder::remote(id));
+                reads.complete_when_confirmed(node, read, deadline);
             }
             RequestBody::Transfer { to } => {
-                leadership.transfer(node, to, Responder::remote(id), deadline)
+                let next = leadership.transfer(node, to, Responder::remote(id), deadline);
+                self.pass(next);
             }
-        };
-        self.pass(next);
+        }
     }
 
     /// Responds to a server that looks for a cluster.
@@ -118,20 +161,31 @@ impl Driver {
 
     /// Forwards a request to the leader, which responds directly to the sender.
     fn forward_request(&mut self, mut request: Request) {
-        let (id, joiner) = (request.id, joiner_address(&request.body));
+        let id = request.id;
+        let joiner = joiner_address(&request.body);
+
+        // Never send a request back to its origin.
         let leader =
             self.node.network.leader(&self.node.core).filter(|leader| leader.id != Some(id.origin));
-        if let (None, RequestBody::Join { member, .. }) = (&leader, &request.body) {
-            self.members.replacements.note_without_leader(&self.node, member);
-        }
-        if request.hops > 0
-            && let Some(leader) = leader
-        {
-            request.hops -= 1;
-            if self.node.network.send(&leader, MessageBody::Request(request)) {
-                return;
+        match leader {
+            Some(leader) if request.hops > 0 => {
+                request.hops -= 1;
+                let is_sent = self.node.network.send(&leader, MessageBody::Request(request));
+                if is_sent {
+                    return;
+                }
+            }
+            // The request has been forwarded too often.
+            Some(_) => {}
+            None => {
+                // The joiner may be a voter whose lost disk has caused the quorum loss.
+                if let RequestBody::Join { member, .. } = &request.body {
+                    self.members.replacements.note_without_leader(&self.node, member);
+                }
             }
         }
+
+        // The request cannot reach the leader, so reject it.
         match joiner {
             Some(address) => {
                 self.node.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));

@@ -66,9 +66,10 @@ impl HostShare {
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn set_alive(&self, server: &str, is_alive: bool) {
         let mut failed = lock(&self.failed);
-        match is_alive {
-            true => drop(failed.remove(server)),
-            false => drop(failed.insert(server.to_owned())),
+        if is_alive {
+            failed.remove(server);
+        } else {
+            failed.insert(server.to_owned());
         }
     }
 
@@ -89,7 +90,8 @@ impl HostShare {
     /// Sets whether the groups keep their versions. Returns whether this is a change.
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn hold_version(&self, is_held: bool) -> bool {
-        self.is_version_held.swap(is_held, Ordering::Relaxed) != is_held
+        let was_held = self.is_version_held.swap(is_held, Ordering::Relaxed);
+        was_held != is_held
     }
 
     pub(in crate::driver) fn is_version_held(&self) -> bool {
@@ -109,6 +111,7 @@ impl HostShare {
         let now = node.now();
         // The time without progress begins now.
         node.note_store_call(false);
+
         self.permit(Arc::downgrade(node), |other| {
             let idle_since = other.upgrade().and_then(|other| other.snapshot_idle_since());
             idle_since.is_none_or(|since| now.saturating_duration_since(since) < timeout)
@@ -127,11 +130,14 @@ impl HostShare {
         is_active: impl Fn(&Weak<SharedNode>) -> bool,
     ) -> Option<SnapshotPermit> {
         let mut snapshots = lock(&self.snapshots);
-        if snapshots.len() >= STALLED_FACTOR * self.max_snapshots
-            || snapshots.iter().filter(|other| is_active(other)).count() >= self.max_snapshots
-        {
+        if snapshots.len() >= STALLED_FACTOR * self.max_snapshots {
             return None;
         }
+        let active_count = snapshots.iter().filter(|other| is_active(other)).count();
+        if active_count >= self.max_snapshots {
+            return None;
+        }
+
         snapshots.push(Weak::clone(&node));
         Some(SnapshotPermit { host: Arc::clone(self), node })
     }
@@ -147,8 +153,8 @@ pub(in crate::driver) struct SnapshotPermit {
 impl Drop for SnapshotPermit {
     fn drop(&mut self) {
         let mut snapshots = lock(&self.host.snapshots);
-        if let Some(at) = snapshots.iter().position(|node| node.ptr_eq(&self.node)) {
-            snapshots.swap_remove(at);
+        if let Some(offset) = snapshots.iter().position(|node| node.ptr_eq(&self.node)) {
+            snapshots.swap_remove(offset);
         }
     }
 }

@@ -60,7 +60,10 @@ impl<T> Mailbox<T> {
         if state.items.len() >= max_items {
             return Err(Rejected::Full(item));
         }
+
         state.items.push(item);
+
+        // Wake the consumer without the lock, because a waker is foreign code.
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -75,10 +78,11 @@ impl<T> Mailbox<T> {
         if state.items.is_empty() {
             match &mut state.waker {
                 Some(waker) => waker.clone_from(cx.waker()),
-                none => *none = Some(cx.waker().clone()),
+                None => state.waker = Some(cx.waker().clone()),
             }
             return Poll::Pending;
         }
+
         std::mem::swap(&mut state.items, into);
         Poll::Ready(())
     }

@@ -68,8 +68,7 @@ pub(crate) struct SharedNode {
     pub(crate) companion: Option<Arc<dyn Companion>>,
     pub(crate) queries: PendingQueries,
     pub(super) reception: SnapshotReception,
-    /// The configuration, and whether the event loop has to replace its copy of it.
-    config: Mutex<(Config, bool)>,
+    config: Mutex<SharedConfig>,
     /// Held while an application changes the settings. Protects no value, so that foreign code may
     /// panic.
     configuring: Mutex<()>,
@@ -84,9 +83,7 @@ pub(crate) struct SharedNode {
     /// `None` once the node has stopped. Handles may exist longer, and must not keep the store
     /// locked.
     snapshots: Mutex<Option<Arc<dyn SnapshotStore>>>,
-    /// Whether a call is pending with which this server writes a snapshot, and since when this is
-    /// so.
-    store_call: Mutex<(bool, Instant)>,
+    store_call: Mutex<StoreCall>,
     /// The time of the last tick of the event loop, or `None` while it sleeps.
     pub(super) last_tick: Mutex<Option<Instant>>,
     /// The size of the written part of the snapshot that this server is taking.
@@ -99,7 +96,22 @@ pub(crate) struct SharedNode {
     stop_reason: OnceLock<StopReason>,
 }
 
+#[derive(Debug)]
+struct SharedConfig {
+    current: Config,
+    /// Whether the event loop has to replace its copy.
+    is_changed: bool,
+}
+
+/// Whether this server waits for the snapshot store while it writes a snapshot.
+#[derive(Clone, Copy, Debug)]
+enum StoreCall {
+    IdleSince(Instant),
+    PendingSince(Instant),
+}
+
 impl SharedNode {
+    /// Creates the shared state of a node that is about to start, with empty mailboxes.
     pub(super) fn new(
         config: &Config,
         local: Local,
@@ -111,17 +123,20 @@ impl SharedNode {
     ) -> Self {
         let name = config.name.as_str();
         // Without a subscriber, the feature `log` of `tracing` would report the span as an error.
-        let span = match tracing::span_enabled!(tracing::Level::ERROR, node, name) {
-            true => tracing::error_span!("raft", node = %local.node, name),
-            false => Span::none(),
+        let span = if tracing::span_enabled!(tracing::Level::ERROR, node, name) {
+            tracing::error_span!("raft", node = %local.node, name)
+        } else {
+            Span::none()
         };
+
         Self {
             span,
             calls: Mailbox::new(config.max_pending_requests),
             commands: Gate::default(),
             budget,
             max_command_bytes: config.max_command_bytes,
-            // While entries are applied, their responses are separate from the earlier ones.
+            // Two lists of responses share the limit: one in the state machine's task, and one in
+            // the event loop.
             max_response_bytes: config.max_pending_bytes / 2,
             status,
             limits: Arc::clone(&config.limits),
@@ -136,9 +151,9 @@ impl SharedNode {
             companion: None,
             queries: PendingQueries::default(),
             reception: SnapshotReception::default(),
-            config: Mutex::new((config.clone(), false)),
+            config: Mutex::new(SharedConfig { current: config.clone(), is_changed: false }),
             configuring: Mutex::default(),
-            store_call: Mutex::new((false, runtime.now())),
+            store_call: Mutex::new(StoreCall::IdleSince(runtime.now())),
             last_tick: Mutex::new(Some(runtime.now())),
             runtime,
             address: config.address.clone(),
@@ -157,17 +172,20 @@ impl SharedNode {
 
     /// Changes the settings of the running node, unless the result would be invalid.
     pub(crate) fn configure(&self, change: impl FnOnce(&mut Settings)) -> Result<(), ConfigError> {
-        let _only_change = lock(&self.configuring);
+        let _configuring = lock(&self.configuring);
+
+        // `change` works on a copy, because it may call the node, which locks the configuration.
         let mut settings = self.with_config(Settings::of);
-        // It may call the node, which also reads the configuration.
         change(&mut settings);
-        let mut shared = lock(&self.config);
-        let (config, is_changed) = &mut *shared;
-        settings.apply(config)?;
-        *is_changed = true;
-        drop(shared);
+
+        let mut config = lock(&self.config);
+        settings.apply(&mut config.current)?;
+        config.is_changed = true;
+        drop(config);
+
+        // The node reads the configuration at its next tick, for which it must be awake.
         if self.with_state(|node| node.is_asleep) {
-            // The node reads the configuration at its next tick. If its mailbox is full, it wakes.
+            // If the mailbox is full, the other calls wake the node.
             let _ = self.calls.push(Call::Wake);
         }
         Ok(())
@@ -179,7 +197,9 @@ impl SharedNode {
 
     /// Returns the decoder that checks snapshots, unless the check is switched off.
     pub(super) fn snapshot_decoder(&self) -> Option<Arc<dyn Decoder>> {
-        self.decoder.clone().filter(|_| self.with_config(|config| config.check_snapshots))
+        let decoder = self.decoder.as_ref()?;
+        let is_enabled = self.with_config(|config| config.check_snapshots);
+        is_enabled.then(|| Arc::clone(decoder))
     }
 
     /// Returns an error if the state machine could not decode this command. All servers would stop
@@ -196,7 +216,7 @@ impl SharedNode {
     }
 
     pub(crate) fn with_config<T>(&self, get: impl FnOnce(&Config) -> T) -> T {
-        get(&lock(&self.config).0)
+        get(&lock(&self.config).current)
     }
 
     /// Returns the name of this server, or its id if it has none.
@@ -212,13 +232,18 @@ impl SharedNode {
 
     /// Returns the configuration if it was changed since the last call.
     pub(super) fn take_changed_config(&self) -> Option<Config> {
-        let mut shared = lock(&self.config);
-        std::mem::take(&mut shared.1).then(|| shared.0.clone())
+        let mut config = lock(&self.config);
+        if !config.is_changed {
+            return None;
+        }
+
+        config.is_changed = false;
+        Some(config.current.clone())
     }
 
     /// Returns whether the configuration was changed since it was last taken.
     pub(super) fn has_changed_config(&self) -> bool {
-        lock(&self.config).1
+        lock(&self.config).is_changed
     }
 
     /// Changes the state of the node. Watchers are notified if `change` returns `true`.
@@ -262,7 +287,8 @@ impl SharedNode {
 
     /// Records the first applied position that the state does not show yet, if there is one.
     pub(super) fn defer_reads_from(&self, position: Option<u64>) {
-        self.max_readable.store(position.map_or(u64::MAX, |at| at - 1), Ordering::Relaxed);
+        let max_readable = position.map_or(u64::MAX, |first_deferred| first_deferred - 1);
+        self.max_readable.store(max_readable, Ordering::Relaxed);
     }
 
     /// Returns the position up to which the state shows the `applied` entries.
@@ -305,26 +331,32 @@ impl SharedNode {
         self.count(|counters| counters.snapshot_failures += 1);
     }
 
-    /// Records whether a call is pending with which this server writes a snapshot. Each other
-    /// result is progress.
+    /// Records whether a call is pending with which this server writes a snapshot. Every report
+    /// counts as progress, except that a pending call is still pending.
     pub(super) fn note_store_call(&self, is_pending: bool) {
         let mut call = lock(&self.store_call);
-        if !(call.0 && is_pending) {
-            *call = (is_pending, self.runtime.now());
+        if !is_pending {
+            *call = StoreCall::IdleSince(self.runtime.now());
+        } else if matches!(*call, StoreCall::IdleSince(_)) {
+            *call = StoreCall::PendingSince(self.runtime.now());
         }
     }
 
     /// Returns since when the snapshot store has not responded while this server writes a snapshot.
     pub(super) fn store_call(&self) -> Option<Instant> {
-        let (is_pending, since) = *lock(&self.store_call);
-        is_pending.then_some(since)
+        match *lock(&self.store_call) {
+            StoreCall::IdleSince(_) => None,
+            StoreCall::PendingSince(since) => Some(since),
+        }
     }
 
     /// Returns since when the state machine has written nothing to a snapshot, unless it waits for
     /// the store.
     pub(super) fn snapshot_idle_since(&self) -> Option<Instant> {
-        let (is_pending, since) = *lock(&self.store_call);
-        (!is_pending).then_some(since)
+        match *lock(&self.store_call) {
+            StoreCall::IdleSince(since) => Some(since),
+            StoreCall::PendingSince(_) => None,
+        }
     }
 
     /// Logs a warning if every host may join. Call this when a node starts as a member, forms a
@@ -373,10 +405,11 @@ impl SharedNode {
     pub(super) fn publish_stop(&self) {
         self.applying_callers.fail_all();
         self.release_store();
+
         self.publish(|node| {
             let is_new = node.stop_reason.is_none();
             if is_new {
-                node.stop_reason = self.stop_reason().or(Some(StopReason::Shutdown));
+                node.stop_reason = Some(self.stop_reason().unwrap_or(StopReason::Shutdown));
                 node.leader = None;
                 node.can_serve = false;
             }
@@ -390,7 +423,10 @@ impl SharedNode {
 
     /// Returns an error if the cluster has removed this server.
     pub(crate) fn check_member(&self) -> Result<(), Removed> {
-        self.with_state(|node| node.removed).map_or(Ok(()), Err)
+        match self.with_state(|node| node.removed) {
+            Some(removed) => Err(removed),
+            None => Ok(()),
+        }
     }
 
     /// Returns the removal of the server `id` from the cluster.

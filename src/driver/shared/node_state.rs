@@ -8,8 +8,9 @@ use crate::results::status::Status;
 
 /// The state of a node as of its last turn, for handles, hosts and the tasks of the transport.
 ///
-/// The public [`Status`] is derived from it, and the node never reads it. So a change of what users
-/// see cannot change what the node does. A field without a comment means the same as in `Status`.
+/// The public [`Status`] is derived from this state, and is only an output. So a change of what
+/// users see cannot change what the node does. A field without a comment means the same as in
+/// `Status`.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeState {
     pub(crate) id: NodeId,
@@ -91,14 +92,20 @@ impl NodeState {
 
     /// Records whether the stored data shows that this server was a member before its start.
     pub(in crate::driver) fn note_start(&mut self, was_member: bool) {
-        self.has_joined |= was_member;
+        if was_member {
+            self.has_joined = true;
+        }
         self.is_catching_up = self.has_joined;
     }
 
     /// Updates whether this server has received the state of the cluster.
     pub(in crate::driver) fn update_joined(&mut self) {
-        self.has_joined = self.has_joined
-            || self.membership.member(self.id).is_some() && self.applied >= self.membership.index();
+        if self.has_joined {
+            return;
+        }
+
+        let is_member = self.membership.member(self.id).is_some();
+        self.has_joined = is_member && self.applied >= self.membership.index();
     }
 
     /// Returns whether the server `id` must not learn of its removal yet.

@@ -26,7 +26,10 @@ impl PendingQueries {
     pub(in crate::driver) fn add_response(&self, number: u64, from: NodeId, content: Bytes) {
         if let Some(responses) = lock(&self.0).get_mut(&number) {
             responses.received.insert(from, content);
-            responses.incomplete.take_if(|_| responses.received.len() >= responses.expected);
+            if responses.received.len() >= responses.expected {
+                // Dropping the sender wakes the caller.
+                responses.incomplete = None;
+            }
         }
     }
 }

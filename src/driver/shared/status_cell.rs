@@ -42,13 +42,21 @@ struct WatchedStatus {
     status: Status,
     /// Counts the changes that watchers are notified of.
     version: u64,
-    /// The wakers of the pending watches, by the entry whose application they await
-    /// ([`NO_ENTRY`] if there is none) and by the number of the watch.
-    wakers: BTreeMap<(u64, u64), Waker>,
+    /// The wakers of the pending watches.
+    wakers: BTreeMap<WakerKey, Waker>,
     /// The number of the last watch.
     last_watch: u64,
     /// The latest events.
     events: VecDeque<Event>,
+}
+
+/// Identifies a pending watch, and sorts it by the entry that it awaits.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct WakerKey {
+    /// The entry that must be applied, or [`NO_ENTRY`].
+    awaited: u64,
+    /// The number of the watch.
+    watch: u64,
 }
 
 impl StatusCell {
@@ -67,6 +75,8 @@ impl StatusCell {
             has_leader: AtomicBool::default(),
             has_stopped: AtomicBool::default(),
         };
+
+        // Initialize the atomic copies.
         cell.publish(|_, _| false);
         Arc::new(cell)
     }
@@ -80,14 +90,20 @@ impl StatusCell {
         let mut state = lock(&self.state);
         let WatchedStatus { node, status, .. } = &mut *state;
         let is_change = change(node, status);
+
+        // Update the copies that `position` reads without the lock.
         self.applied.store(node.applied, Ordering::Release);
         self.lag.store(node.lag, Ordering::Release);
         let has_leader = node.leader.is_some() && node.removed.is_none();
         self.has_leader.store(has_leader, Ordering::Release);
         self.has_stopped.store(node.stop_reason.is_some(), Ordering::Release);
+
+        // Wake the watchers without the lock, because a waker is foreign code.
         let wakers = state.take_wakers(is_change);
         drop(state);
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     /// Changes fields that only the status has. No watcher waits for them.
@@ -104,8 +120,9 @@ impl StatusCell {
             if matches!(last, Some(EventKind::Stopped(_))) {
                 return;
             }
+
             let number = state.events.back().map_or(0, |last| last.number + 1);
-            // Before the event is added. Otherwise, the list would double its capacity.
+            // Make room first, so that a full list does not double its capacity.
             state.drop_events(MAX_EVENTS - 1);
             state.events.push_back(Event { number, ..event });
         }
@@ -140,7 +157,7 @@ impl StatusCell {
 }
 
 impl WatchedStatus {
-    /// Brings the status up to date. Turns are far more frequent than its readers.
+    /// Returns the status. It is updated only here, because turns are far more frequent than reads.
     fn status(&mut self) -> &Status {
         self.node.show(&mut self.status);
         &self.status
@@ -159,9 +176,10 @@ impl WatchedStatus {
             self.version += 1;
             return std::mem::take(&mut self.wakers).into_values().collect();
         }
+
         let mut wakers = Vec::new();
         while let Some(first) = self.wakers.first_entry()
-            && first.key().0 <= self.node.applied
+            && first.key().awaited <= self.node.applied
         {
             wakers.push(first.remove());
         }
@@ -185,7 +203,8 @@ impl StatusWatch {
     pub(crate) fn new(cell: Arc<StatusCell>) -> Self {
         let mut state = lock(&cell.state);
         state.last_watch += 1;
-        let (seen_version, number) = (state.version, state.last_watch);
+        let number = state.last_watch;
+        let seen_version = state.version;
         drop(state);
         Self { cell, seen_version, number, awaited: NO_ENTRY }
     }
@@ -208,6 +227,11 @@ impl StatusWatch {
         poll_fn(|cx| self.poll_next(cx, index, |_| ())).await;
     }
 
+    fn waker_key(&self, awaited: u64) -> WakerKey {
+        WakerKey { awaited, watch: self.number }
+    }
+
+    /// Calls `read` once the status has changed, or the entry `index` has been applied.
     fn poll_next<T>(
         &mut self,
         cx: &Context<'_>,
@@ -219,11 +243,12 @@ impl StatusWatch {
             self.seen_version = state.version;
             return Poll::Ready(read(&mut state));
         }
-        let old = state.wakers.remove(&(self.awaited, self.number));
-        state.wakers.insert((index, self.number), cx.waker().clone());
+
+        let old_waker = state.wakers.remove(&self.waker_key(self.awaited));
+        state.wakers.insert(self.waker_key(index), cx.waker().clone());
         drop(state);
         // Dropped without the lock, because a waker is foreign code.
-        drop(old);
+        drop(old_waker);
         self.awaited = index;
         Poll::Pending
     }
@@ -282,7 +307,7 @@ impl Stream for Events {
 
 impl Drop for StatusWatch {
     fn drop(&mut self) {
-        let waker = lock(&self.cell.state).wakers.remove(&(self.awaited, self.number));
+        let waker = lock(&self.cell.state).wakers.remove(&self.waker_key(self.awaited));
         // Dropped without the lock, because a waker is foreign code.
         drop(waker);
     }
