@@ -21,8 +21,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{ProgressState, RawNode, Ready, SnapshotStatus};
+use raft::{RawNode, Ready};
 
+mod apply;
 mod backoff;
 mod change;
 mod conflicts;
@@ -30,11 +31,13 @@ mod convert;
 mod data_loss;
 mod election;
 mod failover;
+mod flow;
 mod health;
 mod inspect;
 mod log;
 mod probes;
 mod ready;
+mod snapshots;
 mod start;
 mod status;
 #[cfg(test)]
@@ -63,8 +66,7 @@ use super::promises::Promises;
 use crate::common::id::{LogId, RaftId};
 use crate::common::version::Version;
 use crate::error::{StopReason, panic_text};
-use crate::membership::Membership;
-use crate::storage::{Base, Entry, SnapshotMeta};
+use crate::storage::{Entry, SnapshotMeta};
 use crate::transport::{RaftKind, RaftMessage};
 
 /// raft-rs with its rules and guards.
@@ -141,14 +143,6 @@ impl Engine {
         self.step_checked(from, message);
     }
 
-    pub(crate) fn handle_snapshot(&mut self, from: RaftId, message: RaftMessage) {
-        self.staged_snapshot.clone_from(&message.snapshot);
-        self.step_checked(from, message);
-        if self.installing.is_none() {
-            self.staged_snapshot = None;
-        }
-    }
-
     /// Appends entries as the leader, and returns the first one.
     pub(crate) fn propose(&mut self, proposal: Proposal) -> Option<LogId> {
         let mut first = None;
@@ -181,39 +175,6 @@ impl Engine {
         self.release_changes();
     }
 
-    /// Completes the installation of a snapshot, if there is one, and returns its last entry.
-    pub(crate) fn handle_installed(&mut self, number: u64) -> Option<u64> {
-        let (ready, meta) = self.installing.take()?;
-        self.durable = self.durable.max(number);
-        let mut installed = None;
-        self.guarded(|engine| {
-            let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-            let entry = membership.positions().entry_id(meta.log_id);
-            engine.raw.mut_store().reset(entry);
-            engine.raw.advance_append_async(ready);
-            engine.raw.on_persist_ready(number);
-            engine.raw.advance_apply_to(entry.index);
-            engine.truncate_barrier = 0;
-            engine.batches_barrier = 0;
-            engine.staged_snapshot = None;
-            if engine.pending_change.take().is_some() {
-                engine.changes_done.push((number, ChangeOutcome::Unknown));
-            }
-            engine.raw.mut_store().set_snapshot(meta, &membership);
-            engine.health.handle_membership(&membership);
-            engine.history = History::new(entry.index, membership);
-            engine.ready_to_apply = entry.index;
-            installed = Some(entry.index);
-        });
-        installed
-    }
-
-    /// Lets the entries up to `index` leave the memory.
-    pub(crate) fn handle_applied(&mut self, index: u64) {
-        self.applied = index;
-        self.guarded(|_| {});
-    }
-
     /// Completes a [`Fetch`] with its entries, or with `None` if it has failed.
     pub(crate) fn handle_fetched(&mut self, fetched: Option<(Fetch, Vec<Entry>)>) {
         self.raw.mut_store().end_fetch();
@@ -226,43 +187,12 @@ impl Engine {
         });
     }
 
-    /// Offers a snapshot that ends with the entry `at` to followers, and compacts the log to `to`.
-    pub(crate) fn handle_snapshot_taken(&mut self, meta: SnapshotMeta, at: u64, to: u64) {
-        self.guarded(|engine| {
-            engine.raw.mut_store().set_snapshot(meta, engine.history.at(at));
-            engine.remove_entries(to);
-            if engine.is_leader() {
-                // Followers that need a snapshot get it now, not after the next heartbeat.
-                engine.raw.raft.bcast_append();
-            }
-        });
-    }
-
-    /// Removes the entries up to `to` from the log. A snapshot must contain them.
-    pub(crate) fn compact(&mut self, to: u64) {
-        self.guarded(|engine| engine.remove_entries(to));
-    }
-
     pub(crate) fn handle_unreachable(&mut self, peer: RaftId) {
         self.guarded(|engine| engine.raw.report_unreachable(peer.0));
     }
 
-    pub(crate) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
-        let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-        self.guarded(|engine| engine.raw.report_snapshot(peer.0, status));
-    }
-
     pub(crate) fn send_heartbeats(&mut self) {
         self.guarded(|engine| engine.raw.ping());
-    }
-
-    pub(crate) fn defer_commit_index(&mut self) {
-        self.raw.skip_bcast_commit(true);
-    }
-
-    pub(crate) fn announce_commit(&mut self) {
-        self.announced = self.raw.raft.raft_log.committed;
-        self.guarded(|engine| engine.raw.raft.bcast_append());
     }
 
     pub(crate) fn count_commands(&mut self, from: u64, to: u64, commands: u64) {
@@ -303,38 +233,6 @@ impl Engine {
         self.send_appends();
         self.announced = self.raw.raft.raft_log.committed;
         Some(first)
-    }
-
-    /// Sends each follower all entries that the flow control allows. The engine alone would send
-    /// one message per proposal and then wait for a response.
-    fn send_appends(&mut self) {
-        let raft = &mut self.raw.raft;
-        let last = raft.raft_log.last_index();
-        let peers: Vec<u64> =
-            raft.prs().iter().map(|(&id, _)| id).filter(|&id| id != raft.id).collect();
-        for peer in peers {
-            let mut next = 0;
-            while let Some(progress) = raft.prs().get(peer)
-                && !progress.is_paused()
-                && progress.state == ProgressState::Replicate
-                && (next + 1..=last).contains(&progress.next_idx)
-            {
-                next = progress.next_idx;
-                raft.send_append(peer);
-            }
-        }
-    }
-
-    fn remove_entries(&mut self, to: u64) {
-        if to <= self.raw.store().base().index {
-            return;
-        }
-        let Some(term) = self.raw.store().term_of(to) else { return };
-        let log_id = LogId { term, index: to };
-        let system = self.history.at(to).encode();
-        self.writes.compact(Base { log_id, system });
-        self.raw.mut_store().compact(log_id);
-        self.history.forget_before(to);
     }
 
     /// Runs an input and then collects the output of the engine. A panic of the engine stops the

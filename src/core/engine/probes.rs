@@ -6,10 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use raft::ProgressState;
-use raft::eraftpb::{Message, MessageType};
-
-use super::Engine;
 use crate::common::id::{LogId, RaftId};
 use crate::common::tick::Tick;
 use crate::config::Ticks;
@@ -67,7 +63,7 @@ impl Probes {
     }
 
     /// Returns whether `peer` may receive an append beyond the maximum in flight now.
-    fn may_send_extra(&mut self, peer: RaftId) -> bool {
+    pub(super) fn may_send_extra(&mut self, peer: RaftId) -> bool {
         let next = self.next_extra.entry(peer).or_default();
         let may_send = self.now >= *next;
         if may_send {
@@ -79,41 +75,5 @@ impl Probes {
     /// Removes the probe of a follower that acknowledges entries again.
     pub(super) fn end(&mut self, peer: RaftId) {
         self.sent.remove(&peer);
-    }
-}
-
-impl Engine {
-    pub(crate) fn resume_probes(&mut self, peer: RaftId) {
-        self.probes.end(peer);
-    }
-
-    /// Passes a message to the engine.
-    ///
-    /// If a follower has the maximum number of appends in flight, its heartbeat responses cause at
-    /// most one more per heartbeat interval. Otherwise, frequent reads would fill the queue of a
-    /// slow connection.
-    pub(super) fn step_with_limit(&mut self, message: Message) -> raft::Result<()> {
-        self.adapt_window(&message);
-        let (from, leads) =
-            (RaftId(message.from), self.is_leader() && message.term == self.raw.raft.term);
-        let progress = self.raw.raft.mut_prs().get_mut(from.0);
-        let full = progress.filter(|progress| {
-            let is_heartbeat = message.msg_type == MessageType::MsgHeartbeatResponse;
-            let is_full = progress.state == ProgressState::Replicate && progress.ins.full();
-            leads && is_heartbeat && is_full && !self.probes.may_send_extra(from)
-        });
-        let in_flight = full.map(|progress| {
-            let in_flight = progress.ins.clone();
-            // The engine now sends nothing, although it removes one append from this list.
-            progress.ins.set_cap(0);
-            in_flight
-        });
-        let done = self.raw.step(message);
-        if let Some(in_flight) = in_flight
-            && let Some(progress) = self.raw.raft.mut_prs().get_mut(from.0)
-        {
-            progress.ins = in_flight;
-        }
-        done
     }
 }

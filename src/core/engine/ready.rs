@@ -1,15 +1,15 @@
 //! Turns the engine's output (`Ready`) into writes, messages and entries to apply. If a `Ready`
 //! contains a snapshot, `Engine::handle_installed` completes it when the snapshot is installed.
 
-use raft::eraftpb::{self, EntryType, MessageType};
-use raft::{ProgressState, Ready};
+use raft::Ready;
+use raft::eraftpb::{self, MessageType};
 
 use super::{Engine, convert};
-use crate::common::id::{LogId, RaftId};
+use crate::common::id::RaftId;
 use crate::core::output::{ConfirmedRound, Outgoing};
 use crate::core::promises::read_round;
-use crate::storage::{Base, SnapshotMeta};
-use crate::transport::{RaftKind, RaftMessage};
+use crate::storage::SnapshotMeta;
+use crate::transport::RaftKind;
 
 impl Engine {
     /// Collects the output of the engine after an input.
@@ -69,7 +69,7 @@ impl Engine {
         false
     }
 
-    fn changes_vote(&mut self, ready: &Ready) -> bool {
+    pub(super) fn changes_vote(&mut self, ready: &Ready) -> bool {
         let Some(state) = ready.hs() else { return false };
         let changed = (state.term, RaftId::new(state.vote)) != self.vote;
         self.vote = (state.term, RaftId::new(state.vote));
@@ -91,7 +91,7 @@ impl Engine {
         }
     }
 
-    fn plan_message(&mut self, message: &mut eraftpb::Message, immediately: bool) {
+    pub(super) fn plan_message(&mut self, message: &mut eraftpb::Message, immediately: bool) {
         let to = RaftId(message.to);
         let snapshot = self.raw.store().snapshot_meta();
         let Some(mut converted) = convert::message_from_engine(message, snapshot) else { return };
@@ -122,66 +122,11 @@ impl Engine {
         }
     }
 
-    /// Drops copies of a probe that the follower may still acknowledge.
-    fn may_send_append(&mut self, peer: RaftId, append: &RaftMessage) -> bool {
-        let progress = self.raw.raft.prs().get(peer.0);
-        if progress.is_none_or(|progress| progress.state != ProgressState::Probe) {
-            self.probes.end(peer);
-            return true;
-        }
-        append.entries.is_empty() || self.probes.may_send(peer, append.log_id)
-    }
-
     fn plan_reads(&mut self, ready: &mut Ready) {
         for state in ready.take_read_states() {
             if let Some((incarnation, round)) = read_round(&state.request_ctx) {
                 self.output.reads.push(ConfirmedRound { incarnation, round, index: state.index });
             }
-        }
-    }
-
-    /// Processes entries that are committed and durable on this node.
-    ///
-    /// Configuration changes take effect in the engine now, in order and exactly once. All other
-    /// entries wait for the state machine.
-    ///
-    /// The commit of a change is written to disk before the change is reported. An operator may
-    /// shut a removed server down after the report. If this node forgot the commit in a restart, it
-    /// might need the vote of that server to elect a leader.
-    fn process_committed(&mut self, committed: &[eraftpb::Entry], number: u64) {
-        for entry in committed {
-            if entry.entry_type != EntryType::EntryNormal {
-                self.apply_change(entry);
-                if self.stop_reason.is_some() {
-                    // The state machine must not see later entries.
-                    return;
-                }
-                self.writes.add(number, Vec::new(), None);
-                self.writes.must_sync();
-                self.change_barrier = number;
-                self.confirm_change(entry.index);
-            }
-            if self.history.current().batches_after == Some(entry.index) {
-                self.batches_barrier = number;
-            }
-            self.ready_to_apply = entry.index;
-            self.check_pending_change(entry.index, number);
-        }
-        if !committed.is_empty() {
-            self.advance_engine(self.ready_to_apply);
-        }
-    }
-
-    /// Lets the engine count the entries up to `index` as applied, although the state machine may
-    /// be far behind. Until then, it accepts no further change, stays in a joint configuration, and
-    /// does not campaign.
-    fn advance_engine(&mut self, index: u64) {
-        let last = self.raw.raft.raft_log.last_index();
-        self.raw.advance_apply_to(index);
-        if self.raw.raft.raft_log.last_index() > last {
-            // The engine appends the entry that leaves the joint configuration, but does not send
-            // it to the followers.
-            self.raw.raft.bcast_append();
         }
     }
 
@@ -196,23 +141,6 @@ impl Engine {
     /// Returns whether a write is pending or in progress.
     pub(super) fn is_writing(&self) -> bool {
         self.writes.is_pending() || self.durable < self.writes.last_taken
-    }
-
-    /// Plans the write that replaces the log by a stored snapshot.
-    fn begin_install(&mut self, mut ready: Ready, meta: SnapshotMeta) {
-        let number = ready.number();
-        let state = ready.hs().map(convert::hard_state_from_engine);
-        if self.changes_vote(&ready) {
-            self.vote_barrier = number;
-        }
-        for mut message in ready.take_persisted_messages() {
-            self.plan_message(&mut message, false);
-        }
-        let entry = ready.snapshot().get_metadata();
-        let log_id = LogId { term: entry.term, index: entry.index };
-        let base = Base { log_id, system: meta.system.clone() };
-        self.writes.install(number, meta.log_id, base, state);
-        self.installing = Some((ready, meta));
     }
 }
 

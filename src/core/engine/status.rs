@@ -92,16 +92,6 @@ impl Engine {
         selected.map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 
-    /// Returns the last entry that the state machine may apply.
-    pub(crate) fn applicable(&self) -> u64 {
-        if self.batches_barrier > self.durable
-            && let Some(after) = self.history.current().batches_after
-        {
-            return self.ready_to_apply.min(after);
-        }
-        self.ready_to_apply
-    }
-
     pub(crate) fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
