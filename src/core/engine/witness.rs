@@ -150,7 +150,8 @@ impl Engine {
         }
         let committed = LogId { term: log.term(log.committed).ok()?, index: log.committed };
         let last = LogId { term: log.last_term(), index: log.last_index() };
-        Some(NonVoter { committed, last, led_term: self.led_term })
+        let led_term = (self.led_term > 0).then_some(self.led_term);
+        Some(NonVoter { committed, last, led_term })
     }
 
     fn view(&self) -> View {

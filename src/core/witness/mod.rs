@@ -93,7 +93,8 @@ impl Core {
 
     /// Returns the record for which the witness refuses to elect this server.
     pub(crate) fn witness_refusal(&self) -> Option<Record> {
-        self.engine.proxy()?.0.refusal
+        let (proxy, _) = self.engine.proxy()?;
+        proxy.refusal
     }
 
     /// Returns whether this former leader may still have to end the solo state of the record.

@@ -40,23 +40,21 @@ struct Server {
 impl Partner {
     /// Begins to observe. `last` is the index of the last entry of the leader.
     pub(crate) fn new(term: u64, last: u64, election_ticks: u64) -> Self {
-        let (servers, failed_at) = (BTreeMap::new(), None);
-        let (own_term_index, recent_last_indexes) = (last, VecDeque::from([last]));
         Self {
             term,
             election_ticks,
-            own_term_index,
+            own_term_index: last,
             now: Tick::START,
-            servers,
-            recent_last_indexes,
-            failed_at,
-            probation: 1,
+            servers: BTreeMap::new(),
+            recent_last_indexes: VecDeque::from([last]),
+            failed_at: None,
+            probation: MIN_PROBATION_TIMEOUTS,
         }
     }
 
-    pub(crate) fn tick(&mut self, last: u64) {
+    pub(crate) fn tick(&mut self, leader_last_index: u64) {
         self.now += 1;
-        self.recent_last_indexes.push_back(last);
+        self.recent_last_indexes.push_back(leader_last_index);
         if self.recent_last_indexes.len() as u64 > self.max_lag_ticks() {
             self.recent_last_indexes.pop_front();
         }
@@ -65,7 +63,8 @@ impl Partner {
     /// Records a response in this term.
     pub(crate) fn handle_response(&mut self, from: RaftId, commit: u64) {
         if let Some(server) = self.servers.get_mut(&from) {
-            (server.heard_at, server.commit) = (self.now, server.commit.max(commit));
+            server.heard_at = self.now;
+            server.commit = server.commit.max(commit);
         }
     }
 
@@ -73,25 +72,22 @@ impl Partner {
     pub(crate) fn observe(
         &mut self,
         voters: impl Iterator<Item = (RaftId, u64)> + Clone,
-        last: u64,
+        leader_last_index: u64,
     ) {
         let now = self.now;
         self.servers.retain(|id, _| voters.clone().any(|(voter, _)| voter == *id));
+
         for (id, matched) in voters {
-            let new = Server { matched, commit: 0, heard_at: now, advanced_at: now };
-            let server = self.servers.entry(id).or_insert(new);
-            if matched > server.matched || matched == last {
-                (server.matched, server.advanced_at) = (matched, now);
+            let new_server = Server { matched, commit: 0, heard_at: now, advanced_at: now };
+            let server = self.servers.entry(id).or_insert(new_server);
+            if matched > server.matched || matched == leader_last_index {
+                server.matched = matched;
+                server.advanced_at = now;
             }
         }
+
         if !self.works() {
-            self.probation = match self.failed_at.map(|at| (now - at) / self.election_ticks) {
-                Some(worked) if worked < self.probation => self.probation,
-                Some(worked) if worked < FLAP_WINDOW_TIMEOUTS => {
-                    (2 * self.probation).min(MAX_PROBATION_TIMEOUTS)
-                }
-                _ => 1,
-            };
+            self.probation = self.probation_after_failure();
             self.failed_at = Some(now);
         }
     }
@@ -99,28 +95,53 @@ impl Partner {
     /// Fills in what the leader knows about the other server. `membership_index` is the log index
     /// of the current membership.
     pub(crate) fn fill_view(&self, view: &mut View, membership_index: u64) {
-        let probation = self.probation * self.election_ticks;
-        let is_steady = self.failed_at.is_none_or(|at| self.now - at > probation);
         view.own_term_index = self.own_term_index;
-        view.other_matched = self.servers.values().map(|one| one.matched).min().unwrap_or_default();
+        view.other_matched =
+            self.servers.values().map(|server| server.matched).min().unwrap_or_default();
         view.other_works = self.works();
-        view.other_knows_members = self.servers.values().all(|one| one.commit >= membership_index);
+        view.other_knows_members =
+            self.servers.values().all(|server| server.commit >= membership_index);
+
         // This permits as much lag as `works` does. With less, a pair on a slow link would never
         // resync, because nothing slows the leader down while the witness acknowledges entries.
         let lacks_few =
             self.recent_last_indexes.front().is_some_and(|index| view.other_matched >= *index);
         view.other_is_current = view.other_works && lacks_few;
+
+        let probation_ticks = self.probation * self.election_ticks;
+        let is_steady =
+            self.failed_at.is_none_or(|failed_at| self.now - failed_at > probation_ticks);
         view.other_keeps_up = is_steady && view.other_is_current && view.other_knows_members;
     }
 
     /// Returns whether each other voter has recently responded and made progress. Responses alone
     /// are not enough: a server whose disk hangs, or that is far behind, would stall all commits.
     fn works(&self) -> bool {
-        let is_recent = |tick| self.now - tick < self.max_lag_ticks();
-        self.servers.values().all(|one| {
-            is_recent(one.heard_at.min(one.advanced_at))
-                && (one.matched >= self.own_term_index || is_recent(Tick::START))
+        let is_new_leader = self.is_recent(Tick::START);
+        self.servers.values().all(|server| {
+            let is_active = self.is_recent(server.heard_at) && self.is_recent(server.advanced_at);
+            let has_reached_term = server.matched >= self.own_term_index;
+            is_active && (has_reached_term || is_new_leader)
         })
+    }
+
+    /// Returns the probation, in election timeouts, if the other server fails now.
+    fn probation_after_failure(&self) -> u64 {
+        let Some(failed_at) = self.failed_at else { return MIN_PROBATION_TIMEOUTS };
+
+        let healthy_timeouts = (self.now - failed_at) / self.election_ticks;
+        if healthy_timeouts < self.probation {
+            // The server has not recovered from its last failure yet.
+            self.probation
+        } else if healthy_timeouts < FLAP_WINDOW_TIMEOUTS {
+            (2 * self.probation).min(MAX_PROBATION_TIMEOUTS)
+        } else {
+            MIN_PROBATION_TIMEOUTS
+        }
+    }
+
+    fn is_recent(&self, tick: Tick) -> bool {
+        self.now - tick < self.max_lag_ticks()
     }
 
     /// Returns the ticks for which the other server may be silent or behind. They are less than an
@@ -132,4 +153,5 @@ impl Partner {
 
 /// A link flaps if it fails again within this number of election timeouts.
 const FLAP_WINDOW_TIMEOUTS: u64 = 30;
+const MIN_PROBATION_TIMEOUTS: u64 = 1;
 const MAX_PROBATION_TIMEOUTS: u64 = 8;

@@ -27,9 +27,8 @@ pub(crate) struct WitnessProxy {
     is_fresh: bool,
     /// The highest number in a record that this process has read or confirmed.
     highest_number: u64,
-    /// This server's pending request for the witness's vote or pre-vote, and the ticks for which
-    /// the proxy still delays it, so that the other server can respond first.
-    request: Option<(RaftMessage, u64)>,
+    /// This server's pending request for the witness's vote or pre-vote.
+    request: Option<VoteRequest>,
     /// The ticks until the next operation after a rejected vote.
     pause: u64,
     /// The ticks since the record was replaced, or found unchanged.
@@ -76,6 +75,14 @@ pub(crate) enum Outcome {
     Replaced,
 }
 
+/// A request for the witness's vote or pre-vote.
+#[derive(Debug)]
+struct VoteRequest {
+    message: RaftMessage,
+    /// How long the proxy still delays the request, so that the other server can respond first.
+    delay_ticks: u64,
+}
+
 /// What the proxy does with the record that it has read.
 enum Decision {
     /// The record stays as it is. A response to the engine, if any, is already queued.
@@ -113,11 +120,14 @@ impl WitnessProxy {
     pub(crate) fn tick(&mut self, view: &View) {
         self.age += 1;
         self.pause = self.pause.saturating_sub(1);
+
         // The request waits until the candidate's own vote is durable. If a crash erased that vote
         // after the candidate had won with the witness, it could also vote for the other server,
         // and the term would have two leaders.
-        if let Some((_, ticks)) = self.request.as_mut().filter(|_| view.is_saved) {
-            *ticks = ticks.saturating_sub(1);
+        if view.is_saved
+            && let Some(request) = &mut self.request
+        {
+            request.delay_ticks = request.delay_ticks.saturating_sub(1);
         }
     }
 
@@ -133,15 +143,18 @@ impl WitnessProxy {
             // stop the pair until the next resync. In a leadership transfer, the other server has
             // just requested this election, so the proxy waits longer for that server's vote.
             RaftKind::Vote if view.is_transfer => {
-                let ticks = WAIT_FOR_OTHER.max(self.election_ticks * 7 / 10);
-                self.request = Some((message, ticks));
+                let delay_ticks = WAIT_FOR_OTHER.max(self.election_ticks * 7 / 10);
+                self.request = Some(VoteRequest { message, delay_ticks });
             }
-            RaftKind::PreVote | RaftKind::Vote => self.request = Some((message, WAIT_FOR_OTHER)),
+            RaftKind::PreVote | RaftKind::Vote => {
+                self.request = Some(VoteRequest { message, delay_ticks: WAIT_FOR_OTHER });
+            }
             // Responses to heartbeats confirm ReadIndex and CheckQuorum. Unless the record is solo
             // for this leader, the witness may have elected the other server, and a response would
             // let this deposed leader serve stale reads.
             RaftKind::Heartbeat if self.is_solo(view) => {
-                self.respond(RaftKind::HeartbeatResponse, message.term).context = message.context;
+                let response = self.respond(RaftKind::HeartbeatResponse, message.term);
+                response.context = message.context;
             }
             _ => {}
         }
@@ -159,28 +172,26 @@ impl WitnessProxy {
     /// Follows the engine, and acknowledges its new entries. Call this after each input.
     pub(crate) fn observe(&mut self, view: &View) {
         if self.term != view.term {
-            (self.term, self.state, self.acked_index) = (view.term, State::Unknown, 0);
+            self.term = view.term;
+            self.state = State::Unknown;
+            self.acked_index = 0;
         }
-        if !view.campaigns {
+
+        if view.campaigns {
+            // The campaign may make the record solo for this server again.
+            self.has_released = false;
+        } else {
             self.request = None;
         }
-        self.is_starting &= !view.knows_leader;
-        self.has_released &= !view.campaigns;
-        self.refusal.take_if(|_| view.knows_leader);
-        // Acknowledgements need a confirmed solo record. With any other record, the witness could
-        // elect the other server, which lacks the entries that these acknowledgements commit.
-        let State::Solo { is_resyncing } = self.state(view) else { return };
-        let is_resyncing = view.other_works && (is_resyncing || view.other_keeps_up);
-        self.state = State::Solo { is_resyncing };
-        // The witness stores no entries: this server's disk is its log. If it acknowledged an entry
-        // before the fsync, this server could crash, lose the committed entry and be elected again.
-        let last = view.durable_index;
-        if !is_resyncing && last >= view.own_term_index && last > self.acked_index {
-            self.acked_index = last;
-            self.respond(RaftKind::AppendResponse, view.term).log_id.index = last;
+        if view.knows_leader {
+            self.is_starting = false;
+            self.refusal = None;
         }
+
+        self.acknowledge_entries(view);
     }
 
+    /// Returns what this server knows about the record. Only a leader knows anything.
     pub(crate) fn state(&self, view: &View) -> State {
         if view.leads && self.term == view.term { self.state } else { State::Unknown }
     }
@@ -195,60 +206,73 @@ impl WitnessProxy {
 
     /// Returns whether the witness acknowledges entries, or probably would if it had to.
     pub(crate) fn is_reachable(&self, view: &View) -> bool {
-        self.is_solo(view) || self.highest_number > 0 && !self.has_failed
+        let has_seen_record = self.highest_number > 0;
+        self.is_solo(view) || (has_seen_record && !self.has_failed)
     }
 
     /// Returns whether this process has led, no longer votes, and may have left the record solo.
     pub(crate) fn must_release(&self, view: &View) -> bool {
-        !self.has_released && view.non_voter.is_some_and(|own| own.led_term > 0)
+        !self.has_released && view.non_voter.is_some_and(|non_voter| non_voter.led_term.is_some())
     }
 
-    /// Returns the next operation. The previous one must have been reported or dropped.
-    /// `nonce` is new for each call, and `check_ticks` is the time between two regular checks.
+    /// Returns the next read or compare-and-swap of the witness's record, if one is needed.
+    ///
+    /// The previous operation must have been reported or dropped. `nonce` must be new for each
+    /// call, and `check_ticks` is the time between two regular checks of the record.
     pub(crate) fn next_operation(
         &mut self,
         view: &View,
         nonce: u64,
         check_ticks: u64,
     ) -> Option<Operation> {
+        // A read is fresh only for the call that follows it.
         let is_fresh = std::mem::take(&mut self.is_fresh);
-        if let Some(own) = view.non_voter {
-            let read = self.last_read.take().filter(|_| is_fresh);
-            return self.release(read, own, view.term, nonce);
+
+        // A server that no longer votes only has to give up its solo record, after a fresh read.
+        if let Some(non_voter) = view.non_voter {
+            if !is_fresh {
+                self.last_read = None;
+            }
+            return self.release(non_voter, view.term, nonce);
         }
-        if self.pause > 0 || !self.has_work(view, self.has_failed || self.age >= check_ticks) {
+
+        let is_check_due = self.has_failed || self.age >= check_ticks;
+        if self.pause > 0 || !self.has_work(view, is_check_due) {
             return None;
         }
-        let is_pre_vote = self.request.iter().any(|(one, _)| one.kind == RaftKind::PreVote);
-        let needs_read = !is_fresh && (is_pre_vote || self.stays_solo(view));
-        let Some((old, tag)) = self.last_read.clone().filter(|_| !needs_read) else {
+
+        // Each decision is based on a record that was read before.
+        if !is_fresh && self.needs_fresh_read(view) {
             return Some(Operation::Read);
-        };
+        }
+        let Some((old, tag)) = self.last_read.clone() else { return Some(Operation::Read) };
+
         let decision = if view.leads {
             self.decide_as_leader(&old, view)
         } else {
             self.decide_vote(&old, view)
         };
-        let (end, is_solo) = match decision {
+        let record = match decision {
             Decision::Keep => return None,
-            Decision::WriteSolo => (old.end, true),
-            Decision::WriteInSync { end } => (end, false),
+            Decision::WriteSolo => {
+                Record { is_solo: true, ..self.new_record(view, nonce, old.end) }
+            }
+            Decision::WriteInSync { end } => self.new_record(view, nonce, end),
         };
-        // The number and the nonce make each content unique. A tag may be a hash of the content, so
-        // with a repeated content, a delayed compare-and-swap could still succeed (the ABA
-        // problem).
-        let (number, term, server) = (self.highest_number + 1, view.term, Some(self.own_id));
-        let record = Record { number, nonce, term, server, end, is_solo };
+
         // The write may take effect at any time from now on, even after a timeout. If the witness
         // continued to acknowledge entries, a delayed in-sync record would not cover them, and the
         // other server could be elected without them.
         self.state = State::Unknown;
-        (self.unconfirmed, self.last_read) = (Some(record), None);
+        self.unconfirmed = Some(record);
+        self.last_read = None;
         Some(Operation::Replace { tag, record })
     }
 
+    /// Handles the result of the last operation, which may confirm the last write.
     pub(crate) fn handle_outcome(&mut self, outcome: Outcome, view: &View) {
         self.has_failed = matches!(outcome, Outcome::Unknown);
+
         let confirmed = match outcome {
             // The write may be lost. If it counted as a success, this server would commit or lead
             // while the stored record still lets the witness elect the other server.
@@ -256,42 +280,95 @@ impl WitnessProxy {
             Outcome::Replaced => self.unconfirmed.take(),
             Outcome::Read(record, tag) => {
                 self.highest_number = self.highest_number.max(record.number);
-                (self.last_read, self.is_fresh) = (Some((record, tag)), true);
+                self.last_read = Some((record, tag));
+                self.is_fresh = true;
+
                 // Only the record of the last write is a confirmation. An earlier solo record of
                 // this server does not count, because a delayed in-sync record may still replace
                 // it.
                 self.unconfirmed.take_if(|written| *written == record)
             }
         };
+
         if let Some(record) = confirmed {
             self.confirm(&record, view);
+        }
+    }
+
+    /// Acknowledges the new durable entries of this leader, if it may commit alone.
+    fn acknowledge_entries(&mut self, view: &View) {
+        // Acknowledgements need a confirmed solo record. With any other record, the witness could
+        // elect the other server, which lacks the entries that these acknowledgements commit.
+        let State::Solo { is_resyncing: was_resyncing } = self.state(view) else { return };
+
+        // A resync begins when the other server keeps up, and continues while it works. The witness
+        // pauses meanwhile, so that the other server can reach the last acknowledged entry.
+        let is_resyncing = view.other_works && (was_resyncing || view.other_keeps_up);
+        self.state = State::Solo { is_resyncing };
+        if is_resyncing {
+            return;
+        }
+
+        // The witness stores no entries: this server's disk is its log. If it acknowledged an entry
+        // before the fsync, this server could crash, lose the committed entry and be elected again.
+        let index = view.durable_index;
+        if index >= view.own_term_index && index > self.acked_index {
+            self.acked_index = index;
+            let response = self.respond(RaftKind::AppendResponse, view.term);
+            response.log_id.index = index;
+        }
+    }
+
+    /// Returns an in-sync record of this server in the current term.
+    ///
+    /// The number and the nonce make each content unique. A tag may be a hash of the content, so
+    /// with a repeated content, a delayed compare-and-swap could still succeed (the ABA problem).
+    fn new_record(&self, view: &View, nonce: u64, end: LogId) -> Record {
+        Record {
+            number: self.highest_number + 1,
+            nonce,
+            term: view.term,
+            server: Some(self.own_id),
+            end,
+            is_solo: false,
         }
     }
 
     /// Handles a record that this server has written for certain.
     fn confirm(&mut self, record: &Record, view: &View) {
         self.highest_number = self.highest_number.max(record.number);
+
         // A vote or a solo record of an earlier term grants nothing in this term.
         if record.term != view.term {
             return;
         }
         self.age = 0;
-        self.state = match record.is_solo {
-            true => State::Solo { is_resyncing: false },
-            false => State::InSync { nonce: record.nonce },
+        self.state = if record.is_solo {
+            State::Solo { is_resyncing: false }
+        } else {
+            State::InSync { nonce: record.nonce }
         };
-        let is_vote = |one: &RaftMessage| one.kind == RaftKind::Vote && one.term == record.term;
-        if self.request.take_if(|(one, _)| is_vote(one)).is_some() {
+
+        // The record stores the witness's vote, so the candidate may now count it.
+        if let Some(request) = &self.request
+            && request.message.kind == RaftKind::Vote
+            && request.message.term == record.term
+        {
+            self.request = None;
             self.respond(RaftKind::VoteResponse, record.term);
         }
     }
 
     /// Returns whether the object must be read or written now.
     fn has_work(&self, view: &View, is_check_due: bool) -> bool {
+        if !view.leads {
+            return self.request.as_ref().is_some_and(|request| request.delay_ticks == 0);
+        }
+
         match self.state(view) {
-            _ if !view.leads => self.request.iter().any(|(_, ticks)| *ticks == 0),
             State::Solo { .. } => is_check_due || !self.stays_solo(view),
-            _ if !view.other_works => true,
+            // The leader needs a solo record to commit without the other server.
+            State::InSync { .. } | State::Unknown if !view.other_works => true,
             // The regular check advances the end of the record. Otherwise, a server that was
             // restored from an old disk image would be elected, and newer entries would be lost.
             State::InSync { .. } => is_check_due && self.may_resync(view),
@@ -300,6 +377,13 @@ impl WitnessProxy {
             // solo, and the other server could not take over although it has all entries.
             State::Unknown => self.may_resync(view),
         }
+    }
+
+    /// Returns whether the next decision needs a fresh read. A pre-vote and the check of a solo
+    /// record normally write nothing, so no compare-and-swap would reveal an outdated record.
+    fn needs_fresh_read(&self, view: &View) -> bool {
+        let requested = self.request.as_ref().map(|request| request.message.kind);
+        requested == Some(RaftKind::PreVote) || self.stays_solo(view)
     }
 
     /// Returns whether the record is solo for this leader, and no resync is possible yet.
@@ -330,18 +414,21 @@ impl WitnessProxy {
             self.respond(RaftKind::AppendResponse, old.term);
             return Decision::Keep;
         }
-        let is_own = old.is_solo && (old.term, old.server) == (view.term, Some(self.own_id));
+
         // The regular check of a solo record only reads it.
-        if self.stays_solo(view) && is_own {
+        let is_own_solo = old.is_solo_for(self.own_id) && old.term == view.term;
+        if self.stays_solo(view) && is_own_solo {
             self.age = 0;
             return Decision::Keep;
         }
+
         // The record may be solo for the other server, in an earlier term. This leader has then won
         // without the witness, so Raft guarantees that it has all committed entries.
         if self.stays_solo(view) || !view.other_works {
             return Decision::WriteSolo;
         }
-        // `has_work` has checked `may_resync`.
+
+        // An in-sync record is safe here, because `has_work` has checked `may_resync`.
         let index = view.other_matched.min(view.durable_index);
         Decision::WriteInSync { end: LogId { term: view.term, index } }
     }
@@ -349,7 +436,10 @@ impl WitnessProxy {
     /// Decides the pending request for a vote or pre-vote by the record `old`. Responds at once,
     /// except to grant a vote: [`confirm`](Self::confirm) does that when the vote is stored.
     fn decide_vote(&mut self, old: &Record, view: &View) -> Decision {
-        let Some((request, _)) = &self.request else { return Decision::Keep };
+        let Some(VoteRequest { message: request, .. }) = &self.request else {
+            return Decision::Keep;
+        };
+
         // The other server may have committed any number of entries alone, which this one lacks.
         let is_solo_for_other = old.is_solo && old.server != Some(self.own_id);
         // Raft's election restriction: the candidate's log must be at least as up to date as the
@@ -357,59 +447,73 @@ impl WitnessProxy {
         let is_behind = request.log_id < old.end;
         let may_lack_entries = is_solo_for_other || is_behind;
         self.refusal = may_lack_entries.then_some(*old);
+
         // The witness votes once per term, because a second vote could elect a second leader.
         let is_granted = !may_lack_entries && request.term > old.term;
-        let kind = match request.kind {
+        let is_vote = request.kind == RaftKind::Vote;
+        if is_vote && is_granted {
             // The vote is the compare-and-swap itself. Both candidates may have read the same
             // record, so a vote that followed from the read alone could elect both of them.
-            RaftKind::Vote if is_granted => return Decision::WriteSolo,
-            RaftKind::Vote => RaftKind::VoteResponse,
-            _ => RaftKind::PreVoteResponse,
-        };
-        let term = if is_granted { request.term } else { old.term.max(view.term) };
-        self.respond(kind, term).reject = !is_granted;
-        self.request = None;
-        if !is_granted {
-            (self.last_read, self.pause) = (None, self.pause_ticks());
+            return Decision::WriteSolo;
         }
+
+        // Pre-votes and rejections do not change the record.
+        let kind = if is_vote { RaftKind::VoteResponse } else { RaftKind::PreVoteResponse };
+        if is_granted {
+            self.respond(kind, request.term);
+        } else {
+            let response = self.respond(kind, old.term.max(view.term));
+            response.reject = true;
+            self.last_read = None;
+            self.pause = self.pause_ticks();
+        }
+        self.request = None;
         Decision::Keep
     }
 
     /// Replaces a record that is solo for this server, which is no longer a voter, with an in-sync
     /// record. Otherwise, the witness would never vote for the remaining servers, and they would
-    /// tolerate no failure. `read` is the record, if it was read just now.
-    fn release(
-        &mut self,
-        read: Option<(Record, String)>,
-        own: NonVoter,
-        term: u64,
-        nonce: u64,
-    ) -> Option<Operation> {
-        let Some((old, tag)) = read else {
-            return (!self.has_released).then_some(Operation::Read);
+    /// tolerate no failure.
+    ///
+    /// Returns the next operation for this, or `None` if nothing is left to do.
+    fn release(&mut self, non_voter: NonVoter, term: u64, nonce: u64) -> Option<Operation> {
+        let Some((old, tag)) = self.last_read.take() else {
+            return if self.has_released { None } else { Some(Operation::Read) };
         };
+
         // A learner that has committed no entry of the record's term may run on an old disk image
         // of the voter. It does not know which entries the witness has acknowledged, so an end from
         // its log could omit committed entries.
-        if !old.is_solo || old.server != Some(self.own_id) || own.committed.term < old.term {
+        let may_be_old_image = non_voter.committed.term < old.term;
+        if !old.is_solo_for(self.own_id) || may_be_old_image {
             self.has_released = true;
             return None;
         }
+
         // The witness votes for any candidate that reaches the end, so the end must cover each
         // entry that was committed with the witness. This server has committed them in the record's
         // term, and stored its commit index when it stepped down. That index is therefore enough if
         // this process has led in that term, or is still in it. After a restart and a later term,
         // the commit index may be lower, but the log still has all these entries.
-        let end = if [term, own.led_term].contains(&old.term) { own.committed } else { own.last };
-        let (number, end) = (self.highest_number + 1, end.max(old.end));
-        let record = Record { number, nonce, end, is_solo: false, ..old };
+        let knows_commit = term == old.term || non_voter.led_term == Some(old.term);
+        let end = if knows_commit { non_voter.committed } else { non_voter.last };
+
+        let record = Record {
+            number: self.highest_number + 1,
+            nonce,
+            end: end.max(old.end),
+            is_solo: false,
+            ..old
+        };
         Some(Operation::Replace { tag, record })
     }
 
+    /// Returns the pause after a rejected vote.
     fn pause_ticks(&self) -> u64 {
         self.election_ticks.div_ceil(10)
     }
 
+    /// Queues a response to the engine, and returns it so that the caller can set further fields.
     fn respond(&mut self, kind: RaftKind, term: u64) -> &mut RaftMessage {
         self.responses.push(RaftMessage { kind, term, ..RaftMessage::default() });
         self.responses.last_mut().expect("one was just added")

@@ -42,6 +42,11 @@ impl Record {
     pub(crate) fn is_final(&self) -> bool {
         self.is_solo && self.server.is_none()
     }
+
+    /// Returns whether the record lets `server` commit alone.
+    pub(super) fn is_solo_for(&self, server: RaftId) -> bool {
+        self.is_solo && self.server == Some(server)
+    }
 }
 
 impl ObjectId {
@@ -54,23 +59,34 @@ impl ObjectId {
         format!("{}-test", hex(cluster))
     }
 
+    /// Returns the content of this object for a record.
+    ///
     /// `written_at` is in seconds since 1970. It is only shown to operators.
     pub(crate) fn encode(self, record: &Record, written_at: u64) -> Bytes {
         let mut out = Encoder::default();
         out.raw(&self.head()).put(record).put(&written_at);
         let content = out.into_bytes();
-        [&content, &Sha256::digest(&content)[..CHECKSUM_BYTES]].concat().into()
+
+        let digest = Sha256::digest(&content);
+        [&content, &digest[..CHECKSUM_BYTES]].concat().into()
     }
 
     /// Returns the record and its time, unless the content is corrupt or belongs to another object.
     pub(crate) fn decode(self, content: &Bytes) -> Option<(Record, u64)> {
         let (checked, checksum) = content.split_last_chunk::<CHECKSUM_BYTES>()?;
+        if !Sha256::digest(checked).starts_with(checksum) {
+            return None;
+        }
+
         let fields = checked.strip_prefix(&self.head()[..])?;
-        let decoded: (Record, u64) = decode(content.slice_ref(fields)).ok()?;
-        let is_in_range = decoded.0.number.max(decoded.0.term) <= u64::MAX >> 1;
-        (is_in_range && Sha256::digest(checked).starts_with(checksum)).then_some(decoded)
+        let (record, written_at): (Record, u64) = decode(content.slice_ref(fields)).ok()?;
+        if record.number > MAX_COUNTER || record.term > MAX_COUNTER {
+            return None;
+        }
+        Some((record, written_at))
     }
 
+    /// Returns the bytes with which each content of this object begins.
     fn head(self) -> Vec<u8> {
         [MAGIC, &self.cluster.to_bytes(), &self.witness.0.to_le_bytes()].concat()
     }
@@ -82,6 +98,8 @@ fn hex(cluster: ClusterId) -> String {
 
 const MAGIC: &[u8] = b"KTKWITN1";
 const CHECKSUM_BYTES: usize = 8;
+/// The highest accepted number or term of a record. It can be incremented without overflow.
+const MAX_COUNTER: u64 = u64::MAX >> 1;
 
 #[cfg(test)]
 mod tests {

@@ -40,6 +40,6 @@ pub(crate) struct View {
 pub(crate) struct NonVoter {
     pub(crate) committed: LogId,
     pub(crate) last: LogId,
-    /// The last term in which this process has led, or 0.
-    pub(crate) led_term: u64,
+    /// The last term in which this process has led.
+    pub(crate) led_term: Option<u64>,
 }
