@@ -1,8 +1,8 @@
 //! Lets elections complete although an fsync takes longer than an election timeout.
 //!
-//! An election needs two fsyncs in a row: that of the candidate, and that of a voter. A server that
+//! An election needs two fsyncs in a row: first the candidate's, then a voter's. A server that
 //! campaigns again before both have ended destroys the election. So each term without a leader
-//! doubles the wait. Pre-votes change no term, so a server that was cut off has no longer wait.
+//! doubles the wait. Pre-votes change no term, so a server that was cut off does not back off.
 //!
 //! The wait only delays the campaigns of a server that knows no leader. It affects neither votes
 //! nor leases.
@@ -21,8 +21,9 @@ pub(super) struct Election {
     pub(super) term: u64,
     pub(super) is_candidate: bool,
     pub(super) is_vote_durable: bool,
-    /// The randomized timeout, and the configured one.
+    /// The randomized election timeout, in ticks.
     pub(super) timeout: usize,
+    /// The configured election timeout.
     pub(super) election_ticks: usize,
 }
 
@@ -34,17 +35,22 @@ impl ElectionBackoff {
 
     /// Counts a tick. Returns whether the election timeout must stand still.
     pub(super) fn tick(&mut self, election: &Election) -> bool {
-        if std::mem::replace(&mut self.term, election.term) != election.term {
+        // Each further term without a leader doubles the sum of the wait and the timeout.
+        if self.term != election.term {
+            self.term = election.term;
             self.wait = ((1 << self.elections) - 1) * election.timeout;
             self.elections = (self.elections + 1).min(MAX_DOUBLINGS);
         }
+
         if election.is_vote_durable {
-            let waits = self.wait > 0;
+            let is_waiting = self.wait > 0;
             self.wait = self.wait.saturating_sub(1);
-            return waits;
+            return is_waiting;
         }
-        // The request has not left yet. The voters probably have equally slow disks, and may have
-        // to complete another write first.
+
+        // A candidate sends its requests only when its own vote is durable. The voters probably
+        // have equally slow disks, and may have to complete another write first, so each tick
+        // of this fsync adds two ticks to the wait.
         let max_timeouts = MAX_DISK_TIMEOUTS << self.elections.saturating_sub(1);
         if election.is_candidate && self.wait < max_timeouts * election.election_ticks {
             self.wait += 2;

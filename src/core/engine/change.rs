@@ -3,7 +3,7 @@
 //! Voters are written as in etcd: `(1 2 4)&&(1 2 3)` is the joint configuration on the way from
 //! `(1 2 3)` to `(1 2 4)`.
 
-use raft::{StateRole, eraftpb};
+use raft::eraftpb;
 
 use super::{Engine, Proposal, convert};
 use crate::common::id::LogId;
@@ -14,50 +14,108 @@ use crate::membership::ChangeRecord;
 use crate::storage::EntryKind;
 use crate::transport::{RaftKind, RaftMessage};
 
+/// The changes that this node has proposed, until their outcomes are reported.
+#[derive(Default)]
+pub(super) struct ProposedChanges {
+    /// The last change, while its outcome is open.
+    pending: Option<PendingChange>,
+    decided: Vec<DecidedChange>,
+}
+
+impl ProposedChanges {
+    /// Ends the pending change, if any, with an unknown outcome: a snapshot has replaced the log.
+    pub(super) fn abandon_pending(&mut self, ready_number: u64) {
+        if self.pending.is_some() {
+            self.decide(ready_number, ChangeOutcome::Unknown);
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn forget_pending(&mut self) {
+        self.pending = None;
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_none() && self.decided.is_empty()
+    }
+
+    fn decide(&mut self, ready_number: u64, outcome: ChangeOutcome) {
+        self.pending = None;
+        self.decided.push(DecidedChange { ready_number, outcome });
+    }
+}
+
+#[derive(Clone, Copy)]
+struct PendingChange {
+    log_id: LogId,
+    /// Whether the change passes through a joint configuration.
+    is_joint: bool,
+}
+
+struct DecidedChange {
+    /// The `Ready` that must be durable before the outcome is reported.
+    ready_number: u64,
+    outcome: ChangeOutcome,
+}
+
 impl Engine {
     /// Appends a change as the leader. Returns `None` if another one is in progress.
     pub(crate) fn propose_change(&mut self, record: &ChangeRecord) -> Option<LogId> {
-        let mut at = None;
+        let mut accepted = None;
         self.guarded(|engine| {
             let appended = engine.append(Proposal::of(EntryKind::Change, [record.encode()]));
+
             // The engine replaces a change that it rejects with an empty entry and reports success.
-            at = appended.filter(|at| engine.raw.raft.pending_conf_index == at.index);
-            engine.pending_change = at.map(|log_id| (log_id, record.is_joint()));
+            accepted = appended.filter(|log_id| log_id.index == engine.raw.raft.pending_conf_index);
+            engine.changes.pending =
+                accepted.map(|log_id| PendingChange { log_id, is_joint: record.is_joint() });
         });
-        at
+        accepted
     }
 
     /// Returns whether a change is in progress, or may be: a new leader does not know its log yet.
     pub(crate) fn is_changing(&self) -> bool {
-        self.pending_change.is_some() || self.raw.raft.has_pending_conf()
+        self.changes.pending.is_some() || self.raw.raft.has_pending_conf()
     }
 
     pub(crate) fn is_membership_durable(&self) -> bool {
-        self.change_barrier <= self.durable
+        self.barriers.is_membership_durable()
     }
 
-    /// Puts a committed change into force. An invalid change has no effect on any engine.
+    /// Puts a committed change into force. An invalid change has no effect on any server.
     pub(super) fn apply_change(&mut self, entry: &eraftpb::Entry) {
         let Some(change) = convert::parse_change(&entry.data) else { return };
-        let record = ChangeRecord::decode(convert::change_from_engine(&entry.data)).ok();
-        let after = self.history.current().after(record.as_ref(), entry.index);
-        let Some(membership) = after else { return };
-        let supported = self.supported_version;
-        if let Err(error) = UnsupportedVersion::check(supported, membership.version()) {
+        let record = convert::change_record(entry);
+        let Some(membership) = self.history.current().after(record.as_ref(), entry.index) else {
+            return;
+        };
+
+        // A change can activate a version whose entries this node cannot process.
+        if let Err(error) = UnsupportedVersion::check(self.supported_version, membership.version())
+        {
             self.stop_reason = Some(error.into());
             return;
         }
-        let state = self.raw.apply_conf_change(&change);
-        let state = state.expect("the engine accepts every valid change");
+
+        // The engine computes the new configuration on its own. Both results must agree.
+        let state =
+            self.raw.apply_conf_change(&change).expect("the engine accepts every valid change");
         assert!(
             convert::same_conf_state(&membership, &state),
             "the engine's configuration {state:?} differs from {}",
             notation(&membership)
         );
-        let (node, index) = (self.raw.raft.id, entry.index);
-        tracing::debug!(node, index, members = notation(&membership), "a change is in force");
+
+        tracing::debug!(
+            node = self.raw.raft.id,
+            index = entry.index,
+            members = notation(&membership),
+            "a change is in force"
+        );
         self.health.handle_membership(&membership);
         self.history.push(entry.index, membership);
+
+        // Adapt this server's role to the new voters.
         self.step_down_if_removed();
         if self.is_campaigning() {
             // Votes received so far came from voters of the old configuration.
@@ -72,38 +130,46 @@ impl Engine {
     /// would be elected.
     fn step_down_if_removed(&mut self) {
         let id = self.raw.raft.id;
-        let votes = self.raw.raft.prs().conf().to_conf_state();
-        let votes = votes.voters.contains(&id) || votes.voters_outgoing.contains(&id);
-        if self.raw.raft.state == StateRole::Leader && !votes {
+        let members = self.raw.raft.prs().conf().to_conf_state();
+        let is_voter = members.voters.contains(&id) || members.voters_outgoing.contains(&id);
+        if self.is_leader() && !is_voter {
             self.step_down();
         }
     }
 
     /// Checks whether the committed entries up to `index` decide the outcome of the pending change.
-    pub(super) fn check_pending_change(&mut self, index: u64, number: u64) {
-        let Some((at, joint)) = self.pending_change else { return };
-        if index < at.index {
+    pub(super) fn check_pending_change(&mut self, index: u64, ready_number: u64) {
+        let Some(PendingChange { log_id, is_joint }) = self.changes.pending else { return };
+        if index < log_id.index {
             return;
         }
-        // While the membership is joint, the committed change may be compacted.
-        if self.raw.store().term_of(at.index).is_some_and(|term| term != at.term) {
-            self.pending_change = None;
-            self.changes_done.push((number, ChangeOutcome::Superseded));
+
+        // Another leader may have replaced the entry. A missing entry does not show that: while
+        // the membership is joint, the committed change may be compacted.
+        let committed_term = self.raw.store().term_of(log_id.index);
+        if committed_term.is_some_and(|term| term != log_id.term) {
+            self.changes.decide(ready_number, ChangeOutcome::Superseded);
             return;
         }
-        if joint && self.history.current().is_joint() {
+
+        // A joint change is done only when its joint configuration has been left.
+        if is_joint && self.history.current().is_joint() {
             return;
         }
-        self.pending_change = None;
+
         let membership = Box::new(self.history.current().clone());
-        self.changes_done.push((number, ChangeOutcome::Done(membership)));
+        self.changes.decide(ready_number, ChangeOutcome::Done(membership));
     }
 
     /// Adds the outcomes that are durable to the output.
     pub(super) fn release_changes(&mut self) {
-        if !self.changes_done.is_empty() {
-            let durable = self.changes_done.extract_if(.., |(number, _)| *number <= self.durable);
-            self.output.changes.extend(durable.map(|(_, outcome)| outcome));
+        if self.changes.decided.is_empty() {
+            return;
+        }
+
+        let durable = self.barriers.durable();
+        for change in self.changes.decided.extract_if(.., |change| change.ready_number <= durable) {
+            self.output.changes.push(change.outcome);
         }
     }
 
@@ -113,8 +179,12 @@ impl Engine {
         if let Some(leader) = self.leader()
             && leader != self.id()
         {
-            let (kind, term) = (RaftKind::HeartbeatResponse, self.raw.raft.term);
-            let message = RaftMessage { kind, term, commit: index, ..RaftMessage::default() };
+            let message = RaftMessage {
+                kind: RaftKind::HeartbeatResponse,
+                term: self.raw.raft.term,
+                commit: index,
+                ..RaftMessage::default()
+            };
             self.writes.then_send(Outgoing { to: leader, message });
         }
     }
@@ -125,11 +195,12 @@ impl Engine {
         if !matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse) {
             return;
         }
-        let next_change = self.raw.store().changes_after(self.ready_to_apply).next();
-        let max = match self.is_membership_durable() {
-            true => next_change.map_or(u64::MAX, |change| change.index - 1),
-            false => 0,
-        };
-        message.commit = message.commit.min(max);
+
+        if !self.is_membership_durable() {
+            message.commit = 0;
+        } else if let Some(next_change) = self.log().changes_after(self.apply.ready_index()).next()
+        {
+            message.commit = message.commit.min(next_change.index - 1);
+        }
     }
 }

@@ -20,20 +20,27 @@ impl Engine {
         if message.term < self.raw.raft.term {
             return Inspection::Valid;
         }
-        let snapshot = message.snapshot.as_ref().map(|meta| {
-            let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-            membership.positions().entry_id(meta.log_id)
-        });
-        let first = snapshot.unwrap_or(message.log_id);
-        let all = [first].into_iter().chain(message.entries.iter().map(|entry| entry.log_id));
-        let mut committed = all.take_while(|id| id.index <= self.raw.raft.raft_log.committed);
-        let Some(conflict) = committed.find(|id| self.has_other_entry(*id)) else {
-            return Inspection::Valid;
+
+        // An append names the entry before its first one, and a snapshot names its last entry.
+        let first_id = match &message.snapshot {
+            Some(meta) => {
+                let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+                membership.positions().entry_id(meta.log_id)
+            }
+            None => message.log_id,
         };
-        if snapshot.is_none() && message.commit < conflict.index {
+        let conflict = std::iter::once(first_id)
+            .chain(message.entries.iter().map(|entry| entry.log_id))
+            .take_while(|id| id.index <= self.raw.raft.raft_log.committed)
+            .find(|id| self.has_other_entry(*id));
+        let Some(conflict) = conflict else { return Inspection::Valid };
+
+        let is_committed_by_leader = message.snapshot.is_some() || message.commit >= conflict.index;
+        if !is_committed_by_leader {
             // Nothing is lost yet if this server wins the next election.
             return Inspection::UncommittedConflict(conflict.index);
         }
+
         let evidence = format!(
             "the leader of term {} has committed another entry {} than this server",
             message.term, conflict.index
@@ -43,7 +50,8 @@ impl Engine {
 
     /// Logs once in each term that this server ignores the leader, which may then commit nothing.
     pub(super) fn report_conflict(&mut self, term: u64, index: u64) {
-        if std::mem::replace(&mut self.conflict_term, term) != term {
+        if !self.terms.has_conflict(term) {
+            self.terms.note_conflict(term);
             tracing::warn!(
                 term,
                 index,
@@ -52,31 +60,46 @@ impl Engine {
         }
     }
 
-    /// Adds the term of the entry that a response acknowledges, or else of the last committed one.
+    /// Adds a term to the response to an append, so that the leader can detect a conflict: the term
+    /// of the acknowledged entry, or in a rejection the term of the last committed entry.
     pub(super) fn add_term(&self, message: &mut RaftMessage) {
-        let term = |index| self.raw.raft.raft_log.term(index).unwrap_or_default();
-        match (message.kind, message.reject) {
-            (RaftKind::AppendResponse, false) => message.log_id.term = term(message.log_id.index),
-            (RaftKind::AppendResponse, true) => message.commit_term = term(message.commit),
-            _ => {}
+        if message.kind != RaftKind::AppendResponse {
+            return;
+        }
+
+        let log = &self.raw.raft.raft_log;
+        if message.reject {
+            message.commit_term = log.term(message.commit).unwrap_or_default();
+        } else {
+            message.log_id.term = log.term(message.log_id.index).unwrap_or_default();
         }
     }
 
     /// Returns the index of an entry that a follower has acknowledged or committed, and that this
-    /// leader does not have. Earlier releases name no terms.
+    /// leader does not have.
     pub(super) fn other_entry_in(&self, response: &RaftMessage) -> Option<u64> {
-        // After a rejection, the leader might go back until it replaces the log by a snapshot.
-        let committed = LogId { term: response.commit_term, index: response.commit };
-        let id = if response.reject { committed } else { response.log_id };
-        let is_missing = id.index > self.raw.store().last();
-        (id.term != 0 && (is_missing || self.has_other_entry(id))).then_some(id.index)
+        // Rejections are checked too. After them, the leader might go back until it replaces the
+        // follower's log by a snapshot.
+        let id = if response.reject {
+            LogId { term: response.commit_term, index: response.commit }
+        } else {
+            response.log_id
+        };
+        if id.term == 0 {
+            // Earlier releases name no terms.
+            return None;
+        }
+
+        let is_conflict = id.index > self.raw.store().last() || self.has_other_entry(id);
+        is_conflict.then_some(id.index)
     }
 
     /// Makes the next append to a follower begin after `index`, so that it finds the conflict.
     pub(super) fn probe_at(&mut self, peer: RaftId, index: u64) {
         let next = index.min(self.raw.store().last()) + 1;
-        let progress = self.raw.raft.mut_prs().get_mut(peer.0);
-        if let Some(progress) = progress.filter(|known| known.state != ProgressState::Snapshot) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer.0)
+            && progress.state != ProgressState::Snapshot
+        {
             progress.become_probe();
             progress.next_idx = progress.next_idx.max(next);
         }
@@ -84,7 +107,8 @@ impl Engine {
 
     /// Returns whether this log certainly has an entry of another term at the index of `id`.
     fn has_other_entry(&self, id: LogId) -> bool {
-        let (store, base) = (self.raw.store(), self.raw.store().base());
+        let store = self.raw.store();
+        let base = store.base();
         match store.term_of(id.index) {
             Some(term) => term != id.term,
             // The term of a compacted entry is unknown, but terms never decrease.

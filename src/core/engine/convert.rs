@@ -51,10 +51,13 @@ impl Proposal {
     }
 }
 
+/// Converts an entry. The engine has one type for all kinds of commands, so the context of its
+/// entry records the kind.
 pub(super) fn entry_to_engine(entry: Entry) -> eraftpb::Entry {
     let mut out = eraftpb::Entry::default();
     out.term = entry.log_id.term;
     out.index = entry.log_id.index;
+
     let context = match entry.kind {
         EntryKind::Application => CONTEXT_APPLICATION,
         EntryKind::System => CONTEXT_SYSTEM,
@@ -67,7 +70,9 @@ pub(super) fn entry_to_engine(entry: Entry) -> eraftpb::Entry {
         EntryKind::Empty => return out,
         EntryKind::Envelope | EntryKind::SessionEnvelope => unreachable!("they are in batches"),
     };
-    (out.data, out.context) = (entry.data, Bytes::from_static(context));
+
+    out.data = entry.data;
+    out.context = Bytes::from_static(context);
     out
 }
 
@@ -86,6 +91,7 @@ fn entry_out_of_engine(entry: &mut eraftpb::Entry) -> Entry {
     with_payload(entry, data)
 }
 
+/// Converts an entry of the engine whose payload is `data`.
 fn with_payload(entry: &eraftpb::Entry, data: Bytes) -> Entry {
     let log_id = LogId { term: entry.term, index: entry.index };
     let (kind, data) = match (entry.entry_type, &entry.context[..]) {
@@ -106,6 +112,7 @@ fn change_to_engine(record: Bytes) -> Bytes {
     let Ok(parsed) = ChangeRecord::decode(record.clone()) else {
         return Bytes::new();
     };
+
     let mut change = ConfChangeV2::default();
     for step in &parsed.steps {
         let mut single = ConfChangeSingle::default();
@@ -117,12 +124,19 @@ fn change_to_engine(record: Bytes) -> Bytes {
         };
         change.changes.push(single);
     }
+
+    // The engine ignores the context, which carries the whole record.
     change.context = record;
     change.write_to_bytes().expect("a change has no required fields").into()
 }
 
+/// Decodes the record of a membership change. Returns `None` if the entry has no valid record.
+pub(super) fn change_record(entry: &eraftpb::Entry) -> Option<ChangeRecord> {
+    ChangeRecord::decode(change_from_engine(&entry.data)).ok()
+}
+
 /// Returns the change record inside the engine's payload, which [`change_to_engine`] wrote.
-pub(super) fn change_from_engine(data: &Bytes) -> Bytes {
+fn change_from_engine(data: &Bytes) -> Bytes {
     parse_change(data).map(|change| change.context).unwrap_or_default()
 }
 
@@ -130,6 +144,7 @@ pub(super) fn parse_change(data: &Bytes) -> Option<ConfChangeV2> {
     ConfChangeV2::parse_from_bytes(data).ok()
 }
 
+/// Converts a received message to the engine's format.
 pub(super) fn message_to_engine(
     from: RaftId,
     to: RaftId,
@@ -149,6 +164,7 @@ pub(super) fn message_to_engine(
     out.request_snapshot = message.request_snapshot;
     out.context = message.context;
     out.entries = message.entries.into_iter().map(entry_to_engine).collect::<Vec<_>>().into();
+
     if let Some(meta) = message.snapshot {
         let membership = Membership::decode(meta.system).unwrap_or_default();
         out.snapshot = Some(snapshot_to_engine(meta.log_id, &membership)).into();
@@ -165,6 +181,7 @@ pub(super) fn message_from_engine(
     let kind = kind_from_engine(message.msg_type)?;
     let mut entries = Vec::with_capacity(message.entries.len());
     entries.extend(message.entries.iter_mut().map(entry_out_of_engine));
+
     Some(RaftMessage {
         kind,
         term: message.term,
@@ -176,7 +193,7 @@ pub(super) fn message_from_engine(
         request_snapshot: message.request_snapshot,
         context: std::mem::take(&mut message.context),
         entries,
-        snapshot: snapshot.filter(|_| kind == RaftKind::Snapshot).cloned(),
+        snapshot: if kind == RaftKind::Snapshot { snapshot.cloned() } else { None },
         snapshot_from: None,
     })
 }
@@ -204,21 +221,32 @@ pub(super) fn conf_state(membership: &Membership) -> ConfState {
             Role::Learner => state.learners.push(id),
         }
     }
+
     state.voters_outgoing = membership.outgoing.keys().map(|id| id.raft_id()).collect();
-    state.voters.extend(membership.voting_witness().map(|id| id.0));
-    state.voters_outgoing.extend(membership.outgoing_witness().map(|id| id.0));
     state.auto_leave = membership.is_joint();
+
+    // For the engine, the witness is an ordinary voter.
+    if let Some(witness) = membership.voting_witness() {
+        state.voters.push(witness.0);
+    }
+    if let Some(witness) = membership.outgoing_witness() {
+        state.voters_outgoing.push(witness.0);
+    }
     state
 }
 
 /// Returns whether the engine's configuration matches `membership`.
 pub(super) fn same_conf_state(membership: &Membership, state: &ConfState) -> bool {
-    let content = |state: &ConfState| {
-        let groups = [&state.voters, &state.learners, &state.voters_outgoing, &state.learners_next];
-        let groups = groups.map(|ids| ids.iter().copied().collect_tree::<BTreeSet<u64>>());
-        (state.auto_leave, groups)
-    };
-    content(&conf_state(membership)) == content(state)
+    let expected = conf_state(membership);
+    state.auto_leave == expected.auto_leave
+        && id_set(&state.voters) == id_set(&expected.voters)
+        && id_set(&state.learners) == id_set(&expected.learners)
+        && id_set(&state.voters_outgoing) == id_set(&expected.voters_outgoing)
+        && id_set(&state.learners_next) == id_set(&expected.learners_next)
+}
+
+fn id_set(ids: &[u64]) -> BTreeSet<u64> {
+    ids.iter().copied().collect_tree()
 }
 
 pub(super) fn hard_state_to_engine(state: HardState) -> eraftpb::HardState {
@@ -285,6 +313,8 @@ const KINDS: [(RaftKind, MessageType); 10] = [
     (RaftKind::Vote, MessageType::MsgRequestVote),
     (RaftKind::VoteResponse, MessageType::MsgRequestVoteResponse),
 ];
+
+// The contexts that record the kind of an entry in the engine.
 const CONTEXT_APPLICATION: &[u8] = &[0];
 const CONTEXT_SYSTEM: &[u8] = &[1];
 const CONTEXT_SESSION: &[u8] = &[2];

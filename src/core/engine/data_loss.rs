@@ -30,28 +30,31 @@ use crate::storage::HardState;
 pub(crate) enum DataLoss {
     /// A quorum has lost commands that this server has committed.
     Others,
+    /// This server has lost commands that it had acknowledged.
     Own,
+    /// This server and another one have both led in one term.
     SplitBrain,
 }
 
 impl DataLoss {
     /// Returns the loss with which a server has stopped, if any.
     pub(crate) fn stored_in(state: HardState) -> Option<Self> {
-        let all = [Self::Others, Self::Own, Self::SplitBrain];
-        all.into_iter().find(|loss| loss.vote() == state.vote)
+        let losses = [Self::Others, Self::Own, Self::SplitBrain];
+        losses.into_iter().find(|loss| loss.vote() == state.vote)
     }
 
     /// Says who has lost data in `term`, and what the operator of the server `id` must do.
     pub(crate) fn describe(self, term: u64, id: RaftId, membership: &Membership) -> String {
         // A leader has reported the loss, so a membership with one voter is outdated.
-        let is_needed =
+        let is_needed_for_quorum =
             membership.voters().count() > 1 && !membership.has_majority(|voter| voter != id);
+
         match self {
             Self::Others => "this server has commands that the others have lost; keep this data \
                  directory, which may be their only copy; to continue with it, stop the other \
                  servers, and run `kontiki data recover` on this one"
                 .to_owned(),
-            Self::Own if is_needed => {
+            Self::Own if is_needed_for_quorum => {
                 "this server has lost commands that it had acknowledged, and \
                  the others have no quorum without it; keep its data, and run \
                  `kontiki data recover` on the intact server"
@@ -80,6 +83,7 @@ impl DataLoss {
         }
     }
 
+    /// Returns the special vote that records this loss in the hard state.
     fn vote(self) -> u64 {
         u64::from_le_bytes(match self {
             Self::Others => *b"KTKAHEAD",
@@ -103,12 +107,16 @@ impl Engine {
     /// Stops the engine, and plans the write that forbids further starts.
     pub(super) fn stop_for(&mut self, loss: DataLoss, evidence: Option<String>) {
         let raft = &self.raw.raft;
-        let (term, commit) = (raft.term, raft.raft_log.committed);
-        let state = HardState { term, vote: loss.vote(), commit };
-        self.writes.add(self.writes.last_taken, Vec::new(), Some(state));
+        let state =
+            HardState { term: raft.term, vote: loss.vote(), commit: raft.raft_log.committed };
+        self.writes.add(self.writes.last_taken(), Vec::new(), Some(state));
         self.writes.must_sync();
-        let evidence = evidence.map(|text| format!("{text}: ")).unwrap_or_default();
-        let text = evidence + &loss.describe(term, self.id(), self.history.current());
+
+        let description = loss.describe(raft.term, self.id(), self.history.current());
+        let text = match evidence {
+            Some(evidence) => format!("{evidence}: {description}"),
+            None => description,
+        };
         self.stop_reason = Some(StopReason::DataLoss(text));
     }
 
@@ -116,29 +124,31 @@ impl Engine {
     /// the first entry of the term, so it costs no fsync, and precedes all entries of this leader.
     pub(super) fn note_won_election(&mut self) -> Option<HardState> {
         let raft = &self.raw.raft;
-        (self.is_leader() && self.won_term != raft.term).then(|| {
-            self.won_term = raft.term;
-            HardState { term: raft.term, vote: raft.vote, commit: raft.raft_log.committed }
-        })
+        if !self.is_leader() || self.terms.has_won(raft.term) {
+            return None;
+        }
+
+        self.terms.note_won(raft.term);
+        Some(HardState { term: raft.term, vote: raft.vote, commit: raft.raft_log.committed })
     }
 
-    /// Marks the vote with which this server has won. Defeated candidates have voted for
-    /// themselves, too.
+    /// Replaces the vote with which this server has won by a special one. The plain vote would not
+    /// show the win, because defeated candidates have voted for themselves, too.
     pub(super) fn mark_won_election(&self, state: &mut HardState) {
-        if (state.term, state.vote) == (self.won_term, self.raw.raft.id) {
+        if self.terms.has_won(state.term) && state.vote == self.raw.raft.id {
             state.vote = WON_ELECTION;
         }
     }
 }
 
 /// Turns the mark of a won election into the vote of the server `id` for itself. Returns the term
-/// of that election, or 0.
-pub(crate) fn take_won_term(state: &mut HardState, id: RaftId) -> u64 {
+/// of that election, or `None` if the hard state has no such mark.
+pub(crate) fn take_won_term(state: &mut HardState, id: RaftId) -> Option<u64> {
     if state.vote != WON_ELECTION {
-        return 0;
+        return None;
     }
     state.vote = id.0;
-    state.term
+    Some(state.term)
 }
 
 const WON_ELECTION: u64 = u64::from_le_bytes(*b"KTKLEADS");

@@ -6,72 +6,101 @@ use super::Engine;
 use super::backoff::{Election, ElectionBackoff};
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
+use crate::config::Ticks;
 
 /// The reason why a node may campaign before its election timeout.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum HeadStart {
-    /// If it is the only voter. It has formed the cluster, or its log is in memory.
+    /// The node has formed the cluster, or its log is in memory. It campaigns at once if it is the
+    /// only voter.
     AtOnce,
-    /// Also with other voters: it has formed a group with them, and should be the first leader.
+    /// The node has formed a group, and should be the first leader. It campaigns even if there are
+    /// other voters.
     Preferred,
-    /// If it is the only voter, after three heartbeats. Its disk may be an old image, from before
-    /// other servers have joined. Their leader then stops it.
+    /// The node has restarted. If it is the only voter, it campaigns after three heartbeats. Its
+    /// disk may be an old image, from before other servers have joined. Their leader then stops it.
     Restart,
+}
+
+/// Decides which ticks the engine sees, and when this server campaigns.
+pub(super) struct ElectionClock {
+    /// Determines the random part of the election timeout.
+    seed: u64,
+    /// The configured election timeout.
+    election_ticks: usize,
+    /// The number of campaigns started. It changes the random part of the election timeout.
+    campaigns: u64,
+    /// The number of ticks that the engine still skips.
+    paused_ticks: usize,
+    backoff: ElectionBackoff,
+    head_start: Option<HeadStart>,
+    /// Whether the only voter must not campaign, because its disk may be an old image.
+    is_campaign_held: bool,
+}
+
+impl ElectionClock {
+    pub(super) fn new(seed: u64, ticks: &Ticks, term: u64) -> Self {
+        Self {
+            seed,
+            election_ticks: ticks.election,
+            campaigns: 0,
+            paused_ticks: 0,
+            backoff: ElectionBackoff::new(term),
+            head_start: None,
+            is_campaign_held: false,
+        }
+    }
+
+    pub(super) fn count_campaign(&mut self) {
+        self.campaigns += 1;
+    }
+
+    pub(super) fn campaigns(&self) -> u64 {
+        self.campaigns
+    }
+
+    pub(super) fn election_ticks(&self) -> u64 {
+        self.election_ticks as u64
+    }
+
+    fn randomized_timeout(&self, id: RaftId, term: u64) -> usize {
+        timeout_ticks(self.seed, id, term, self.campaigns, self.election_ticks)
+    }
 }
 
 impl Engine {
     pub(crate) fn give_head_start(&mut self, head_start: HeadStart) {
-        self.head_start = Some(head_start);
+        self.clock.head_start = Some(head_start);
         self.guarded(Self::campaign_early);
     }
 
     pub(crate) fn hold_campaign(&mut self, is_held: bool) {
-        self.is_campaign_held = is_held;
+        self.clock.is_campaign_held = is_held;
     }
 
     pub(crate) fn tick(&mut self) {
-        self.probes.tick(self.is_leader());
         self.promises.tick();
         self.tick_health();
         self.expire_announcements();
-        self.reset_windows();
+        self.tick_flow_control();
         self.tick_witness();
-        self.guarded(|engine| {
-            if !engine.is_leader() && engine.must_not_campaign() {
-                return;
-            }
-            if engine.paused_ticks > 0 {
-                engine.paused_ticks -= 1;
-                return;
-            }
-            engine.fix_election_timeout();
-            if engine.awaits_election() {
-                return;
-            }
-            engine.raw.tick();
-            engine.notice_lost_leader();
-            engine.resend_timeout_now();
-            if engine.is_campaigning() && engine.raw.raft.election_elapsed == 0 {
-                engine.attempt += 1;
-            }
-            engine.campaign_early();
-        });
+        self.guarded(Self::tick_raft);
     }
 
     pub(crate) fn pause(&mut self, ticks: usize) {
-        self.paused_ticks = ticks;
+        self.clock.paused_ticks = ticks;
     }
 
     pub(crate) fn wake(&mut self, missed_ticks: usize) {
         if !self.is_leader() {
             let elapsed = &mut self.raw.raft.election_elapsed;
-            *elapsed = elapsed.saturating_add(missed_ticks).min(self.election_ticks);
+            *elapsed = elapsed.saturating_add(missed_ticks).min(self.clock.election_ticks);
         }
     }
 
     pub(crate) fn campaign_soon(&mut self) {
-        // The timeout is always below this.
-        self.raw.raft.election_elapsed = 2 * self.election_ticks;
+        // The randomized timeout is always less than twice the configured one.
+        self.raw.raft.election_elapsed = 2 * self.clock.election_ticks;
     }
 
     pub(crate) fn transfer(&mut self, to: RaftId) {
@@ -90,42 +119,82 @@ impl Engine {
         if let Some(successor) = successor {
             raft.send_timeout_now(successor.0);
         }
+
         let term = raft.term;
         raft.become_follower(term, raft::INVALID_ID);
     }
 
-    /// Returns whether the last election needs more time, so that this tick does not count.
-    fn awaits_election(&mut self) -> bool {
+    /// Advances the heartbeat and election timers of the engine, unless they must stand still.
+    fn tick_raft(&mut self) {
+        if !self.is_leader() && self.must_not_campaign() {
+            return;
+        }
+        if self.clock.paused_ticks > 0 {
+            self.clock.paused_ticks -= 1;
+            return;
+        }
+
+        self.fix_election_timeout();
+        let awaits_election = self.tick_backoff();
+        if awaits_election {
+            return;
+        }
+
+        self.raw.tick();
+        self.notice_lost_leader();
+        self.resend_timeout_now();
+
+        // The engine resets its election timer when it begins a campaign.
+        if self.is_campaigning() && self.raw.raft.election_elapsed == 0 {
+            self.clock.count_campaign();
+        }
+        self.campaign_early();
+    }
+
+    /// Advances the backoff. Returns whether the last election needs more time, so that the engine
+    /// must skip this tick.
+    fn tick_backoff(&mut self) -> bool {
         let raft = &self.raw.raft;
         if raft.leader_id != raft::INVALID_ID {
-            self.backoff = ElectionBackoff::new(raft.term);
+            self.clock.backoff = ElectionBackoff::new(raft.term);
             return false;
         }
-        self.backoff.tick(&Election {
+
+        self.clock.backoff.tick(&Election {
             term: raft.term,
             is_candidate: raft.state == StateRole::Candidate,
-            is_vote_durable: self.vote_barrier <= self.durable,
+            is_vote_durable: self.barriers.is_vote_durable(),
             timeout: raft.randomized_election_timeout(),
-            election_ticks: self.election_ticks,
+            election_ticks: self.clock.election_ticks,
         })
     }
 
     /// Campaigns if the [`HeadStart`] permits it. Each tick tries again, because messages get lost,
     /// and the engine does not campaign before it has applied all committed changes.
     fn campaign_early(&mut self) {
-        let (raft, ticks) = (&self.raw.raft, self.health.now() - Tick::START);
-        let Some(head_start) = self.head_start.filter(|_| raft.leader_id == raft::INVALID_ID)
-        else {
+        let Some(head_start) = self.clock.head_start else { return };
+        if self.leader().is_some() {
             return;
-        };
-        // A new cluster has had no leader, and therefore no lease.
-        let is_new = raft.term == 1;
-        let is_alone = self.is_only_voter() && (is_new || !self.promises.is_bound());
+        }
+
+        // The only voter must still keep its promise of a lease. A new cluster has had no leader,
+        // and therefore no lease.
+        let raft = &self.raw.raft;
+        let is_new_cluster = raft.term == 1;
+        let may_elect_itself =
+            self.is_only_voter() && (is_new_cluster || !self.promises.is_bound());
+
+        let uptime = self.health.now() - Tick::START;
         let is_due = match head_start {
-            HeadStart::AtOnce => is_alone,
-            HeadStart::Preferred => is_alone || is_new && ticks < self.election_ticks as u64,
-            HeadStart::Restart => is_alone && ticks >= 3 * raft.heartbeat_timeout() as u64,
+            HeadStart::AtOnce => may_elect_itself,
+            HeadStart::Preferred => {
+                may_elect_itself || (is_new_cluster && uptime < self.clock.election_ticks())
+            }
+            HeadStart::Restart => {
+                may_elect_itself && uptime >= RESTART_HEARTBEATS * raft.heartbeat_timeout() as u64
+            }
         };
+
         let is_ready = raft.promotable() && raft.raft_log.applied == raft.raft_log.committed;
         if is_due && is_ready && !self.must_not_campaign() {
             // If the engine refuses, the election timeout still applies.
@@ -137,8 +206,8 @@ impl Engine {
     /// never do.
     fn notice_lost_leader(&mut self) {
         let raft = &mut self.raw.raft;
-        if raft.leader_id != raft::INVALID_ID && !raft.promotable() && raft.pass_election_timeout()
-        {
+        let knows_leader = raft.leader_id != raft::INVALID_ID;
+        if knows_leader && !raft.promotable() && raft.pass_election_timeout() {
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
@@ -149,28 +218,26 @@ impl Engine {
     /// has stored the membership changes that are committed.
     fn resend_timeout_now(&mut self) {
         let raft = &mut self.raw.raft;
-        let target = raft.lead_transferee.and_then(|id| Some((id, raft.prs().get(id)?.matched)));
-        if let Some((id, matched)) = target
-            && matched == raft.raft_log.last_index()
+        if let Some(target) = raft.lead_transferee
+            && let Some(progress) = raft.prs().get(target)
+            && progress.matched == raft.raft_log.last_index()
         {
-            raft.send_timeout_now(id);
+            raft.send_timeout_now(target);
         }
     }
 
     /// Replaces the election timeout that the engine has drawn with the randomness of the operating
     /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
     fn fix_election_timeout(&mut self) {
-        let raft = &mut self.raw.raft;
-        let (id, term) = (RaftId(raft.id), raft.term);
-        let ticks = timeout_ticks(self.seed, id, term, self.attempt, self.election_ticks);
-        raft.set_randomized_election_timeout(ticks);
+        let ticks = self.clock.randomized_timeout(self.id(), self.raw.raft.term);
+        self.raw.raft.set_randomized_election_timeout(ticks);
     }
 
-    /// Returns whether this node could elect itself although the end of its log is not durable
-    /// (W5), or although the driver holds its campaign. This is the case for the only voter, in
-    /// `(1)` and in `(1)&&(1)`.
+    /// Returns whether this node is the only voter, as in `(1)` and `(1)&&(1)`, and has to wait. It
+    /// would elect itself at once, which it must not do while the end of its log is not durable
+    /// (W5), or while the driver holds its campaign.
     pub(super) fn must_not_campaign(&self) -> bool {
-        (self.is_campaign_held || !self.is_log_durable()) && self.is_only_voter()
+        (self.clock.is_campaign_held || !self.is_log_durable()) && self.is_only_voter()
     }
 
     pub(crate) fn is_only_voter(&self) -> bool {
@@ -198,12 +265,16 @@ fn timeout_ticks(seed: u64, id: RaftId, term: u64, attempt: u64, ticks_min: usiz
     ticks_min + usize::try_from(mixed % ticks_min as u64).expect("below ticks_min")
 }
 
+/// Mixes the bits of a number with one step of SplitMix64.
 pub(crate) fn splitmix(x: u64) -> u64 {
     let z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
 }
+
+/// The heartbeat intervals for which the only voter waits after a restart.
+const RESTART_HEARTBEATS: u64 = 3;
 
 #[cfg(test)]
 mod tests {

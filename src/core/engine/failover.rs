@@ -24,17 +24,23 @@ pub(super) struct Failover {
     vacancy: Option<Vacancy>,
     /// The recent announcements, at most one for each other voter.
     others: Vec<OtherVoter>,
-    /// The candidate and the term of the last pre-vote that this voter has granted in a vacancy.
-    supported: Option<(RaftId, u64)>,
+    /// The last pre-vote that this voter has granted in a vacancy.
+    supported: Option<Candidacy>,
 }
 
-/// The evidence of this server that a term has no leader. Times are in ticks.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Candidacy {
+    candidate: RaftId,
+    term: u64,
+}
+
+/// The evidence of this server that a term has no leader.
 #[derive(Debug)]
 struct Vacancy {
     term: u64,
     /// The leader that is gone, or `None` after a start.
     leader: Option<RaftId>,
-    /// `None` before the first one.
+    /// The time at which the announcement is repeated, or `None` before the first one.
     next_announcement: Option<Tick>,
     /// From then on, this server relies on its timeout, until another voter announces a vacancy.
     quiet_from: Tick,
@@ -42,7 +48,7 @@ struct Vacancy {
     agreed_at: Option<Tick>,
     /// The time at which the pre-vote is repeated, or `None` before the first one.
     next_campaign: Option<Tick>,
-    /// It has granted a pre-vote. Its own campaign would now split the votes.
+    /// Whether this server has granted a pre-vote. Its own campaign would now split the votes.
     has_yielded: bool,
 }
 
@@ -53,10 +59,12 @@ struct OtherVoter {
     expires_at: Tick,
 }
 
-/// The highest one campaigns first. Voters would reject a shorter log, or an earlier term.
+/// The order of candidates: the highest rank campaigns first. The log and the term count most,
+/// because voters would reject a shorter log, or an earlier term.
 #[derive(PartialEq, PartialOrd)]
 struct Rank {
-    log: (u64, u64),
+    last_term: u64,
+    last_index: u64,
     term: u64,
     priority: i32,
     id: RaftId,
@@ -65,6 +73,11 @@ struct Rank {
 impl Failover {
     pub(super) fn new(is_enabled: bool) -> Self {
         Self { is_enabled, ..Self::default() }
+    }
+
+    /// Returns the recent announcement of another voter.
+    fn announcement_of(&self, id: RaftId) -> Option<Announcement> {
+        self.others.iter().find(|voter| voter.id == id).map(|voter| voter.announcement)
     }
 }
 
@@ -79,31 +92,20 @@ impl Engine {
         self.guarded(|engine| engine.begin_vacancy(None));
     }
 
+    /// Handles the announcement of another voter that it has no leader.
     pub(crate) fn handle_vacancy(&mut self, from: RaftId, announcement: Announcement) {
         let is_voter = self.raw.raft.prs().conf().voters().contains(from.0);
         if !is_voter || self.is_leader() || !self.may_elect_early() {
             return;
         }
+
         self.guarded(|engine| {
             if engine.leader() == Some(from) && announcement.term == engine.raw.raft.term {
                 // The leader has restarted. Its further messages must not end the vacancy.
                 engine.raw.raft.leader_id = raft::INVALID_ID;
                 engine.begin_vacancy(Some(from));
             }
-            let (now, quiet_from) = (engine.health.now(), engine.quiet_from());
-            let expires_at = now + 2 * engine.turn_ticks();
-            let Failover { vacancy, others, .. } = &mut engine.failover;
-            let is_new = others.extract_if(.., |other| other.id == from).count() == 0;
-            others.push(OtherVoter { id: from, announcement, expires_at });
-            let Some(vacancy) = vacancy.as_mut().filter(|_| is_new || announcement.is_first) else {
-                return;
-            };
-            // The sender has missed or ignored the earlier announcements and pre-votes.
-            vacancy.next_announcement = vacancy.next_announcement.map(|_| now);
-            vacancy.next_campaign = vacancy.next_campaign.map(|_| now);
-            vacancy.quiet_from = quiet_from;
-            // While servers start one by one, the first ones grant pre-votes that cannot succeed.
-            vacancy.has_yielded &= announcement.has_evidence;
+            engine.record_announcement(from, announcement);
         });
     }
 
@@ -121,57 +123,108 @@ impl Engine {
 
     pub(super) fn expire_announcements(&mut self) {
         let now = self.health.now();
-        self.failover.others.retain(|other| now < other.expires_at);
+        self.failover.others.retain(|voter| now < voter.expires_at);
     }
 
-    /// Passes a request for a vote or a pre-vote to the engine, which ignores it for an election
-    /// timeout after each message of its leader.
+    /// Passes a request for a vote or a pre-vote to the engine.
+    ///
+    /// The engine normally ignores such requests for an election timeout after each message of its
+    /// leader. If this server has evidence that the leader is gone (a vacancy), it responds anyway.
     pub(super) fn step_vote_request(&mut self, request: Message) -> raft::Result<()> {
-        let (raft, candidate) = (&self.raw.raft, Some((RaftId(request.from), request.term)));
-        // A message of the leader may arrive between the pre-vote and the vote. But the candidate
-        // has raised its term by then, which deposes that leader anyway.
-        let follows_pre_vote =
-            request.msg_type == MessageType::MsgRequestVote && candidate == self.failover.supported;
-        if request.term <= raft.term || !self.has_vacancy() && !follows_pre_vote {
+        let term = self.raw.raft.term;
+        let candidacy = Candidacy { candidate: RaftId(request.from), term: request.term };
+
+        // A message of the leader may end the vacancy between the pre-vote and the vote. But the
+        // candidate has raised its term by then, which deposes that leader anyway.
+        let follows_pre_vote = request.msg_type == MessageType::MsgRequestVote
+            && self.failover.supported == Some(candidacy);
+        let is_early_election = request.term > term && (self.has_vacancy() || follows_pre_vote);
+        if !is_early_election {
             return self.raw.step(request);
         }
-        if raft.raft_log.is_up_to_date(request.index, request.log_term) {
-            self.failover.supported = candidate;
+
+        if self.raw.raft.raft_log.is_up_to_date(request.index, request.log_term) {
+            self.failover.supported = Some(candidacy);
             self.yield_to(&request);
         }
-        let raft = &mut self.raw.raft;
-        let (term, leader) = (raft.term, std::mem::replace(&mut raft.leader_id, raft::INVALID_ID));
-        let done = self.raw.step(request);
+
+        // Hide the leader from the engine, and restore it unless the request has begun a new term.
+        let leader = std::mem::replace(&mut self.raw.raft.leader_id, raft::INVALID_ID);
+        let result = self.raw.step(request);
         if self.raw.raft.term == term {
             self.raw.raft.leader_id = leader;
         }
-        done
+        result
     }
 
     /// Announces the vacancy, and campaigns, if these are due. Called after each input.
     #[cold]
     pub(super) fn fill_vacancy(&mut self) {
         let Some(mut vacancy) = self.failover.vacancy.take() else { return };
-        let (raft, now) = (&self.raw.raft, self.health.now());
-        if vacancy.term != raft.term || !self.may_elect_early() {
-            // They describe logs from before the next leader.
-            return self.failover.others.clear();
+        if vacancy.term != self.raw.raft.term || !self.may_elect_early() {
+            // The vacancy is over. The announcements describe logs from before the next leader.
+            self.failover.others.clear();
+            return;
         }
+
         // A candidate votes for itself. If it had promised a lease, the old leader could still
         // serve reads while this server commits.
-        let is_free = !self.promises.is_bound();
-        if is_free && raft.promotable() && now < vacancy.quiet_from {
-            if vacancy.next_announcement.is_none_or(|at| at <= now) {
-                let next = now + raft.heartbeat_timeout() as u64;
-                let is_first = vacancy.next_announcement.replace(next).is_none()
-                    || self.output.vacancy.is_some_and(|unsent| unsent.is_first);
-                let (last, has_evidence) = (self.log().last_id(), vacancy.leader.is_some());
-                self.output.vacancy =
-                    Some(Announcement { term: raft.term, last, has_evidence, is_first });
-            }
+        let may_vote = !self.promises.is_bound();
+        let now = self.health.now();
+        if may_vote && self.raw.raft.promotable() && now < vacancy.quiet_from {
+            self.announce_if_due(&mut vacancy, now);
             self.campaign_in_turn(&mut vacancy, now);
         }
+
         self.failover.vacancy = Some(vacancy);
+    }
+
+    /// Stores the announcement of another voter. If that voter has only just joined the election,
+    /// this server repeats its own messages at once.
+    fn record_announcement(&mut self, from: RaftId, announcement: Announcement) {
+        let now = self.health.now();
+        let has_just_joined =
+            announcement.is_first || self.failover.announcement_of(from).is_none();
+
+        let expires_at = now + 2 * self.turn_ticks();
+        self.failover.others.retain(|voter| voter.id != from);
+        self.failover.others.push(OtherVoter { id: from, announcement, expires_at });
+        if !has_just_joined {
+            return;
+        }
+
+        // The sender has missed or ignored the earlier announcements and pre-votes.
+        let quiet_from = self.quiet_from();
+        let Some(vacancy) = &mut self.failover.vacancy else { return };
+        if let Some(next_announcement) = &mut vacancy.next_announcement {
+            *next_announcement = now;
+        }
+        if let Some(next_campaign) = &mut vacancy.next_campaign {
+            *next_campaign = now;
+        }
+        vacancy.quiet_from = quiet_from;
+
+        // A sender without evidence has just started. While servers start one by one, the first
+        // ones grant pre-votes that cannot succeed, which must not keep them from campaigning.
+        if !announcement.has_evidence {
+            vacancy.has_yielded = false;
+        }
+    }
+
+    /// Announces the vacancy to the other voters, once per heartbeat interval.
+    fn announce_if_due(&mut self, vacancy: &mut Vacancy, now: Tick) {
+        if vacancy.next_announcement.is_some_and(|due| now < due) {
+            return;
+        }
+
+        let replaces_first = self.output.vacancy.is_some_and(|unsent| unsent.is_first);
+        self.output.vacancy = Some(Announcement {
+            term: self.raw.raft.term,
+            last: self.log().last_id(),
+            has_evidence: vacancy.leader.is_some(),
+            is_first: vacancy.next_announcement.is_none() || replaces_first,
+        });
+        vacancy.next_announcement = Some(now + self.raw.raft.heartbeat_timeout() as u64);
     }
 
     fn begin_vacancy(&mut self, leader: Option<RaftId>) {
@@ -192,72 +245,106 @@ impl Engine {
     /// candidate yields.
     fn yield_to(&mut self, request: &Message) {
         let last = LogId { term: request.log_term, index: request.index };
-        let is_better = self.rank(RaftId(request.from), request.term - 1, last) > self.own_rank();
+        let is_outranked =
+            self.rank(RaftId(request.from), request.term - 1, last) > self.own_rank();
+
         let Some(vacancy) = &mut self.failover.vacancy else { return };
         let raft = &mut self.raw.raft;
-        let campaigns = raft.state == StateRole::PreCandidate && vacancy.next_campaign.is_some();
-        vacancy.has_yielded |= is_better || !campaigns;
-        if is_better && campaigns && self.health.now() < vacancy.quiet_from {
+        let is_campaigning =
+            raft.state == StateRole::PreCandidate && vacancy.next_campaign.is_some();
+        if is_outranked || !is_campaigning {
+            vacancy.has_yielded = true;
+        }
+
+        // Withdraw the pre-vote of this server, without restarting its election timer.
+        if is_outranked && is_campaigning && self.health.now() < vacancy.quiet_from {
             let elapsed = raft.election_elapsed;
             raft.become_follower(raft.term, raft::INVALID_ID);
             raft.election_elapsed = elapsed;
         }
     }
 
+    /// Starts or repeats a pre-vote if enough voters agree, and better candidates had their turns.
     fn campaign_in_turn(&mut self, vacancy: &mut Vacancy, now: Tick) {
-        let Some(wait) = self.wait_for_turn(vacancy.leader) else {
+        if !self.is_vacancy_agreed(vacancy) {
             vacancy.agreed_at = None;
             return;
-        };
-        let is_due = *vacancy.agreed_at.get_or_insert(now) + wait <= now
-            && vacancy.next_campaign.is_none_or(|at| at <= now);
+        }
+
+        let agreed_at = *vacancy.agreed_at.get_or_insert(now);
+        let has_turn = agreed_at + self.ticks_until_turn(vacancy) <= now;
+        let is_due = vacancy.next_campaign.is_none_or(|due| due <= now);
+        if !has_turn || !is_due || vacancy.has_yielded {
+            return;
+        }
+
         // Until the log is durable, the responses would be dropped (W5).
         let log = &self.raw.raft.raft_log;
-        let is_ready = self.is_log_durable() && log.applied == log.committed;
-        if is_due && is_ready && !vacancy.has_yielded {
-            let next = now + self.turn_ticks();
-            self.attempt += u64::from(vacancy.next_campaign.replace(next).is_none());
-            // If the engine refuses, the election timeout still applies.
-            let _ = self.raw.campaign();
-            self.process_ready();
+        if !self.is_log_durable() || log.applied != log.committed {
+            return;
         }
+
+        // Repeated pre-votes count as one campaign.
+        if vacancy.next_campaign.is_none() {
+            self.clock.count_campaign();
+        }
+        vacancy.next_campaign = Some(now + self.turn_ticks());
+
+        // If the engine refuses, the election timeout still applies.
+        let _ = self.raw.campaign();
+        self.process_ready();
     }
 
-    /// Returns the ticks between the agreement of the voters and the campaign of this one, or
-    /// `None` if too few agree.
-    fn wait_for_turn(&self, gone: Option<RaftId>) -> Option<u64> {
-        let (raft, others) = (&self.raw.raft, &self.failover.others);
-        let announced = |id| others.iter().find(|other| other.id == id).map(|it| it.announcement);
-        let has_evidence = |id| {
-            id == self.id() && gone.is_some()
-                || announced(id).is_some_and(|it| it.has_evidence && it.term == raft.term)
-        };
-        let voters = raft.prs().conf().voters().ids();
-        let missing =
-            || voters.iter().map(RaftId).filter(|id| *id != self.id() && announced(*id).is_none());
-        // A start says nothing about a missing voter. It may be a healthy leader, or the only one
-        // with the newest entries, if the started server has an old image of its disk.
-        if missing().next().is_some() && !self.history.current().has_majority(has_evidence) {
-            return None;
+    /// Returns whether all voters have a vacancy, or a quorum has evidence that the leader is gone.
+    fn is_vacancy_agreed(&self, vacancy: &Vacancy) -> bool {
+        if self.have_all_announced_except(None) {
+            return true;
         }
-        let is_earlier = |OtherVoter { id, announcement, .. }: &&OtherVoter| {
-            self.rank(*id, announcement.term, announcement.last) > self.own_rank()
-        };
-        let grace = if missing().all(|id| Some(id) == gone) { 0 } else { GRACE_TICKS };
-        Some(others.iter().filter(is_earlier).count() as u64 * self.turn_ticks() + grace)
+
+        // A start says nothing about a missing voter. That voter may be a healthy leader, or the
+        // only one with the newest entries, if the started server has an old image of its disk.
+        self.history.current().has_majority(|id| {
+            if id == self.id() && vacancy.leader.is_some() {
+                return true;
+            }
+            let Some(announcement) = self.failover.announcement_of(id) else { return false };
+            announcement.has_evidence && announcement.term == self.raw.raft.term
+        })
+    }
+
+    /// Returns the ticks between the agreement of the voters and the campaign of this server.
+    fn ticks_until_turn(&self, vacancy: &Vacancy) -> u64 {
+        let better_candidates = self.failover.others.iter().filter(|voter| {
+            self.rank(voter.id, voter.announcement.term, voter.announcement.last) > self.own_rank()
+        });
+        let earlier_turns = better_candidates.count() as u64;
+
+        let grace = if self.have_all_announced_except(vacancy.leader) { 0 } else { GRACE_TICKS };
+        earlier_turns * self.turn_ticks() + grace
+    }
+
+    /// Returns whether each other voter, apart from `exception`, has announced a vacancy.
+    fn have_all_announced_except(&self, exception: Option<RaftId>) -> bool {
+        let voters = self.raw.raft.prs().conf().voters().ids();
+        voters
+            .iter()
+            .map(RaftId)
+            .filter(|&id| id != self.id() && Some(id) != exception)
+            .all(|id| self.failover.announcement_of(id).is_some())
     }
 
     fn rank(&self, id: RaftId, term: u64, last: LogId) -> Rank {
         let priority = self.history.current().by_raft_id(id).map_or(0, |voter| voter.priority);
-        Rank { log: (last.term, last.index), term, priority, id }
+        Rank { last_term: last.term, last_index: last.index, term, priority, id }
     }
 
     fn own_rank(&self) -> Rank {
         self.rank(self.id(), self.raw.raft.term, self.log().last_id())
     }
 
-    /// The protocol of the witness relies on timeouts. The only voter waits, so that a leader can
-    /// stop it if its disk is an old image.
+    /// Returns whether elections before the timeout are permitted. They are not with a witness,
+    /// whose protocol relies on timeouts. The only voter also waits, so that a leader can stop it
+    /// if its disk is an old image.
     fn may_elect_early(&self) -> bool {
         self.failover.is_enabled
             && self.history.current().witness().is_none()
@@ -269,8 +356,9 @@ impl Engine {
         2 * self.raw.raft.heartbeat_timeout() as u64
     }
 
+    /// Returns the time at which an early election that begins now is given up.
     fn quiet_from(&self) -> Tick {
-        self.health.now() + 2 * self.election_ticks as u64
+        self.health.now() + 2 * self.clock.election_ticks()
     }
 }
 

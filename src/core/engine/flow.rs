@@ -1,11 +1,32 @@
 //! Flow control: decides when a leader sends entries and its commit index to the followers.
 
-use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
+use raft::{Inflights, ProgressState};
 
 use super::Engine;
+use super::probes::Probes;
+use super::window::Windows;
 use crate::common::id::RaftId;
+use crate::config::Ticks;
 use crate::transport::RaftMessage;
+
+/// What a leader has sent to its followers, and how much more it may send.
+pub(super) struct FlowControl {
+    probes: Probes,
+    windows: Windows,
+    /// The last commit index that this leader has sent to all followers.
+    announced_commit: u64,
+}
+
+impl FlowControl {
+    pub(super) fn new(ticks: &Ticks) -> Self {
+        Self { probes: Probes::new(ticks), windows: Windows::default(), announced_commit: 0 }
+    }
+
+    pub(super) fn announced_commit(&self) -> u64 {
+        self.announced_commit
+    }
+}
 
 impl Engine {
     pub(crate) fn defer_commit_index(&mut self) {
@@ -13,12 +34,17 @@ impl Engine {
     }
 
     pub(crate) fn announce_commit(&mut self) {
-        self.announced = self.raw.raft.raft_log.committed;
+        self.flow.announced_commit = self.raw.raft.raft_log.committed;
         self.guarded(|engine| engine.raw.raft.bcast_append());
     }
 
     pub(crate) fn resume_probes(&mut self, peer: RaftId) {
-        self.probes.end(peer);
+        self.flow.probes.end(peer);
+    }
+
+    pub(super) fn tick_flow_control(&mut self) {
+        self.flow.probes.tick(self.is_leader());
+        self.flow.windows.tick(&mut self.raw.raft);
     }
 
     /// Sends each follower all entries that the flow control allows. The engine alone would send
@@ -28,17 +54,24 @@ impl Engine {
         let last = raft.raft_log.last_index();
         let peers: Vec<u64> =
             raft.prs().iter().map(|(&id, _)| id).filter(|&id| id != raft.id).collect();
+
         for peer in peers {
-            let mut next = 0;
+            // An attempt sends nothing if the entries are not in memory. The loop therefore
+            // continues only while the next index advances.
+            let mut attempted_index = 0;
             while let Some(progress) = raft.prs().get(peer)
                 && !progress.is_paused()
                 && progress.state == ProgressState::Replicate
-                && (next + 1..=last).contains(&progress.next_idx)
+                && progress.next_idx > attempted_index
+                && progress.next_idx <= last
             {
-                next = progress.next_idx;
+                attempted_index = progress.next_idx;
                 raft.send_append(peer);
             }
         }
+
+        // Each append contains the commit index.
+        self.flow.announced_commit = raft.raft_log.committed;
     }
 
     /// Passes a message to the engine.
@@ -47,37 +80,57 @@ impl Engine {
     /// most one more per heartbeat interval. Otherwise, frequent reads would fill the queue of a
     /// slow connection.
     pub(super) fn step_with_limit(&mut self, message: Message) -> raft::Result<()> {
-        self.adapt_window(&message);
-        let (from, leads) =
-            (RaftId(message.from), self.is_leader() && message.term == self.raw.raft.term);
-        let progress = self.raw.raft.mut_prs().get_mut(from.0);
-        let full = progress.filter(|progress| {
-            let is_heartbeat = message.msg_type == MessageType::MsgHeartbeatResponse;
-            let is_full = progress.state == ProgressState::Replicate && progress.ins.full();
-            leads && is_heartbeat && is_full && !self.probes.may_send_extra(from)
-        });
-        let in_flight = full.map(|progress| {
-            let in_flight = progress.ins.clone();
-            // The engine now sends nothing, although it removes one append from this list.
-            progress.ins.set_cap(0);
-            in_flight
-        });
-        let done = self.raw.step(message);
-        if let Some(in_flight) = in_flight
+        self.flow.windows.adapt(&mut self.raw.raft, &message);
+
+        let from = RaftId(message.from);
+        let saved_in_flight = self.suppress_extra_append(&message);
+        let result = self.raw.step(message);
+
+        if let Some(in_flight) = saved_in_flight
             && let Some(progress) = self.raw.raft.mut_prs().get_mut(from.0)
         {
             progress.ins = in_flight;
         }
-        done
+        result
     }
 
-    /// Drops copies of a probe that the follower may still acknowledge.
-    pub(super) fn may_send_append(&mut self, peer: RaftId, append: &RaftMessage) -> bool {
+    /// Returns whether an append may be sent, and records it if it is a probe. Copies of a probe
+    /// that the follower may still acknowledge must be dropped.
+    pub(super) fn admit_append(&mut self, peer: RaftId, append: &RaftMessage) -> bool {
         let progress = self.raw.raft.prs().get(peer.0);
-        if progress.is_none_or(|progress| progress.state != ProgressState::Probe) {
-            self.probes.end(peer);
+        let is_probe = progress.is_some_and(|progress| progress.state == ProgressState::Probe);
+        if !is_probe {
+            self.flow.probes.end(peer);
             return true;
         }
-        append.entries.is_empty() || self.probes.may_send(peer, append.log_id)
+
+        if append.entries.is_empty() {
+            return true;
+        }
+        self.flow.probes.admit(peer, append.log_id)
+    }
+
+    /// Closes the full window of a follower if its heartbeat response must not cause an append.
+    /// In that case, returns the appends in flight, which the caller must restore afterwards.
+    fn suppress_extra_append(&mut self, message: &Message) -> Option<Inflights> {
+        let leads_term = self.is_leader() && message.term == self.raw.raft.term;
+        if !leads_term || message.msg_type != MessageType::MsgHeartbeatResponse {
+            return None;
+        }
+
+        let progress = self.raw.raft.mut_prs().get_mut(message.from)?;
+        let is_full = progress.state == ProgressState::Replicate && progress.ins.full();
+        if !is_full {
+            return None;
+        }
+        let is_admitted = self.flow.probes.admit_extra(RaftId(message.from));
+        if is_admitted {
+            return None;
+        }
+
+        // Without capacity, the engine sends nothing, although it frees one slot of the window.
+        let in_flight = progress.ins.clone();
+        progress.ins.set_cap(0);
+        Some(in_flight)
     }
 }

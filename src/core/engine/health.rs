@@ -3,7 +3,7 @@
 use super::{Engine, convert};
 use crate::core::health::{HealthModel, LeaderLog};
 use crate::core::witness::WitnessVote;
-use crate::membership::{ChangeRecord, Member, Membership};
+use crate::membership::{Member, Membership};
 use crate::results::event::EventKind;
 
 impl Engine {
@@ -15,13 +15,16 @@ impl Engine {
         self.health.handle_tick(self.raw.raft.term, self.leader());
         if self.is_leader() {
             self.observe_progress();
-            let newer = self.unapplied_membership();
-            self.health.compare_disks(newer.as_ref().unwrap_or_else(|| self.history.current()));
+            let unapplied = self.unapplied_membership();
+            let membership = unapplied.as_ref().unwrap_or_else(|| self.history.current());
+            self.health.compare_disks(membership);
         }
     }
 
+    /// Shows the model of health how far each member has acknowledged this leader's log.
     pub(crate) fn observe_progress(&mut self) {
-        let (log, members) = (&self.raw.raft.raft_log, self.raw.raft.prs());
+        let log = &self.raw.raft.raft_log;
+        let members = self.raw.raft.prs();
         self.health.handle_progress(&LeaderLog {
             committed: log.committed,
             last: log.last_index(),
@@ -51,20 +54,26 @@ impl Engine {
     }
 
     /// Returns the result of a change that is committed, but waits for the disk of this server. The
-    /// other servers already use it, and an operator may have stopped a removed one.
+    /// other servers already use that membership, and an operator may have stopped a removed
+    /// server.
     pub(crate) fn unapplied_membership(&self) -> Option<Membership> {
-        let change = self.raw.store().changes_after(self.ready_to_apply).next();
-        let change = change.filter(|change| change.index <= self.raw.raft.raft_log.committed)?;
-        let record = ChangeRecord::decode(convert::change_from_engine(&change.data)).ok();
+        let change = self.raw.store().changes_after(self.apply.ready_index()).next()?;
+        if change.index > self.raw.raft.raft_log.committed {
+            return None;
+        }
+
+        let record = convert::change_record(change);
         self.history.current().after(record.as_ref(), change.index)
     }
 
     /// Returns the best other voter to replace this leader, of those that are eligible.
     pub(crate) fn successor(&self, is_eligible: &dyn Fn(&Member) -> bool) -> Option<&Member> {
-        let (raft, voters) = (&self.raw.raft, self.history.current().voters());
-        let others = voters.filter(|voter| voter.id.to_raft() != self.id() && is_eligible(voter));
-        others.max_by_key(|voter| {
-            let matched = raft.prs().get(voter.id.raft_id()).map_or(0, |one| one.matched);
+        let raft = &self.raw.raft;
+        let voters = self.history.current().voters();
+        let candidates =
+            voters.filter(|voter| voter.id.to_raft() != self.id() && is_eligible(voter));
+        candidates.max_by_key(|voter| {
+            let matched = raft.prs().get(voter.id.raft_id()).map_or(0, |progress| progress.matched);
             self.health.rank_as_successor(voter, matched)
         })
     }

@@ -1,7 +1,7 @@
 //! Checks messages from peers before the engine processes them. The engine panics on 27 known kinds
 //! of invalid message.
 
-use raft::{ProgressState, StateRole};
+use raft::{Progress, ProgressState, StateRole};
 
 use super::{DataLoss, Engine, convert};
 use crate::common::id::{LogId, RaftId};
@@ -39,23 +39,12 @@ impl Engine {
             self.health.handle_message(from, message.kind);
             self.note_partner(from, &message);
         }
+
         self.guarded(|engine| match engine.inspect(from, &mut message) {
-            Inspection::Valid => {
-                let requests_vote = matches!(message.kind, RaftKind::PreVote | RaftKind::Vote);
-                let message = convert::message_to_engine(from, engine.id(), message);
-                let done = match requests_vote {
-                    true => engine.step_vote_request(message),
-                    false => engine.step_with_limit(message),
-                };
-                // A message that the engine rejects is dropped. Raft tolerates lost messages.
-                if done.is_err() {
-                    engine.output.malformed += 1;
-                }
-                engine.refute_vacancy(from);
-            }
+            Inspection::Valid => engine.step_valid(from, message),
             Inspection::Malformed => engine.output.malformed += 1,
             Inspection::Outdated => {}
-            Inspection::Committed(at) => engine.learn_commit(at),
+            Inspection::Committed(log_id) => engine.learn_commit(log_id),
             Inspection::Conflict(index) => engine.probe_at(from, index),
             Inspection::UncommittedConflict(index) => engine.report_conflict(message.term, index),
             Inspection::DataLoss(loss, evidence) => engine.stop_for(loss, evidence),
@@ -63,58 +52,67 @@ impl Engine {
         });
     }
 
-    /// Checks a message from `from`, and corrects two kinds that the engine handles incorrectly.
+    /// Passes a message that has passed all checks to the engine.
+    fn step_valid(&mut self, from: RaftId, message: RaftMessage) {
+        let kind = message.kind;
+        let message = convert::message_to_engine(from, self.id(), message);
+        let result = match kind {
+            RaftKind::PreVote | RaftKind::Vote => self.step_vote_request(message),
+            _ => self.step_with_limit(message),
+        };
+
+        // A message that the engine rejects is dropped. Raft tolerates lost messages.
+        if result.is_err() {
+            self.output.malformed += 1;
+        }
+        self.refute_vacancy(from);
+    }
+
+    /// Decides whether the engine may process a message from a peer.
+    ///
+    /// The message is mutable because an outdated hint in the rejection of an append is corrected.
     pub(super) fn inspect(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
-        let is_malformed = !(1..=MAX_TERM).contains(&message.term)
-            || !from.is_valid()
-            || from == self.id()
-            || self.is_witness(from)
-            || message.snapshot.is_some() != (message.kind == RaftKind::Snapshot)
-            || !message.entries.is_empty() && message.kind != RaftKind::Append
-            // kontiki never makes the engine request a snapshot.
-            || message.request_snapshot != 0;
-        if is_malformed {
+        let is_from_peer = from.is_valid() && from != self.id() && !self.is_witness(from);
+        if !is_from_peer || !has_valid_fields(message) {
             return Inspection::Malformed;
         }
-        // Later entries may have a format that this node cannot decode, so this check comes first.
+
+        // Check the version before the entries: those of a later version may have a format that
+        // this node cannot decode.
         if message.term >= self.raw.raft.term
             && let Some(active) = active_version(message)
             && let Err(error) = UnsupportedVersion::check(self.supported_version, active)
         {
             return Inspection::UnsupportedVersion(error);
         }
+
         match message.kind {
             RaftKind::Append if !is_valid_append(message) => Inspection::Malformed,
             RaftKind::Snapshot if !is_valid_snapshot(message) => Inspection::Malformed,
-            RaftKind::Append | RaftKind::Heartbeat | RaftKind::Snapshot
-                if message.term == self.won_term && message.term == self.raw.raft.term =>
-            {
-                self.inspect_other_leader(from)
+            RaftKind::Append | RaftKind::Heartbeat | RaftKind::Snapshot => {
+                self.inspect_leader_message(from, message)
             }
             RaftKind::AppendResponse => self.inspect_append_response(from, message),
-            RaftKind::Heartbeat => self.inspect_heartbeat(message),
-            RaftKind::Append | RaftKind::Snapshot => self.inspect_conflicts(message),
-            // W5: a server requests votes only when its log is durable, so this response is
-            // outdated.
-            RaftKind::PreVoteResponse | RaftKind::VoteResponse if !self.is_log_durable() => {
-                Inspection::Outdated
-            }
-            // A granted pre-vote names the next term. The engine also counts one for the current
-            // term, and the campaign would then depose a leader that the sender follows by now.
-            RaftKind::PreVoteResponse if !message.reject && message.term <= self.raw.raft.term => {
-                Inspection::Outdated
-            }
+            RaftKind::PreVote | RaftKind::Vote => self.inspect_vote_request(message),
             RaftKind::PreVoteResponse | RaftKind::VoteResponse => {
-                self.inspect_rejected_vote(message)
-            }
-            // The target of a leadership transfer gets votes immediately.
-            RaftKind::PreVote | RaftKind::Vote
-                if self.promises.is_bound() && message.context != raft::CAMPAIGN_TRANSFER =>
-            {
-                Inspection::Outdated
+                self.inspect_vote_response(message)
             }
             RaftKind::TimeoutNow if self.must_not_campaign() => Inspection::Outdated,
-            _ => Inspection::Valid,
+            RaftKind::HeartbeatResponse | RaftKind::TimeoutNow => Inspection::Valid,
+        }
+    }
+
+    /// Checks an append, a heartbeat or a snapshot for evidence of split brain or data loss.
+    fn inspect_leader_message(&self, from: RaftId, message: &RaftMessage) -> Inspection {
+        let is_second_leader =
+            message.term == self.raw.raft.term && self.terms.has_won(message.term);
+        if is_second_leader {
+            return self.inspect_other_leader(from);
+        }
+
+        match message.kind {
+            RaftKind::Heartbeat => self.inspect_heartbeat(message),
+            _ => self.inspect_conflicts(message),
         }
     }
 
@@ -125,11 +123,38 @@ impl Engine {
         if message.term < self.raw.raft.term || message.commit <= last {
             return Inspection::Valid;
         }
+
         let evidence = format!(
             "the leader of term {} knows that this server had entry {}, but its log ends at {last}",
             message.term, message.commit
         );
         Inspection::DataLoss(DataLoss::Own, Some(evidence))
+    }
+
+    /// Drops a request for a vote or a pre-vote while this server has promised a lease. Only the
+    /// target of a leadership transfer gets votes immediately.
+    fn inspect_vote_request(&self, message: &RaftMessage) -> Inspection {
+        if self.promises.is_bound() && message.context != raft::CAMPAIGN_TRANSFER {
+            return Inspection::Outdated;
+        }
+        Inspection::Valid
+    }
+
+    /// Drops the votes and pre-votes that belong to an earlier campaign.
+    fn inspect_vote_response(&self, message: &RaftMessage) -> Inspection {
+        // A server requests votes only when its log is durable (W5), so this response is outdated.
+        if !self.is_log_durable() {
+            return Inspection::Outdated;
+        }
+
+        // A granted pre-vote names the next term. The engine also counts one for the current term,
+        // and the campaign would then depose a leader that the sender follows by now.
+        let grants_pre_vote = message.kind == RaftKind::PreVoteResponse && !message.reject;
+        if grants_pre_vote && message.term <= self.raw.raft.term {
+            return Inspection::Outdated;
+        }
+
+        self.inspect_rejected_vote(message)
     }
 
     /// Uses the commit index of a rejected vote from an earlier term, which the engine would
@@ -142,82 +167,118 @@ impl Engine {
     /// grant its vote.
     fn inspect_rejected_vote(&self, message: &RaftMessage) -> Inspection {
         if message.reject && message.term < self.raw.raft.term {
-            let at = LogId { term: message.commit_term, index: message.commit };
-            return Inspection::Committed(at);
+            let committed = LogId { term: message.commit_term, index: message.commit };
+            return Inspection::Committed(committed);
         }
         Inspection::Valid
     }
 
     /// Updates the commit index of a candidate, as the engine does for rejections of its own term.
-    fn learn_commit(&mut self, at: LogId) {
-        if self.is_campaigning() && at.term > 0 {
-            self.raw.raft.raft_log.maybe_commit(at.index, at.term);
+    fn learn_commit(&mut self, committed: LogId) {
+        if self.is_campaigning() && committed.term > 0 {
+            self.raw.raft.raft_log.maybe_commit(committed.index, committed.term);
         }
     }
 
+    /// Compares the response to an append with this leader's log, and with what the follower has
+    /// acknowledged before.
     fn inspect_append_response(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || message.term != raft.term {
             return Inspection::Valid;
         }
+
         if let Some(index) = self.other_entry_in(message) {
             return Inspection::Conflict(index);
         }
         if message.log_id.index > raft.raft_log.last_index() {
             return Inspection::Malformed;
         }
+
         let Some(progress) = raft.prs().get(from.0) else { return Inspection::Outdated };
-        if !message.reject {
-            // After a snapshot, the engine probes at its end. A late acknowledgement of compacted
-            // entries would move it back before the log, and it would send another snapshot. These
-            // entries are committed, so the acknowledgement has no other use.
-            let base = self.raw.store().base().index;
-            let probes_in_log = progress.state == ProgressState::Probe && progress.next_idx > base;
-            let is_late = probes_in_log && message.log_id.index < base;
-            return if is_late { Inspection::Outdated } else { Inspection::Valid };
+        if message.reject {
+            inspect_rejected_append(message, progress)
+        } else {
+            self.inspect_acknowledgement(message, progress)
         }
-        // A follower rejects the entry at an index and hints at an earlier one.
-        if message.reject_hint > message.log_id.index {
-            return Inspection::Malformed;
-        }
-        // An outdated rejection of entries that the follower has acknowledged since would reset its
-        // progress.
-        if message.log_id.index <= progress.matched {
-            return Inspection::Outdated;
-        }
-        if message.reject_hint < progress.matched {
-            message.reject_hint = progress.matched;
-            message.log_id.term = 0;
-        }
-        Inspection::Valid
     }
+
+    /// Drops a late acknowledgement of compacted entries.
+    ///
+    /// After a snapshot, the engine probes at the snapshot's end. Such an acknowledgement would
+    /// move the probe back before the log, and the engine would send another snapshot. The entries
+    /// are committed, so the acknowledgement has no other use.
+    fn inspect_acknowledgement(&self, message: &RaftMessage, progress: &Progress) -> Inspection {
+        let base = self.raw.store().base().index;
+        let probes_in_log = progress.state == ProgressState::Probe && progress.next_idx > base;
+        let is_late = probes_in_log && message.log_id.index < base;
+        if is_late { Inspection::Outdated } else { Inspection::Valid }
+    }
+}
+
+/// Checks the rejection of an append, and corrects an outdated hint.
+fn inspect_rejected_append(message: &mut RaftMessage, progress: &Progress) -> Inspection {
+    // A follower rejects the entry at an index and hints at an earlier one.
+    if message.reject_hint > message.log_id.index {
+        return Inspection::Malformed;
+    }
+
+    // An outdated rejection of entries that the follower has acknowledged since would reset its
+    // progress.
+    if message.log_id.index <= progress.matched {
+        return Inspection::Outdated;
+    }
+
+    // The leader must not go back before the acknowledged entries. Without a term, the engine takes
+    // the hint as it is.
+    if message.reject_hint < progress.matched {
+        message.reject_hint = progress.matched;
+        message.log_id.term = 0;
+    }
+    Inspection::Valid
+}
+
+/// Returns whether the term of a message is in range, and its content fits its kind.
+fn has_valid_fields(message: &RaftMessage) -> bool {
+    let is_term_valid = (1..=MAX_TERM).contains(&message.term);
+    let snapshot_fits = message.snapshot.is_some() == (message.kind == RaftKind::Snapshot);
+    let entries_fit = message.entries.is_empty() || message.kind == RaftKind::Append;
+    // kontiki never makes the engine request a snapshot.
+    let requests_snapshot = message.request_snapshot != 0;
+
+    is_term_valid && snapshot_fits && entries_fit && !requests_snapshot
 }
 
 /// Returns the active version after the entries or the snapshot of a message, if it contains
 /// memberships. Changes in the format of a later version follow the change that raises the version.
 fn active_version(message: &RaftMessage) -> Option<Version> {
     if let Some(meta) = &message.snapshot {
-        return Some(Membership::decode(meta.system.clone()).ok()?.version());
+        let membership = Membership::decode(meta.system.clone()).ok()?;
+        return Some(membership.version());
     }
+
     let changes = message.entries.iter().filter(|entry| entry.is_change());
     let records = changes.filter_map(|entry| ChangeRecord::decode(entry.data.clone()).ok());
     records.map(|record| record.after.version()).reduce(Version::max)
 }
 
+/// Returns whether the entries of an append are well-formed and consecutive, with terms that
+/// neither decrease nor exceed the leader's term.
 fn is_valid_append(message: &RaftMessage) -> bool {
-    let before = message.log_id;
+    let mut previous = message.log_id;
     // Every log starts with a snapshot, so no leader sends the first entry.
-    if before.index == 0 || before.term == 0 || before.term > message.term {
+    if previous.index == 0 || previous.term == 0 || previous.term > message.term {
         return false;
     }
-    let mut last = before;
+
     for entry in &message.entries {
         let next = entry.log_id;
-        let follows = last.index.checked_add(1) == Some(next.index) && next.term >= last.term;
+        let follows =
+            previous.index.checked_add(1) == Some(next.index) && next.term >= previous.term;
         if !follows || next.term > message.term || !is_well_formed(entry) {
             return false;
         }
-        last = next;
+        previous = next;
     }
     true
 }
@@ -226,23 +287,30 @@ fn is_valid_append(message: &RaftMessage) -> bool {
 pub(crate) fn is_valid_snapshot(message: &RaftMessage) -> bool {
     let Some(meta) = &message.snapshot else { return false };
     let Ok(membership) = Membership::decode(meta.system.clone()) else { return false };
-    let (at, positions) = (meta.log_id, membership.positions());
-    // The index is far below the limit of the log store, so that many entries can follow.
-    (1..=MAX_INDEX / 2).contains(&at.index)
-        && (1..=message.term).contains(&at.term)
-        // A snapshot does not end within an entry.
-        && positions.of_id(positions.entry_id(at)) == at
-        && membership.is_valid()
+
+    // The index must be far below the limit of the log store, so that many entries can follow.
+    let end = meta.log_id;
+    if !(1..=MAX_INDEX / 2).contains(&end.index) || !(1..=message.term).contains(&end.term) {
+        return false;
+    }
+
+    let positions = membership.positions();
+    let ends_with_whole_entry = positions.of_id(positions.entry_id(end)) == end;
+    ends_with_whole_entry && membership.is_valid()
 }
 
+/// Returns whether the payload of an entry fits its kind.
 fn is_well_formed(entry: &Entry) -> bool {
     match entry.kind {
-        EntryKind::Change if !entry.data.is_empty() => ChangeRecord::decode(entry.data.clone())
-            .is_ok_and(|record| {
-                !record.steps.is_empty() && record.steps.iter().all(|step| step.id.is_valid())
-            }),
-        EntryKind::Application | EntryKind::Change | EntryKind::Session | EntryKind::System => true,
+        EntryKind::Application | EntryKind::Session | EntryKind::System => true,
+        // An empty change leaves a joint configuration.
+        EntryKind::Change if entry.data.is_empty() => true,
+        EntryKind::Change => {
+            let Ok(record) = ChangeRecord::decode(entry.data.clone()) else { return false };
+            !record.steps.is_empty() && record.steps.iter().all(|step| step.id.is_valid())
+        }
         EntryKind::Empty => entry.data.is_empty(),
+        // Envelopes occur only inside of batches.
         EntryKind::Envelope | EntryKind::SessionEnvelope => false,
     }
 }

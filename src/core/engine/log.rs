@@ -15,7 +15,7 @@ use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::convert;
-use crate::common::id::LogId;
+use crate::common::id::{LogId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::tree::CollectTree as _;
 use crate::config::Config;
@@ -26,11 +26,12 @@ use crate::storage::{self, SnapshotMeta, take_bytes};
 
 /// The log. The rest of the core can only read it, in kontiki's types.
 pub(crate) struct LogCache {
+    /// The state that the engine reads when it starts.
     initial: RaftState,
     /// The entry before the first one of the log.
     base: LogId,
     /// The first entry of each term after the base.
-    runs: Vec<LogId>,
+    term_starts: Vec<LogId>,
     /// Configuration entries after the base, with payload.
     changes: BTreeMap<u64, Entry>,
     /// The newest entries, with payload.
@@ -38,15 +39,19 @@ pub(crate) struct LogCache {
     /// Index of the first entry in `tail`, or the next index if it is empty.
     tail_start: u64,
     tail_bytes: u64,
+    /// The size above which entries are evicted from `tail`.
     max_bytes: u64,
     limits: Arc<Limits>,
     /// The sizes of the entries after the base.
     pub(crate) sizes: Sizes,
     pub(crate) commands: CommandCounts,
+    /// The newest snapshot, in the formats of kontiki and of the engine.
     snapshot: Option<(SnapshotMeta, Snapshot)>,
+    /// Whether the engine has requested a snapshot that does not exist yet.
     wants_snapshot: Cell<bool>,
     /// The entries of a completed fetch, kept while the engine requests them again.
     staged: Vec<Entry>,
+    /// The fetches that the engine has caused, and that have not started.
     missed: RefCell<Vec<Fetch>>,
     /// Number of fetches that have started and are not complete.
     fetching: usize,
@@ -71,13 +76,14 @@ impl LogCache {
         let changes = recovered.changes.iter().cloned().map(convert::entry_to_engine);
         let count = recovered.last.index - recovered.base.log_id.index;
         let bytes = recovered.bytes.saturating_add(count.saturating_mul(ENTRY_OVERHEAD_BYTES));
+
         Self {
             initial: RaftState {
                 hard_state: convert::hard_state_to_engine(recovered.hard_state),
                 conf_state: convert::conf_state(membership),
             },
             base: recovered.base.log_id,
-            runs: recovered.terms.clone(),
+            term_starts: recovered.terms.clone(),
             changes: changes.map(|entry| (entry.index, entry)).collect_tree(),
             tail: VecDeque::new(),
             tail_start: recovered.last.index + 1,
@@ -94,20 +100,23 @@ impl LogCache {
         }
     }
 
+    /// Appends consecutive entries. They replace all entries from their first index on.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.base.index, "compacted entries are never replaced");
         if first.index <= self.last() {
             self.truncate(first.index);
         }
+
         for entry in entries {
             assert_eq!(entry.index, self.last() + 1, "entries are consecutive");
-            if self.runs.last().is_none_or(|run| run.term != entry.term) {
-                self.runs.push(LogId { term: entry.term, index: entry.index });
+            if self.term_starts.last().is_none_or(|start| start.term != entry.term) {
+                self.term_starts.push(LogId { term: entry.term, index: entry.index });
             }
             if entry.entry_type != EntryType::EntryNormal {
                 self.changes.insert(entry.index, entry.clone());
             }
+
             self.tail_bytes += cost(&entry);
             self.sizes.append(cost(&entry));
             self.commands.append(entry.index, convert::commands_in(&entry));
@@ -115,6 +124,7 @@ impl LogCache {
         }
     }
 
+    /// Removes the entries from the index `from` on.
     fn truncate(&mut self, from: u64) {
         while self.tail_start <= self.last() && self.last() >= from {
             let removed = self.tail.pop_back().expect("the last entry is in the tail");
@@ -123,32 +133,36 @@ impl LogCache {
         if self.tail.is_empty() {
             self.tail_start = self.tail_start.min(from);
         }
+
         self.sizes.truncate(from);
         self.commands.truncate(from);
-        self.runs.retain(|run| run.index < from);
+        self.term_starts.retain(|start| start.index < from);
         self.changes.split_off(&from);
         self.staged.retain(|entry| entry.index < from);
     }
 
+    /// Returns the size of the newest entries, which are in memory.
     pub(crate) fn bytes(&self) -> u64 {
         self.tail_bytes
     }
 
-    /// Drops entries up to `stable` from memory, oldest first, while the tail exceeds its limit.
-    /// The limit is lower for entries up to `unneeded`, which nothing has to read any more.
+    /// Drops entries up to `last_stable` from memory, oldest first, while the tail is too large.
+    /// The limit is lower for entries up to `last_unneeded`, which nothing has to read any more.
     ///
-    /// A larger tail would not fit into the caches of the processor, so each entry would be written
-    /// to main memory and read from there. With 1,024 clients in memory, the lower limit saves 7 %
-    /// of the processor time, and with 64 groups about a third.
-    pub(super) fn evict(&mut self, stable: u64, unneeded: u64) {
+    /// A larger tail would not fit into the CPU caches, so each entry would be written to main
+    /// memory and read from there. With 1,024 clients in memory, the lower limit saves 7 % of the
+    /// CPU time, and with 64 groups about a third.
+    pub(super) fn evict(&mut self, last_stable: u64, last_unneeded: u64) {
         let part = self.max_bytes / UNNEEDED_PART;
         let max_unneeded_bytes = part.max(MIN_UNNEEDED_BYTES).min(self.max_bytes);
-        while self.tail_start <= stable {
-            let is_unneeded = self.tail_start <= unneeded;
+
+        while self.tail_start <= last_stable {
+            let is_unneeded = self.tail_start <= last_unneeded;
             let max_bytes = if is_unneeded { max_unneeded_bytes } else { self.max_bytes };
             if self.tail_bytes <= max_bytes {
                 return;
             }
+
             let Some(removed) = self.tail.pop_front() else { return };
             self.tail_bytes -= cost(&removed);
             self.tail_start += 1;
@@ -163,13 +177,17 @@ impl LogCache {
             self.tail_bytes -= cost(&removed);
             self.tail_start += 1;
         }
-        self.changes = self.changes.split_off(&(to.index + 1));
-        if let Some(term) = self.term_of(to.index + 1) {
-            self.runs.retain(|run| run.index > to.index + 1);
-            self.runs.insert(0, LogId { term, index: to.index + 1 });
+
+        // The first remaining entry now counts as the start of its term.
+        let first_index = to.index + 1;
+        if let Some(term) = self.term_of(first_index) {
+            self.term_starts.retain(|start| start.index > first_index);
+            self.term_starts.insert(0, LogId { term, index: first_index });
         } else {
-            self.runs.clear();
+            self.term_starts.clear();
         }
+
+        self.changes = self.changes.split_off(&first_index);
         self.sizes.compact(to.index);
         self.commands.compact(to.index);
         self.base = to;
@@ -178,9 +196,11 @@ impl LogCache {
     /// Drops all entries from memory. They must be durable and applied.
     pub(super) fn free_memory(&mut self) {
         self.tail_start = self.last() + 1;
-        (self.tail, self.tail_bytes) = (VecDeque::new(), 0);
+        self.tail = VecDeque::new();
+        self.tail_bytes = 0;
+
         self.missed.get_mut().shrink_to_fit();
-        self.runs.shrink_to_fit();
+        self.term_starts.shrink_to_fit();
         self.sizes.free_memory();
         self.commands.free_memory();
     }
@@ -191,7 +211,7 @@ impl LogCache {
         self.tail_bytes = 0;
         self.tail_start = to.index + 1;
         self.changes.clear();
-        self.runs.clear();
+        self.term_starts.clear();
         self.staged.clear();
         self.sizes = Sizes::new(to.index, to.index, 0);
         self.commands = CommandCounts::new(to.index);
@@ -217,6 +237,7 @@ impl LogCache {
         self.wants_snapshot.take()
     }
 
+    /// Offers fetched entries to the engine, in place of those offered before.
     pub(super) fn stage(&mut self, entries: Vec<Entry>) {
         self.staged = entries;
     }
@@ -238,22 +259,23 @@ impl LogCache {
     /// gaps.
     fn cached(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
         let from = range.start.max(self.tail_start).min(range.end);
-        let skip = usize::try_from(from - self.tail_start.min(from)).unwrap_or(usize::MAX);
+        let skip = usize::try_from(from.saturating_sub(self.tail_start)).unwrap_or(usize::MAX);
         let take = usize::try_from(range.end - from).unwrap_or(usize::MAX);
         self.tail.iter().skip(skip).take(take)
     }
 
     /// Returns the first entries of `range` that are in memory, as many as one apply job may have.
     pub(crate) fn entries_to_apply(&self, range: Range<u64>) -> Vec<storage::Entry> {
-        let (mut entries, mut bytes, mut commands) = (Vec::new(), 0, 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut commands = 0;
+
         for entry in self.cached(range) {
             bytes += entry.data.len() as u64;
             commands += convert::commands_in(entry);
-            let is_full = || {
-                self.limits.max_apply_bytes.is_exceeded(bytes)
-                    || self.limits.max_apply_entries.is_exceeded(commands)
-            };
-            if !entries.is_empty() && is_full() {
+
+            // The first entry is always taken, however large it is.
+            if !entries.is_empty() && self.exceeds_apply_limits(bytes, commands) {
                 break;
             }
             entries.push(convert::entry_from_engine(entry));
@@ -261,13 +283,17 @@ impl LogCache {
         entries
     }
 
+    fn exceeds_apply_limits(&self, bytes: u64, commands: u64) -> bool {
+        self.limits.max_apply_bytes.is_exceeded(bytes)
+            || self.limits.max_apply_entries.is_exceeded(commands)
+    }
+
     /// Returns the index and the record of each membership change after the entry `index`.
     pub(crate) fn records_after(
         &self,
         index: u64,
     ) -> impl Iterator<Item = (u64, Option<ChangeRecord>)> {
-        let record = |data| ChangeRecord::decode(convert::change_from_engine(data)).ok();
-        self.changes_after(index).map(move |entry| (entry.index, record(&entry.data)))
+        self.changes_after(index).map(|entry| (entry.index, convert::change_record(entry)))
     }
 
     /// Returns the membership changes after the entry `index`.
@@ -299,6 +325,8 @@ impl LogCache {
         LogId { term: self.term_of(index).expect("the last entry has a term"), index }
     }
 
+    /// Returns the term of an entry, or `None` if it is before the base or after the end of the
+    /// log.
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -306,16 +334,19 @@ impl LogCache {
         if index < self.base.index || index > self.last() {
             return None;
         }
-        let run = self.runs.partition_point(|run| run.index <= index).checked_sub(1)?;
-        Some(self.runs[run].term)
+
+        let begun_terms = self.term_starts.partition_point(|start| start.index <= index);
+        let start = self.term_starts[..begun_terms].last()?;
+        Some(start.term)
     }
 
     /// Returns the membership changes in `range` and its last entry. The engine needs no others to
-    /// process committed entries. Copies of all entries would lower the rate by a tenth with 1,024
-    /// clients in memory.
+    /// process committed entries. Copies of all entries would lower the throughput by a tenth with
+    /// 1,024 clients in memory.
     fn committed(&self, range: Range<u64>) -> Vec<Entry> {
         let last = range.end - 1;
-        let mut entries: Vec<Entry> = self.changes.range(range).map(|(_, e)| e.clone()).collect();
+        let mut entries: Vec<Entry> =
+            self.changes.range(range).map(|(_, change)| change.clone()).collect();
         if entries.last().is_none_or(|entry| entry.index != last) {
             entries.push(self.header(last));
         }
@@ -327,19 +358,25 @@ impl LogCache {
         if let Some(change) = self.changes.get(&index) {
             return change.clone();
         }
+
         let mut header = Entry::default();
-        (header.index, header.term) = (index, self.term_of(index).expect("the entry exists"));
+        header.index = index;
+        header.term = self.term_of(index).expect("the entry exists");
         header
     }
 
+    /// Returns the first entries of `range` with their payloads, limited by `max_bytes`. Returns
+    /// `None` if they must be fetched from the disk.
     fn payloads(&self, range: Range<u64>, max_bytes: u64) -> Option<Vec<Entry>> {
         let size = |entry: &&Entry| cost(entry);
         if range.start >= self.tail_start {
             return Some(take_bytes(self.cached(range), max_bytes, size).cloned().collect());
         }
-        let at = self.staged.iter().position(|entry| entry.index == range.start)?;
+
+        let offset = self.staged.iter().position(|entry| entry.index == range.start)?;
         let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-        Some(take_bytes(self.staged[at..].iter().take(count), max_bytes, size).cloned().collect())
+        let fetched = self.staged[offset..].iter().take(count);
+        Some(take_bytes(fetched, max_bytes, size).cloned().collect())
     }
 }
 
@@ -348,6 +385,7 @@ impl raft::Storage for LogCache {
         Ok(self.initial.clone())
     }
 
+    /// Returns entries of `low..high` from memory. Commands are included only for followers.
     fn entries(
         &self,
         low: u64,
@@ -359,19 +397,24 @@ impl raft::Storage for LogCache {
         if low <= self.base.index {
             return Err(StorageError::Compacted.into());
         }
+
+        // The engine cannot wait for the entries that it reads for itself, but needs no commands.
         let max_bytes = max_size.into();
         if !context.can_async() {
-            // Only requests for committed entries have a limit. Otherwise, the engine looks for
-            // membership changes, and would ignore those after a missing entry.
             return Ok(match max_bytes {
+                // Only requests for committed entries have a limit.
                 Some(_) => self.committed(low..high),
+                // The engine looks for membership changes, and would ignore those after a gap.
                 None => (low..high).map(|index| self.header(index)).collect(),
             });
         }
+
         let max_bytes = max_bytes.unwrap_or(u64::MAX);
         if let Some(entries) = self.payloads(low..high, max_bytes) {
             return Ok(entries);
         }
+
+        // Let the driver read the entries from the disk. The engine then requests them again.
         let mut missed = self.missed.borrow_mut();
         if !self.limits.max_fetches.is_full(self.fetching + missed.len()) {
             missed.push(Fetch { range: low..high, max_bytes, context });
@@ -401,18 +444,23 @@ impl raft::Storage for LogCache {
     /// snapshot therefore waits for the next one, which is taken immediately.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let min_index = request_index.max(self.base.index);
-        let usable = self.snapshot.as_ref().filter(|(_, snapshot)| {
-            let members = snapshot.get_metadata().get_conf_state();
-            let receivers = [&members.voters, &members.learners, &members.voters_outgoing];
-            snapshot.get_metadata().index >= min_index
-                && receivers.iter().any(|ids| ids.contains(&to))
-        });
-        let Some((_, snapshot)) = usable else {
-            self.wants_snapshot.set(true);
-            return Err(StorageError::SnapshotTemporarilyUnavailable.into());
-        };
-        Ok(snapshot.clone())
+        if let Some((_, snapshot)) = &self.snapshot
+            && snapshot.get_metadata().index >= min_index
+            && has_member(snapshot, RaftId(to))
+        {
+            return Ok(snapshot.clone());
+        }
+
+        self.wants_snapshot.set(true);
+        Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
+}
+
+fn has_member(snapshot: &Snapshot, id: RaftId) -> bool {
+    let members = snapshot.get_metadata().get_conf_state();
+    members.voters.contains(&id.0)
+        || members.learners.contains(&id.0)
+        || members.voters_outgoing.contains(&id.0)
 }
 
 /// Returns the size of an entry for all byte limits: its payload plus a fixed overhead.
@@ -420,6 +468,7 @@ fn cost(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
+/// The most entries whose exact sizes [`LogCache::bytes_after`] adds up.
 const MAX_SUMMED_ENTRIES: usize = 64;
 
 const ENTRY_OVERHEAD_BYTES: u64 = 128;

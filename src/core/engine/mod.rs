@@ -20,11 +20,12 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use raft::RawNode;
 use raft::eraftpb::{Message, MessageType};
-use raft::{RawNode, Ready};
 
 mod apply;
 mod backoff;
+mod barriers;
 mod change;
 mod conflicts;
 mod convert;
@@ -40,95 +41,79 @@ mod ready;
 mod snapshots;
 mod start;
 mod status;
+mod terms;
 #[cfg(test)]
 pub(super) mod tests;
 mod window;
 mod witness;
 mod writes;
 
-use self::backoff::ElectionBackoff;
+use self::apply::ApplyProgress;
+use self::barriers::Barriers;
+use self::change::ProposedChanges;
 pub(super) use self::convert::Proposal;
 pub(crate) use self::data_loss::{DataLoss, take_won_term};
+use self::election::ElectionClock;
 pub(crate) use self::election::HeadStart;
 use self::failover::Failover;
+use self::flow::FlowControl;
 pub(crate) use self::inspect::is_valid_snapshot;
 pub(crate) use self::log::Fetch;
 pub(super) use self::log::LogCache;
-use self::probes::Probes;
-use self::window::Windows;
+use self::snapshots::Snapshots;
+use self::terms::LeaderTerms;
 use self::witness::Witness;
 pub(crate) use self::writes::WriteJob;
 use self::writes::Writes;
 use super::health::HealthModel;
 use super::history::History;
-use super::output::{ChangeOutcome, Output};
+use super::output::Output;
 use super::promises::Promises;
 use crate::common::id::{LogId, RaftId};
 use crate::common::version::Version;
 use crate::error::{StopReason, panic_text};
-use crate::storage::{Entry, SnapshotMeta};
+use crate::storage::Entry;
 use crate::transport::{RaftKind, RaftMessage};
 
 /// raft-rs with its rules and guards.
 pub(super) struct Engine {
+    /// The state machine of raft-rs, which owns the cache of the log.
     raw: RawNode<LogCache>,
+    /// The effects that the driver has not executed yet.
     output: Output,
+    /// The newest version of replicated data that this node can process.
     supported_version: Version,
-    seed: u64,
-    election_ticks: usize,
-    /// Number of campaigns started. It changes the election jitter.
-    attempt: u64,
-    /// The number of ticks for which the clock of the engine still stands.
-    paused_ticks: usize,
-    backoff: ElectionBackoff,
+
+    /// Decides which ticks count, and when this server campaigns.
+    clock: ElectionClock,
+    /// Evidence that there is no leader, which permits an election before the timeout.
     failover: Failover,
-    head_start: Option<HeadStart>,
-    /// Whether the only voter must not campaign, because its disk may be an old image.
-    is_campaign_held: bool,
-    /// The last term in which this process has led, or 0.
-    led_term: u64,
-    /// Like `led_term`, but it survives a restart. Only the check for split brain may use it: the
-    /// witness relies on a commit index that only the process that has led knows.
-    won_term: u64,
+    /// The promises to elect no other leader, on which leases rely.
+    promises: Promises,
+    /// The last terms in which this server has led, or has disagreed with the leader.
+    terms: LeaderTerms,
+
+    /// The log writes that the driver has not taken yet.
+    writes: Writes,
+    /// Which writes are durable, and what has to wait for them.
+    barriers: Barriers,
+    /// How far the state machine has got in the log, and how far it may go.
+    apply: ApplyProgress,
+    /// The snapshots on their way into and out of raft-rs.
+    snapshots: Snapshots,
+    /// Limits what this server sends to its followers while it leads.
+    flow: FlowControl,
+
     /// The membership at each index of the log.
     history: History,
-    writes: Writes,
-    /// The newest `Ready` whose write is durable.
-    durable: u64,
-    /// The term and the vote that were last submitted for writing.
-    vote: (u64, Option<RaftId>),
-    /// W1: the newest `Ready` that changed the term or the vote.
-    vote_barrier: u64,
-    /// W3: the newest `Ready` that replaced entries submitted earlier.
-    truncate_barrier: u64,
-    /// The `Ready` that must be durable before this node reports the current membership.
-    change_barrier: u64,
-    /// The `Ready` that must be durable before entries after the beginning of batches are applied.
-    /// Otherwise, a restarted server could not interpret the position in a state on disk.
-    batches_barrier: u64,
-    /// The last index that the state machine has applied.
-    applied: u64,
-    /// The last index that is committed and durable.
-    ready_to_apply: u64,
-    /// The last commit index that this leader has sent to all followers.
-    announced: u64,
-    probes: Probes,
-    windows: Windows,
-    /// The last term whose leader had other entries than this node has committed.
-    conflict_term: u64,
+    /// The membership changes that this node has proposed, until their outcomes are reported.
+    changes: ProposedChanges,
+    /// What this server knows about the health of the members.
     health: HealthModel,
-    promises: Promises,
+    /// Stands in for the witness, if the membership has one.
     witness: Option<Box<Witness>>,
-    /// Peers to which the engine tried to send a snapshot that a newer one has replaced.
-    outdated_snapshot_sends: Vec<RaftId>,
-    /// The last change that this node proposed, if its outcome is open, and whether it is joint.
-    pending_change: Option<(LogId, bool)>,
-    /// Outcomes of changes, each with the `Ready` that must be durable before it is reported.
-    changes_done: Vec<(u64, ChangeOutcome)>,
-    /// A stored snapshot that was reported to the engine.
-    staged_snapshot: Option<SnapshotMeta>,
-    /// A snapshot that is being installed. The engine must not be called until it is installed.
-    installing: Option<(Ready, SnapshotMeta)>,
+
+    /// Why the engine has stopped for good, if it has.
     stop_reason: Option<StopReason>,
 }
 
@@ -143,12 +128,14 @@ impl Engine {
         self.step_checked(from, message);
     }
 
-    /// Appends entries as the leader, and returns the first one.
+    /// Appends entries as the leader. Returns the id of the first one, unless they are rejected.
     pub(crate) fn propose(&mut self, proposal: Proposal) -> Option<LogId> {
-        let mut first = None;
-        if self.can_propose() && !proposal.0.is_empty() {
-            self.guarded(|engine| first = engine.append(proposal));
+        if !self.can_propose() || proposal.0.is_empty() {
+            return None;
         }
+
+        let mut first = None;
+        self.guarded(|engine| first = engine.append(proposal));
         first
     }
 
@@ -165,11 +152,11 @@ impl Engine {
     }
 
     pub(crate) fn handle_persisted(&mut self, number: u64) {
-        self.durable = self.durable.max(number);
+        self.barriers.mark_durable(number);
         self.guarded(|engine| {
             // W3: a replaced entry must not count as durable before its replacement is.
-            if engine.durable >= engine.truncate_barrier {
-                engine.raw.on_persist_ready(engine.durable);
+            if engine.barriers.is_truncation_durable() {
+                engine.raw.on_persist_ready(engine.barriers.durable());
             }
         });
         self.release_changes();
@@ -179,6 +166,8 @@ impl Engine {
     pub(crate) fn handle_fetched(&mut self, fetched: Option<(Fetch, Vec<Entry>)>) {
         self.raw.mut_store().end_fetch();
         let Some((fetch, entries)) = fetched else { return };
+
+        // The engine requests the entries again, and now finds them in the cache.
         self.guarded(|engine| {
             let entries = entries.into_iter().map(convert::entry_to_engine).collect();
             engine.raw.mut_store().stage(entries);
@@ -217,7 +206,9 @@ impl Engine {
 
     pub(crate) fn take_write(&mut self) -> Option<WriteJob> {
         let mut job = self.writes.take()?;
-        job.batch.hard_state.iter_mut().for_each(|state| self.mark_won_election(state));
+        if let Some(state) = &mut job.batch.hard_state {
+            self.mark_won_election(state);
+        }
         Some(job)
     }
 
@@ -225,39 +216,64 @@ impl Engine {
     fn append(&mut self, proposal: Proposal) -> Option<LogId> {
         let raft = &self.raw.raft;
         let first = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
+
         let mut message = Message::default();
         message.msg_type = MessageType::MsgPropose;
         message.from = raft.id;
         message.entries = proposal.0.into();
         self.raw.step(message).ok()?;
+
         self.send_appends();
-        self.announced = self.raw.raft.raft_log.committed;
         Some(first)
+    }
+
+    /// Does the work that follows each input, without passing an input to the engine.
+    fn collect_output(&mut self) {
+        self.guarded(|_| {});
     }
 
     /// Runs an input and then collects the output of the engine. A panic of the engine stops the
     /// node, not the process.
     fn guarded(&mut self, input: impl FnOnce(&mut Self)) {
-        if self.stop_reason.is_some() || self.installing.is_some() {
+        if !self.accepts_input() {
             return;
         }
-        let run = AssertUnwindSafe(|| {
+
+        let result = catch_unwind(AssertUnwindSafe(|| {
             input(self);
-            self.process_ready();
-            while self.stop_reason.is_none() && self.installing.is_none() && self.serve_witness() {
-                self.process_ready();
-            }
-            if self.has_vacancy() && self.stop_reason.is_none() && self.installing.is_none() {
-                self.fill_vacancy();
-            }
-        });
-        if let Err(panic) = catch_unwind(run) {
+            self.finish_input();
+        }));
+        if let Err(panic) = result {
             self.stop_reason = Some(StopReason::Engine(panic_text(&*panic)));
         }
+
         if self.is_leader() {
-            self.led_term = self.raw.raft.term;
+            self.terms.note_led(self.raw.raft.term);
         }
         self.release_changes();
         self.raw.mut_store().start_fetches(&mut self.output.fetches);
+    }
+
+    /// Collects the output of an input, and lets the witness and the failover react to it.
+    fn finish_input(&mut self) {
+        self.process_ready();
+
+        // The responses of the witness are further inputs, with an output of their own.
+        while self.accepts_input() {
+            let has_responded = self.serve_witness();
+            if !has_responded {
+                break;
+            }
+            self.process_ready();
+        }
+
+        if self.has_vacancy() && self.accepts_input() {
+            self.fill_vacancy();
+        }
+    }
+
+    /// Returns `false` after a stop, and while a snapshot is being installed.
+    fn accepts_input(&self) -> bool {
+        self.stop_reason.is_none() && !self.snapshots.is_installing()
     }
 }

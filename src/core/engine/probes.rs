@@ -14,9 +14,9 @@ use crate::config::Ticks;
 /// interval up to eight election timeouts. On a slow link, more copies would delay all later
 /// messages by seconds.
 pub(super) struct Probes {
+    /// All pauses are in ticks.
     min_pause: u64,
     max_pause: u64,
-    /// All times are in ticks.
     now: Tick,
     sent: BTreeMap<RaftId, Probe>,
     /// When each follower may receive an append beyond the maximum in flight.
@@ -32,10 +32,9 @@ struct Probe {
 
 impl Probes {
     pub(super) fn new(ticks: &Ticks) -> Self {
-        let (min_pause, max_pause) = (ticks.heartbeat as u64, 8 * ticks.election as u64);
         Self {
-            min_pause,
-            max_pause,
+            min_pause: ticks.heartbeat as u64,
+            max_pause: MAX_PAUSE_TIMEOUTS * ticks.election as u64,
             now: Tick::START,
             sent: BTreeMap::new(),
             next_extra: BTreeMap::new(),
@@ -50,20 +49,23 @@ impl Probes {
         }
     }
 
-    /// Returns whether a probe with the entries after `previous` may be sent to `peer` now.
-    pub(super) fn may_send(&mut self, peer: RaftId, previous: LogId) -> bool {
-        let last = self.sent.get(&peer).filter(|probe| probe.previous == previous);
-        let pause = match last {
+    /// Returns whether a probe with the entries after `previous` may be sent to `peer` now. If so,
+    /// the pause before its next copy begins.
+    pub(super) fn admit(&mut self, peer: RaftId, previous: LogId) -> bool {
+        let last_copy = self.sent.get(&peer).filter(|probe| probe.previous == previous);
+        let pause = match last_copy {
             Some(probe) if self.now < probe.resend_at => return false,
             Some(probe) => (2 * probe.pause).min(self.max_pause),
             None => self.min_pause,
         };
+
         self.sent.insert(peer, Probe { previous, resend_at: self.now + pause, pause });
         true
     }
 
-    /// Returns whether `peer` may receive an append beyond the maximum in flight now.
-    pub(super) fn may_send_extra(&mut self, peer: RaftId) -> bool {
+    /// Returns whether `peer` may receive an append beyond the maximum in flight now. If so, the
+    /// pause before the next one begins.
+    pub(super) fn admit_extra(&mut self, peer: RaftId) -> bool {
         let next = self.next_extra.entry(peer).or_default();
         let may_send = self.now >= *next;
         if may_send {
@@ -77,3 +79,6 @@ impl Probes {
         self.sent.remove(&peer);
     }
 }
+
+/// The longest pause between two copies of a probe, in election timeouts.
+const MAX_PAUSE_TIMEOUTS: u64 = 8;

@@ -8,120 +8,141 @@ use super::{Engine, convert};
 use crate::common::id::RaftId;
 use crate::core::output::{ConfirmedRound, Outgoing};
 use crate::core::promises::read_round;
-use crate::storage::SnapshotMeta;
 use crate::transport::RaftKind;
 
+/// When a message may leave this server.
+#[derive(Clone, Copy)]
+pub(super) enum SendTime {
+    /// When everything that was submitted for writing so far is durable.
+    AfterWrite,
+    Now,
+}
+
 impl Engine {
-    /// Collects the output of the engine after an input.
+    /// Turns all pending output of the engine into log writes, messages and entries to apply.
     pub(super) fn process_ready(&mut self) {
         while self.stop_reason.is_none() && self.raw.has_ready() {
             let mut ready = self.raw.ready();
-            if let Some(meta) = incoming_snapshot(&ready, &self.staged_snapshot) {
-                self.begin_install(ready, meta);
+            if !ready.snapshot().is_empty() {
+                // The engine must not be called until `handle_installed` completes this `Ready`.
+                self.begin_install(ready);
                 return;
             }
+
+            // Plan the I/O. The write comes first, because messages may have to wait for it.
             let number = ready.number();
-            let replaces = self.plan_write(&mut ready);
+            self.plan_write(&mut ready);
             self.plan_messages(&mut ready);
             self.plan_reads(&mut ready);
             let committed = ready.take_committed_entries();
             self.raw.advance_append_async(ready);
-            if replaces {
-                self.truncate_barrier = number;
-            }
+
+            // These steps call the engine again, and may cause another `Ready`.
             self.process_committed(&committed, number);
             self.complete_if_idle(number);
-            for peer in std::mem::take(&mut self.outdated_snapshot_sends) {
-                self.raw.report_snapshot(peer.0, raft::SnapshotStatus::Failure);
-            }
+            self.fail_outdated_snapshots();
         }
+
         debug_assert!(!self.is_leader() || self.leader() == Some(self.id()));
-        let stable = self.raw.raft.raft_log.persisted.min(self.raw.raft.raft_log.committed);
-        let unneeded = self.applied.min(self.replicated_to(|_| true));
-        // A large state takes minutes to load, and the entries of this time are read from the disk.
-        let is_restoring = self.applied < self.raw.store().base().index;
-        self.raw.mut_store().evict(stable, if is_restoring { stable } else { unneeded });
+        self.evict_entries();
     }
 
-    /// Plans the write. W2: the entries, the truncation that they imply and the hard state of one
-    /// `Ready` are one batch. Returns whether the entries replace earlier ones.
-    fn plan_write(&mut self, ready: &mut Ready) -> bool {
+    /// Adds the entries and the hard state of a `Ready` to the next log write.
+    fn plan_write(&mut self, ready: &mut Ready) {
         let number = ready.number();
         let hard_state = ready.hs().map(convert::hard_state_from_engine);
-        if hard_state.is_some() && ready.must_sync() && self.changes_vote(ready) {
-            self.vote_barrier = number;
-        }
-        let entries = ready.take_entries();
-        if ready.must_sync() {
-            let entries_to_write = entries.iter().map(convert::entry_from_engine).collect();
-            let hard_state = self.note_won_election().or(hard_state);
-            let replaces = self.writes.add(number, entries_to_write, hard_state);
-            self.writes.must_sync();
-            self.raw.mut_store().append(entries);
-            return replaces;
-        }
-        if let Some(state) = hard_state {
-            self.writes.defer_hard_state(state);
-        }
-        if self.is_writing() {
-            self.writes.add(number, Vec::new(), None);
-        }
-        false
-    }
 
-    pub(super) fn changes_vote(&mut self, ready: &Ready) -> bool {
-        let Some(state) = ready.hs() else { return false };
-        let changed = (state.term, RaftId::new(state.vote)) != self.vote;
-        self.vote = (state.term, RaftId::new(state.vote));
-        changed
-    }
-
-    fn plan_messages(&mut self, ready: &mut Ready) {
-        // W1: messages that a leader sends immediately contain its term, which must be durable
-        // first.
-        let vote_durable = self.vote_barrier <= self.durable;
-        for mut message in ready.take_messages() {
-            self.plan_message(&mut message, vote_durable);
-        }
-        for mut message in ready.take_persisted_messages() {
-            // These messages say nothing about the log, so they do not wait for the disk.
-            let no_disk = [MessageType::MsgHeartbeatResponse, MessageType::MsgTimeoutNow];
-            let immediately = vote_durable && no_disk.contains(&message.msg_type);
-            self.plan_message(&mut message, immediately || !self.is_writing());
-        }
-    }
-
-    pub(super) fn plan_message(&mut self, message: &mut eraftpb::Message, immediately: bool) {
-        let to = RaftId(message.to);
-        let snapshot = self.raw.store().snapshot_meta();
-        let Some(mut converted) = convert::message_from_engine(message, snapshot) else { return };
-        if self.history.current().newest_witness() == Some(to) {
-            return self.send_to_witness(converted);
-        }
-        if converted.kind == RaftKind::Snapshot {
-            let index = message.get_snapshot().get_metadata().index;
-            match &converted.snapshot {
-                Some(meta) if self.raw.store().snapshot_index() == index => {
-                    self.output.snapshots.push((to, meta.clone()));
-                }
-                _ => self.outdated_snapshot_sends.push(to),
+        // Without new entries, a new term or a new vote, at most the commit index has changed.
+        // It does not justify a write of its own.
+        if !ready.must_sync() {
+            if let Some(state) = hard_state {
+                self.writes.defer_hard_state(state);
+            }
+            if self.is_writing() {
+                // This `Ready` counts as durable only after the earlier ones.
+                self.writes.add(number, Vec::new(), None);
             }
             return;
         }
-        if converted.kind == RaftKind::Append && !self.may_send_append(to, &converted) {
-            return;
+
+        if let Some(state) = hard_state {
+            self.barriers.note_hard_state(number, state);
         }
-        self.limit_confirmation(&mut converted);
-        self.add_term(&mut converted);
-        self.promises.add_promise(&mut converted);
-        let outgoing = Outgoing { to, message: converted };
-        if immediately {
-            self.output.messages.push(outgoing);
-        } else {
-            self.writes.then_send(outgoing);
+        let state_of_winner = self.note_won_election();
+
+        // The entries, the truncation that they imply and the hard state are one atomic write (W2).
+        let entries = ready.take_entries();
+        let entries_to_write = entries.iter().map(convert::entry_from_engine).collect();
+        let truncates = self.writes.add(number, entries_to_write, state_of_winner.or(hard_state));
+        self.writes.must_sync();
+        if truncates {
+            self.barriers.note_truncation(number);
+        }
+
+        self.raw.mut_store().append(entries);
+    }
+
+    /// Decides for each message of a `Ready` whether it has to wait for the disk.
+    fn plan_messages(&mut self, ready: &mut Ready) {
+        // A leader sends its messages while it writes. But they contain its term, which must be
+        // durable first (W1).
+        let is_vote_durable = self.barriers.is_vote_durable();
+        for mut message in ready.take_messages() {
+            let time = if is_vote_durable { SendTime::Now } else { SendTime::AfterWrite };
+            self.plan_message(&mut message, time);
+        }
+
+        // The messages of other servers wait for all writes. Those that say nothing about the log
+        // need only a durable term and vote.
+        for mut message in ready.take_persisted_messages() {
+            let is_independent_of_log = matches!(
+                message.msg_type,
+                MessageType::MsgHeartbeatResponse | MessageType::MsgTimeoutNow
+            );
+            let may_send = (is_independent_of_log && is_vote_durable) || !self.is_writing();
+            let time = if may_send { SendTime::Now } else { SendTime::AfterWrite };
+            self.plan_message(&mut message, time);
         }
     }
 
+    /// Converts a message of the engine, and queues it for its receiver.
+    pub(super) fn plan_message(&mut self, raw: &mut eraftpb::Message, time: SendTime) {
+        let to = RaftId(raw.to);
+        let snapshot = self.raw.store().snapshot_meta();
+        let Some(mut message) = convert::message_from_engine(raw, snapshot) else { return };
+
+        // No process runs the witness. A local proxy responds in its name.
+        if self.history.current().newest_witness() == Some(to) {
+            self.send_to_witness(message);
+            return;
+        }
+
+        // Snapshots travel as streams, and appends are subject to flow control.
+        if message.kind == RaftKind::Snapshot {
+            let index = raw.get_snapshot().get_metadata().index;
+            self.plan_snapshot(to, index, message.snapshot);
+            return;
+        }
+        if message.kind == RaftKind::Append {
+            let is_admitted = self.admit_append(to, &message);
+            if !is_admitted {
+                return;
+            }
+        }
+
+        // Responses also confirm membership changes, reveal conflicts and grant leases.
+        self.limit_confirmation(&mut message);
+        self.add_term(&mut message);
+        self.promises.add_promise(&mut message);
+
+        let outgoing = Outgoing { to, message };
+        match time {
+            SendTime::AfterWrite => self.writes.then_send(outgoing),
+            SendTime::Now => self.output.messages.push(outgoing),
+        }
+    }
+
+    /// Reports the ReadIndex rounds that a quorum has confirmed.
     fn plan_reads(&mut self, ready: &mut Ready) {
         for state in ready.take_read_states() {
             if let Some((incarnation, round)) = read_round(&state.request_ctx) {
@@ -133,20 +154,31 @@ impl Engine {
     /// Marks the `Ready` as durable immediately if no write is pending or in progress.
     fn complete_if_idle(&mut self, number: u64) {
         if !self.is_writing() {
-            self.durable = number;
+            self.barriers.mark_durable(number);
             self.raw.on_persist_ready(number);
         }
     }
 
+    /// Lets the cache drop entries that are committed and durable, if it is too large.
+    fn evict_entries(&mut self) {
+        let log = &self.raw.raft.raft_log;
+        let last_stable = log.persisted.min(log.committed);
+
+        let applied = self.apply.applied_index();
+        let is_restoring = applied < self.raw.store().base().index;
+        let last_unneeded = if is_restoring {
+            // A large state takes minutes to load. The entries that arrive in the meantime are
+            // read from the disk afterwards.
+            last_stable
+        } else {
+            applied.min(self.replicated_to(|_| true))
+        };
+
+        self.raw.mut_store().evict(last_stable, last_unneeded);
+    }
+
     /// Returns whether a write is pending or in progress.
     pub(super) fn is_writing(&self) -> bool {
-        self.writes.is_pending() || self.durable < self.writes.last_taken
+        self.writes.is_pending() || self.barriers.durable() < self.writes.last_taken()
     }
-}
-
-fn incoming_snapshot(ready: &Ready, staged: &Option<SnapshotMeta>) -> Option<SnapshotMeta> {
-    if ready.snapshot().get_metadata().index == 0 {
-        return None;
-    }
-    Some(staged.clone().expect("the engine knows only stored snapshots"))
 }

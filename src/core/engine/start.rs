@@ -5,83 +5,92 @@ use std::sync::Arc;
 use raft::RawNode;
 
 use super::{
-    ElectionBackoff, Engine, Failover, HealthModel, History, LogCache, Output, Probes, Promises,
-    Windows, Writes, convert, take_won_term,
+    ApplyProgress, Barriers, ElectionClock, Engine, Failover, FlowControl, HealthModel, History,
+    LeaderTerms, LogCache, Output, Promises, ProposedChanges, Snapshots, Writes, convert,
+    take_won_term,
 };
-use crate::common::id::{LogId, RaftId};
+use crate::common::id::LogId;
 use crate::core::Start;
 use crate::core::history::decode;
+use crate::storage::Recovered;
 
 impl Engine {
-    /// Checks the recovered state for inconsistencies on which raft-rs would panic, and starts it.
-    /// The state machine has begun the entry `state`, and completed the one at `applied`.
-    pub(crate) fn start(start: Start<'_>, state: LogId, applied: u64) -> Result<Self, String> {
-        let Start { id, config, ticks, seed, mut recovered, snapshot, applied: at } = start;
-        let (id, base, last) = (id.to_raft(), recovered.base.log_id, recovered.last);
-        // W7, W2: no entry that was known to be committed may be missing.
-        let commit = recovered.hard_state.commit;
-        if commit > last.index {
-            return Err(format!("entry {commit} is committed, but the log ends at {last}"));
-        }
+    /// Starts raft-rs from the recovered state. The error describes an inconsistency in that state,
+    /// on which raft-rs would panic.
+    ///
+    /// An entry can contain several commands. The state machine has applied at least a part of the
+    /// entry `last_begun`, and all of the entry at `applied_index`.
+    pub(crate) fn start(
+        start: Start<'_>,
+        last_begun: LogId,
+        applied_index: u64,
+    ) -> Result<Self, String> {
+        let Start { id, config, ticks, seed, mut recovered, snapshot, applied } = start;
+        let id = id.to_raft();
+
+        // Restore the hard state. The stored commit index may lag, but everything that was applied
+        // or compacted is committed.
+        check_hard_state(&recovered)?;
         let won_term = take_won_term(&mut recovered.hard_state, id);
-        let (term, vote) = (recovered.hard_state.term, recovered.hard_state.vote);
-        if term < last.term {
-            return Err(format!("the term is {term}, but the log ends at {last}"));
-        }
-        recovered.hard_state.commit = commit.max(state.index).max(base.index);
-        let history = History::recover(&recovered, applied)?;
+        let min_commit = last_begun.index.max(recovered.base.log_id.index);
+        recovered.hard_state.commit = recovered.hard_state.commit.max(min_commit);
+
+        // Rebuild the memberships and the view of the log, which must match the state machine.
+        let history = History::recover(&recovered, applied_index)?;
         let mut cache = LogCache::new(&recovered, history.current(), config);
-        if cache.term_of(state.index) != Some(state.term) {
+        if cache.term_of(last_begun.index) != Some(last_begun.term) {
             return Err(format!(
-                "the state machine is at {at}, but the log has a different entry there"
+                "the state machine is at {applied}, but the log has a different entry there"
             ));
         }
         if let Some(meta) = snapshot {
             let membership = decode(meta.system.clone())?;
             cache.set_snapshot(meta, &membership);
         }
-        let raw_config = convert::config(id, applied, config, ticks);
-        let raw = RawNode::new(&raw_config, cache, &convert::logger(id));
+
+        let raw_config = convert::config(id, applied_index, config, ticks);
+        let raw = RawNode::new(&raw_config, cache, &convert::logger(id))
+            .map_err(|error| error.to_string())?;
         let mut engine = Self {
-            raw: raw.map_err(|error| error.to_string())?,
+            raw,
             output: Output::default(),
             supported_version: config.version(),
-            seed,
-            election_ticks: ticks.election,
-            attempt: 0,
-            paused_ticks: 0,
-            backoff: ElectionBackoff::new(term),
+            clock: ElectionClock::new(seed, &ticks, recovered.hard_state.term),
             failover: Failover::new(config.fast_elections),
-            head_start: None,
-            is_campaign_held: false,
-            led_term: 0,
-            won_term,
-            history,
-            writes: Writes::new(last.index, Arc::clone(&config.limits)),
-            durable: 0,
-            vote: (term, RaftId::new(vote)),
-            vote_barrier: 0,
-            truncate_barrier: 0,
-            change_barrier: 0,
-            batches_barrier: 0,
-            applied,
-            ready_to_apply: applied,
-            announced: 0,
-            probes: Probes::new(&ticks),
-            windows: Windows::new(),
-            conflict_term: 0,
-            health: HealthModel::new(id, config.tick, ticks.election),
             promises: Promises::new(config, ticks),
+            terms: LeaderTerms::new(won_term),
+            writes: Writes::new(recovered.last.index, Arc::clone(&config.limits)),
+            barriers: Barriers::new(recovered.hard_state),
+            apply: ApplyProgress::new(applied_index),
+            snapshots: Snapshots::default(),
+            flow: FlowControl::new(&ticks),
+            history,
+            changes: ProposedChanges::default(),
+            health: HealthModel::new(id, config.tick, ticks.election),
             witness: None,
-            outdated_snapshot_sends: Vec::new(),
-            pending_change: None,
-            changes_done: Vec::new(),
-            staged_snapshot: None,
-            installing: None,
             stop_reason: None,
         };
         engine.health.handle_membership(engine.history.current());
-        engine.guarded(|_| {});
+
+        // Process the entries that are committed, but not applied yet.
+        engine.collect_output();
         Ok(engine)
     }
+}
+
+/// Checks that the recovered hard state fits the recovered log.
+fn check_hard_state(recovered: &Recovered) -> Result<(), String> {
+    let last = recovered.last;
+
+    // A commit index is never written before its entries (W2), so a missing entry was lost (W7).
+    let commit = recovered.hard_state.commit;
+    if commit > last.index {
+        return Err(format!("entry {commit} is committed, but the log ends at {last}"));
+    }
+
+    let term = recovered.hard_state.term;
+    if term < last.term {
+        return Err(format!("the term is {term}, but the log ends at {last}"));
+    }
+    Ok(())
 }

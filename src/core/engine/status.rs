@@ -50,11 +50,11 @@ impl Engine {
             },
             leader: self.leader(),
             transfer_target: raft.lead_transferee.map(RaftId),
-            elections: self.attempt,
+            elections: self.clock.campaigns(),
             stored: raft.raft_log.persisted,
             committed: raft.raft_log.committed,
-            announced: self.announced,
-            is_installing: self.installing.is_some(),
+            announced: self.flow.announced_commit(),
+            is_installing: self.snapshots.is_installing(),
             stop_reason: self.stop_reason.as_ref(),
             history: &self.history,
             health: &self.health,
@@ -81,14 +81,15 @@ impl Engine {
         Some(PeerProgress { matched: progress.matched, receives_snapshot })
     }
 
-    /// Returns the last entry that all selected members have acknowledged. There is no limit on
-    /// followers, which send no entries.
+    /// Returns the last entry that all selected members have acknowledged. Returns `u64::MAX` if
+    /// this server does not lead, because no member then needs entries from it.
     pub(crate) fn replicated_to(&self, is_selected: impl Fn(RaftId) -> bool) -> u64 {
         if !self.is_leader() {
             return u64::MAX;
         }
-        let selected = self.raw.raft.prs().iter().map(|(id, progress)| (RaftId(*id), progress));
-        let selected = selected.filter(|(id, _)| is_selected(*id) && !self.is_witness(*id));
+
+        let members = self.raw.raft.prs().iter().map(|(id, progress)| (RaftId(*id), progress));
+        let selected = members.filter(|(id, _)| is_selected(*id) && !self.is_witness(*id));
         selected.map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 
@@ -98,8 +99,11 @@ impl Engine {
 
     pub(crate) fn can_propose(&self) -> bool {
         let raft = &self.raw.raft;
-        let member = raft.prs().get(raft.id).is_some();
-        self.is_leader() && member && raft.lead_transferee.is_none() && self.installing.is_none()
+        let is_member = raft.prs().get(raft.id).is_some();
+        self.is_leader()
+            && is_member
+            && raft.lead_transferee.is_none()
+            && !self.snapshots.is_installing()
     }
 
     pub(crate) fn can_serve(&self) -> bool {
@@ -109,9 +113,8 @@ impl Engine {
     /// Returns whether no write, installation, change, transfer or read is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         !self.is_writing()
-            && self.installing.is_none()
-            && self.pending_change.is_none()
-            && self.changes_done.is_empty()
+            && !self.snapshots.is_installing()
+            && self.changes.is_empty()
             && self.output.changes.is_empty()
             && self.raw.raft.lead_transferee.is_none()
             && self.pending_reads() == 0

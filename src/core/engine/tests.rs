@@ -43,7 +43,7 @@ impl Engine {
 
     /// Forgets the change that this node has proposed.
     pub(crate) fn forget_change(&mut self) {
-        self.pending_change = None;
+        self.changes.forget_pending();
     }
 
     /// Makes raft-rs panic: the applied index cannot exceed the commit index.

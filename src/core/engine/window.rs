@@ -8,45 +8,54 @@
 
 use std::collections::BTreeMap;
 
-use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, Raft, StateRole};
 
-use super::Engine;
+use super::LogCache;
 use crate::common::id::RaftId;
 
 /// The windows that are smaller than `Config::max_inflight_appends`, by their followers.
-pub(super) type Windows = BTreeMap<RaftId, usize>;
+#[derive(Default)]
+pub(super) struct Windows {
+    reduced: BTreeMap<RaftId, usize>,
+}
 
-impl Engine {
+impl Windows {
     /// Adapts the window of a follower to its response, before the engine sends further appends.
-    pub(super) fn adapt_window(&mut self, response: &Message) {
-        let is_relevant = response.reject || !self.windows.is_empty();
+    pub(super) fn adapt(&mut self, raft: &mut Raft<LogCache>, response: &Message) {
+        let is_relevant = response.reject || !self.reduced.is_empty();
         if !is_relevant || response.msg_type != MessageType::MsgAppendResponse {
             return;
         }
-        let (is_leader, raft) = (self.is_leader(), &mut self.raw.raft);
-        let is_new = raft.prs().get(response.from).is_some_and(|progress| {
+
+        // Only responses to appends that are still in flight count.
+        let follower = RaftId(response.from);
+        let leads_term = raft.state == StateRole::Leader && response.term == raft.term;
+        let is_new = raft.prs().get(follower.0).is_some_and(|progress| {
             progress.state == ProgressState::Replicate && response.index > progress.matched
         });
-        if !is_leader || response.term != raft.term || !is_new {
+        if !leads_term || !is_new {
             return;
         }
-        let old = self.windows.remove(&RaftId(response.from)).unwrap_or(raft.max_inflight);
-        let new = if response.reject { old.div_ceil(2) } else { old + 1 }.min(raft.max_inflight);
-        if new < raft.max_inflight {
-            self.windows.insert(RaftId(response.from), new);
+
+        // A rejection halves the window, and an acknowledgement adds one append.
+        let old_size = self.reduced.remove(&follower).unwrap_or(raft.max_inflight);
+        let new_size = if response.reject { old_size.div_ceil(2) } else { old_size + 1 };
+        if new_size < raft.max_inflight {
+            self.reduced.insert(follower, new_size);
         }
-        raft.adjust_max_inflight_msgs(response.from, new);
+        raft.adjust_max_inflight_msgs(follower.0, new_size.min(raft.max_inflight));
     }
 
-    /// Restores all windows if this server no longer leads, and forgets removed followers.
-    pub(super) fn reset_windows(&mut self) {
-        let (is_leader, raft) = (self.is_leader(), &mut self.raw.raft);
-        self.windows.retain(|&peer, _| {
-            if !is_leader {
-                raft.adjust_max_inflight_msgs(peer.0, raft.max_inflight);
-            }
-            is_leader && raft.prs().get(peer.0).is_some()
-        });
+    /// Forgets removed followers, and restores all windows if this server no longer leads.
+    pub(super) fn tick(&mut self, raft: &mut Raft<LogCache>) {
+        if raft.state == StateRole::Leader {
+            self.reduced.retain(|follower, _| raft.prs().get(follower.0).is_some());
+            return;
+        }
+
+        while let Some((follower, _)) = self.reduced.pop_first() {
+            raft.adjust_max_inflight_msgs(follower.0, raft.max_inflight);
+        }
     }
 }

@@ -14,21 +14,27 @@ pub(super) struct Witness {
 }
 
 impl Engine {
+    /// Returns the proxy of the witness, if there is one, and its view of the engine.
     pub(crate) fn proxy(&self) -> Option<(&WitnessProxy, View)> {
-        Some((&self.witness.as_ref()?.proxy, self.view()))
+        let witness = self.witness.as_ref()?;
+        Some((&witness.proxy, self.view()))
     }
 
-    pub(crate) fn next_witness_operation(&mut self, nonce: u64, check: u64) -> Option<Operation> {
-        if self.stop_reason.is_some() || self.installing.is_some() {
+    pub(crate) fn next_witness_operation(
+        &mut self,
+        nonce: u64,
+        check_ticks: u64,
+    ) -> Option<Operation> {
+        if !self.accepts_input() {
             return None;
         }
+
         let view = self.view();
         let proxy = &mut self.witness.as_mut()?.proxy;
-        let operation = proxy.next_operation(&view, nonce, check);
+        let operation = proxy.next_operation(&view, nonce, check_ticks);
         if !proxy.responses.is_empty() {
-            // `guarded` passes the responses of the proxy to the engine, also if the closure does
-            // nothing.
-            self.guarded(|_| {});
+            // This passes the responses of the proxy to the engine.
+            self.collect_output();
         }
         operation
     }
@@ -36,10 +42,11 @@ impl Engine {
     pub(crate) fn handle_witness_outcome(&mut self, id: RaftId, outcome: Outcome) {
         self.guarded(|engine| {
             let view = engine.view();
-            let Some(witness) = engine.witness.as_mut().filter(|one| one.proxy.witness == id)
-            else {
+            let Some(witness) = &mut engine.witness else { return };
+            if witness.proxy.witness != id {
                 return;
-            };
+            }
+
             match outcome {
                 // The cluster has continued without this witness, so this voter has outdated data,
                 // for example from an old disk image. It stops, so that it cannot take part in a
@@ -53,7 +60,7 @@ impl Engine {
     }
 
     pub(super) fn is_witness(&self, id: RaftId) -> bool {
-        self.witness.as_ref().is_some_and(|one| one.proxy.witness == id)
+        self.witness.as_ref().is_some_and(|witness| witness.proxy.witness == id)
     }
 
     pub(super) fn send_to_witness(&mut self, message: RaftMessage) {
@@ -72,6 +79,8 @@ impl Engine {
         }
     }
 
+    /// Records what a message of the other server means for the witness: it may reject this
+    /// candidate, or show this leader that the server responds.
     pub(super) fn note_partner(&mut self, from: RaftId, message: &RaftMessage) {
         let is_rejection = message.reject
             && matches!(message.kind, RaftKind::PreVoteResponse | RaftKind::VoteResponse);
@@ -84,7 +93,9 @@ impl Engine {
         {
             witness.proxy.handle_rejection();
         }
-        if let Some(partner) = self.witness.as_mut().and_then(|one| one.partner.as_mut())
+
+        if let Some(witness) = &mut self.witness
+            && let Some(partner) = &mut witness.partner
             && matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse)
             && message.term == partner.term
         {
@@ -92,83 +103,112 @@ impl Engine {
         }
     }
 
-    /// Shows the proxy the state of the engine, and passes its responses on. Returns whether there
-    /// were any. They go directly to the engine, so that they never extend a lease: the witness
-    /// does not promise to withhold its vote, and a lease read could return stale data.
+    /// Shows the proxy of the witness the state of the engine, and passes its responses to the
+    /// engine. Returns whether there were any responses.
     pub(super) fn serve_witness(&mut self) -> bool {
         // The witness responds while it votes in either half of a joint configuration. Otherwise,
         // one failure during its removal would leave the old half without a quorum.
-        let Some(id) = self.history.current().witness() else {
+        let Some(witness_id) = self.history.current().witness() else {
             self.witness = None;
             return false;
         };
+
+        // A new witness gets a new proxy.
         let own_id = self.id();
-        if !self.is_witness(id) {
-            let proxy = WitnessProxy::new(id, own_id, self.election_ticks as u64);
+        if !self.is_witness(witness_id) {
+            let proxy = WitnessProxy::new(witness_id, own_id, self.clock.election_ticks());
             self.witness = Some(Box::new(Witness { proxy, partner: None }));
         }
-        self.observe_partner(id);
+
+        self.suppress_appends(witness_id);
+        self.observe_partner();
         let view = self.view();
         let Some(Witness { proxy, .. }) = self.witness.as_deref_mut() else { return false };
         proxy.observe(&view);
+
+        // The responses go directly to the engine, so that they never extend a lease: the witness
+        // does not promise to withhold its vote, and a lease read could return stale data.
         let responses = std::mem::take(&mut proxy.responses);
         let has_responses = !responses.is_empty();
         for response in responses {
-            // Raft tolerates lost messages.
-            let _ = self.raw.step(convert::message_to_engine(id, own_id, response));
+            let message = convert::message_to_engine(witness_id, own_id, response);
+            // A message that the engine rejects is dropped. Raft tolerates lost messages.
+            let _ = self.raw.step(message);
         }
         has_responses
     }
 
-    fn observe_partner(&mut self, witness_id: RaftId) {
-        let is_leader = self.is_leader();
-        let Some(Witness { partner, .. }) = self.witness.as_deref_mut() else { return };
-        let raft = &mut self.raw.raft;
-        partner.take_if(|partner| !is_leader || partner.term != raft.term);
-        if !is_leader {
-            return;
-        }
-        // Keeps the progress of the witness in the snapshot state, in which the engine sends no
-        // appends. Otherwise, it would read entries from the disk for the witness.
-        if let Some(progress) = raft.mut_prs().get_mut(witness_id.0) {
+    /// Keeps the progress of the witness in the snapshot state, in which a leader sends no appends.
+    /// Otherwise, the engine would read entries from the disk for the witness.
+    fn suppress_appends(&mut self, witness_id: RaftId) {
+        if self.is_leader()
+            && let Some(progress) = self.raw.raft.mut_prs().get_mut(witness_id.0)
+        {
             progress.become_snapshot(u64::MAX);
         }
-        let (raft, members) = (&*raft, self.history.current());
-        let (last, ticks) = (raft.raft_log.last_index(), self.election_ticks as u64);
-        let voters = members.members.values().filter(|one| members.is_voter(one.id));
-        let others = voters.chain(members.outgoing.values()).map(|one| one.id.to_raft());
-        let others = others.filter(|id| id.0 != raft.id);
-        let matched = others.map(|id| (id, raft.prs().get(id.0).map_or(0, |one| one.matched)));
-        partner.get_or_insert_with(|| Partner::new(raft.term, last, ticks)).observe(matched, last);
     }
 
+    /// Records how far the other voters with data have acknowledged the log, if this server leads.
+    fn observe_partner(&mut self) {
+        let is_leader = self.is_leader();
+        let Some(witness) = &mut self.witness else { return };
+        if !is_leader {
+            witness.partner = None;
+            return;
+        }
+
+        // The observation starts anew in each term.
+        let raft = &self.raw.raft;
+        let last_index = raft.raft_log.last_index();
+        let partner = match &mut witness.partner {
+            Some(partner) if partner.term == raft.term => partner,
+            slot => slot.insert(Partner::new(raft.term, last_index, self.clock.election_ticks())),
+        };
+
+        // The voters of both halves of a joint configuration count.
+        let membership = self.history.current();
+        let voters = membership.members.values().filter(|member| membership.is_voter(member.id));
+        let matched_indexes = voters
+            .chain(membership.outgoing.values())
+            .map(|voter| voter.id.to_raft())
+            .filter(|id| id.0 != raft.id)
+            .map(|id| (id, raft.prs().get(id.0).map_or(0, |progress| progress.matched)));
+        partner.observe(matched_indexes, last_index);
+    }
+
+    /// Describes this server's log, or returns `None` if the server is or may be a voter.
     fn non_voter(&self) -> Option<NonVoter> {
         let log = &self.raw.raft.raft_log;
         // A committed change that is not applied yet may make this server a voter.
         if self.raw.raft.promotable() || log.applied < log.committed {
             return None;
         }
+
         let committed = LogId { term: log.term(log.committed).ok()?, index: log.committed };
         let last = LogId { term: log.last_term(), index: log.last_index() };
-        let led_term = (self.led_term > 0).then_some(self.led_term);
-        Some(NonVoter { committed, last, led_term })
+        Some(NonVoter { committed, last, led_term: self.terms.last_led() })
     }
 
+    /// Returns the state of the engine, as far as the proxy needs it.
     fn view(&self) -> View {
         let raft = &self.raw.raft;
-        let partner = self.witness.as_ref().and_then(|one| one.partner.as_ref());
-        let partner = partner.filter(|partner| self.is_leader() && partner.term == raft.term);
         let mut view = View {
             term: raft.term,
-            leads: partner.is_some(),
             campaigns: self.is_campaigning(),
             knows_leader: raft.leader_id != raft::INVALID_ID,
             non_voter: self.non_voter(),
-            is_saved: self.is_log_durable() && self.vote_barrier <= self.durable,
+            is_saved: self.is_log_durable() && self.barriers.is_vote_durable(),
             durable_index: raft.raft_log.persisted,
             ..View::default()
         };
-        if let Some(partner) = partner {
+
+        // For the proxy, a server leads only once it observes the other server in this term.
+        if self.is_leader()
+            && let Some(witness) = &self.witness
+            && let Some(partner) = &witness.partner
+            && partner.term == raft.term
+        {
+            view.leads = true;
             partner.fill_view(&mut view, self.history.current().index);
         }
         view

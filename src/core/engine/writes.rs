@@ -32,6 +32,7 @@ pub(super) struct Writes {
     next: WriteJob,
     /// The size of the entries in `next`.
     next_bytes: u64,
+    /// Whether `next` must be executed.
     pending: bool,
     /// A commit index that does not justify a separate write. It is included in the next write.
     /// Losing it is safe, because a restarted server learns it again.
@@ -39,7 +40,7 @@ pub(super) struct Writes {
     /// The highest index ever submitted for writing.
     last_submitted: u64,
     /// The number of the last write that the driver has taken.
-    pub(super) last_taken: u64,
+    last_taken: u64,
     limits: Arc<Limits>,
 }
 
@@ -48,22 +49,22 @@ impl Writes {
         Self { last_submitted: last, limits, ..Self::default() }
     }
 
-    /// Adds entries and a hard state. Returns whether the entries replace some that were submitted
-    /// earlier.
+    /// Adds the entries and the hard state of the `Ready` with this number to the next write.
+    /// Returns whether the entries replace some that were submitted earlier.
     pub(super) fn add(
         &mut self,
         number: u64,
         entries: Vec<Entry>,
         state: Option<HardState>,
     ) -> bool {
+        // Begin another write if the entries would make this one too large.
         let bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
-        if bytes > 0
-            && self.next_bytes > 0
-            && self.limits.max_write_bytes.is_exceeded(self.next_bytes + bytes)
-        {
-            let full = self.complete_next();
-            self.full.push_back(full);
+        let can_split = bytes > 0 && self.next_bytes > 0;
+        if can_split && self.limits.max_write_bytes.is_exceeded(self.next_bytes + bytes) {
+            let job = self.complete_next();
+            self.full.push_back(job);
         }
+
         self.next_bytes += bytes;
         self.next.number = number;
         self.pending = true;
@@ -71,27 +72,11 @@ impl Writes {
             self.next.batch.hard_state = Some(state);
             self.deferred_hard_state = None;
         }
-        let Some(first) = entries.first().map(|entry| entry.log_id().index) else {
-            return false;
-        };
-        self.next.batch.sync = true;
-        let replaces = first <= self.last_submitted;
-        if replaces {
-            // Entries that never become durable must not be acknowledged.
-            let is_valid = |message: &RaftMessage| !is_ack(message) || message.log_id.index < first;
-            for job in self.full.iter_mut().chain([&mut self.next]) {
-                job.batch.entries.retain(|entry| entry.log_id().index < first);
-                job.then_send.retain(|outgoing| is_valid(&outgoing.message));
-            }
-        }
-        self.last_submitted = first + entries.len() as u64 - 1;
-        match self.next.batch.entries.is_empty() {
-            true => self.next.batch.entries = entries,
-            false => self.next.batch.entries.extend(entries),
-        }
-        replaces
+
+        self.add_entries(entries)
     }
 
+    /// Makes the next write end with an fsync.
     pub(super) fn must_sync(&mut self) {
         self.next.batch.sync = true;
     }
@@ -104,11 +89,14 @@ impl Writes {
     /// cumulative, so a newer one replaces an older one to the same peer.
     pub(super) fn then_send(&mut self, outgoing: Outgoing) {
         if is_ack(&outgoing.message) {
-            self.next.then_send.retain(|old| {
-                let same = old.to == outgoing.to && old.message.term == outgoing.message.term;
-                !(same && is_ack(&old.message))
+            self.next.then_send.retain(|queued| {
+                let same_peer_and_term =
+                    queued.to == outgoing.to && queued.message.term == outgoing.message.term;
+                !(same_peer_and_term && is_ack(&queued.message))
             });
         }
+
+        // At the limit, drop the oldest message. Raft tolerates lost messages.
         if self.limits.max_messages_per_write.is_full(self.next.then_send.len()) {
             self.next.then_send.remove(0);
         }
@@ -121,44 +109,97 @@ impl Writes {
         self.pending = true;
     }
 
-    /// Replaces the log by the snapshot at the position `at`, which `base` describes.
-    pub(super) fn install(&mut self, number: u64, at: LogId, base: Base, state: Option<HardState>) {
-        let (last, deferred) = (base.log_id.index, self.deferred_hard_state.take());
+    /// Replaces the log by the snapshot at `position`, which `base` describes.
+    pub(super) fn install(
+        &mut self,
+        number: u64,
+        position: LogId,
+        base: Base,
+        state: Option<HardState>,
+    ) {
+        // Of the batch that was collected so far, only the newest hard state is still needed.
+        let deferred = self.deferred_hard_state.take();
+        let hard_state = state.or(deferred).or(self.next.batch.hard_state);
+
+        self.last_submitted = base.log_id.index;
         self.next.number = number;
-        self.next.installs = Some(at);
-        self.next.batch = WriteBatch {
-            reset_to: Some(base),
-            hard_state: state.or(deferred).or(self.next.batch.hard_state),
-            sync: true,
-            ..WriteBatch::default()
-        };
-        self.last_submitted = last;
+        self.next.installs = Some(position);
+        self.next.batch =
+            WriteBatch { reset_to: Some(base), hard_state, sync: true, ..WriteBatch::default() };
         self.pending = true;
     }
 
     /// Schedules a write of the last hard state, for a clean shutdown.
     pub(super) fn flush(&mut self) {
-        self.pending |= self.deferred_hard_state.is_some();
+        if self.deferred_hard_state.is_some() {
+            self.pending = true;
+        }
     }
 
     pub(super) fn is_pending(&self) -> bool {
         self.pending
     }
 
+    pub(super) fn last_taken(&self) -> u64 {
+        self.last_taken
+    }
+
+    /// Returns the oldest write that has not begun.
     pub(super) fn take(&mut self) -> Option<WriteJob> {
         let job = match self.full.pop_front() {
             Some(job) => job,
-            None => std::mem::take(&mut self.pending).then(|| self.complete_next())?,
+            None if self.pending => {
+                self.pending = false;
+                self.complete_next()
+            }
+            None => return None,
         };
+
         self.last_taken = self.last_taken.max(job.number);
         Some(job)
     }
 
+    /// Adds entries to the next write. Returns whether they replace some that were submitted.
+    fn add_entries(&mut self, entries: Vec<Entry>) -> bool {
+        let Some(first) = entries.first() else { return false };
+        let first_index = first.log_id().index;
+        let replaces = first_index <= self.last_submitted;
+        if replaces {
+            self.discard_from(first_index);
+        }
+
+        self.last_submitted = first_index + entries.len() as u64 - 1;
+        self.next.batch.sync = true;
+        if self.next.batch.entries.is_empty() {
+            // Reuse the allocation.
+            self.next.batch.entries = entries;
+        } else {
+            self.next.batch.entries.extend(entries);
+        }
+        replaces
+    }
+
+    /// Removes the entries from `index` on from the writes that have not begun.
+    fn discard_from(&mut self, index: u64) {
+        for job in self.full.iter_mut().chain([&mut self.next]) {
+            job.batch.entries.retain(|entry| entry.log_id().index < index);
+            // Entries that never become durable must not be acknowledged.
+            job.then_send.retain(|Outgoing { message, .. }| {
+                !is_ack(message) || message.log_id.index < index
+            });
+        }
+    }
+
+    /// Returns the write that was being collected, and begins an empty one.
     fn complete_next(&mut self) -> WriteJob {
         self.next_bytes = 0;
         let mut job = std::mem::take(&mut self.next);
-        // W2: this state is newer than that in the batch, and the entries may depend on it.
-        job.batch.hard_state = self.deferred_hard_state.take().or(job.batch.hard_state);
+
+        // A deferred hard state is newer than the one in the batch. The entries may depend on it,
+        // so both must be in one atomic write (W2).
+        if let Some(state) = self.deferred_hard_state.take() {
+            job.batch.hard_state = Some(state);
+        }
         job
     }
 }
