@@ -28,8 +28,8 @@ pub(crate) enum ExistingData {
 }
 
 impl ExistingData {
-    /// Asks the state machine, and also returns its position. Returns an error if the node would
-    /// endanger the data by itself.
+    /// Asks the state machine whether it has such data, and also returns its applied position.
+    /// Returns an error if the node could erase protected data by joining a cluster on its own.
     pub(super) async fn examine(
         parts: &mut Parts,
         companion: Option<&dyn Companion>,
@@ -37,15 +37,22 @@ impl ExistingData {
     ) -> Result<(Self, LogId), StartError> {
         let applied = call_application(parts.state_machine.applied()).await;
         let applied = applied.map_err(StartError::state_machine)?;
-        let (found, config) = (Self::ask(parts, companion, applied).await?, &parts.config);
-        if recovered.base.log_id.index > 0 {
-            // The server has a state of its cluster. The restore compares protected data to it.
-            return Ok((found, applied));
+        let existing_data = Self::ask(parts, companion, applied).await?;
+
+        // If the server has a state of its cluster, the restore compares protected data to it.
+        let has_cluster_state = recovered.base.log_id.index > 0;
+        if has_cluster_state {
+            return Ok((existing_data, applied));
         }
+
+        let config = &parts.config;
         let is_accepted = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());
-        let may_join = is_accepted || config.cluster.iter().any(|other| *other != config.address);
-        let is_refused = found == Self::Protected && may_join;
-        if is_refused { Err(DatabaseMismatch::NotEmpty.into()) } else { Ok((found, applied)) }
+        let lists_peers = config.cluster.iter().any(|address| *address != config.address);
+        let may_join = is_accepted || lists_peers;
+        if existing_data == Self::Protected && may_join {
+            return Err(DatabaseMismatch::NotEmpty.into());
+        }
+        Ok((existing_data, applied))
     }
 
     /// Returns whether this server may be one of so many founders of a cluster.
@@ -61,18 +68,18 @@ impl ExistingData {
         if companion.is_some_and(Companion::has_imported_state) {
             return Ok(Self::Replaceable);
         }
+        // Data from before kontiki has no position.
+        if applied != LogId::default() {
+            return Ok(Self::Absent);
+        }
+
         let machine = &mut parts.state_machine;
-        let has_data = call_application(async {
-            match applied == LogId::default() {
-                true => machine.has_existing_data().await,
-                false => Ok(Some(false)),
-            }
-        });
-        Ok(match has_data.await.map_err(StartError::state_machine)? {
+        let has_data = call_application(async { machine.has_existing_data().await }).await;
+        Ok(match has_data.map_err(StartError::state_machine)? {
             Some(true) if parts.config.discard_existing_data => Self::Replaceable,
             Some(true) => Self::Protected,
             None if companion.is_none() => Self::Unknown,
-            _ => Self::Absent,
+            Some(false) | None => Self::Absent,
         })
     }
 }
@@ -81,9 +88,13 @@ impl ExistingData {
 pub(super) async fn seems_to_have_data(machine: &mut dyn StateMachine) -> bool {
     let mut buffer = [0; MAX_EMPTY_BYTES + 1];
     let mut beginning = Cursor::new(&mut buffer[..]);
-    // The write of a longer state fails.
-    let _ =
-        call_application(async { machine.snapshot().await?.write_to(&mut beginning).await }).await;
+    let write_state = async {
+        let state = machine.snapshot().await?;
+        state.write_to(&mut beginning).await
+    };
+
+    // A longer state fills the buffer and then fails, so only the number of bytes matters.
+    let _ = call_application(write_state).await;
     beginning.position() > MAX_EMPTY_BYTES as u64
 }
 

@@ -10,7 +10,7 @@
 //! a request or change the database. Otherwise, the start continues as usual, and rejects a
 //! database that two servers share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use crate::parts::Parts;
 use crate::results::event::EventKind;
 use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
 use crate::runtime::{ByteReader, Runtime};
+use crate::state::machine::{BoxError, StateMachine};
 use crate::storage::{Identity, LogStore, Recovered, StorageError};
 use crate::transport::{
     Admission, Inbox, Local, Message, MessageBody, Peer, Reply, Request, RequestBody, RequestId,
@@ -45,26 +46,24 @@ pub(super) async fn find_removal(
     recovered: &Recovered,
     membership: &Membership,
 ) -> Result<Option<Removed>, StartError> {
+    let Some(identity) = recovered.identity else { return Ok(None) };
+
     // A server that has not joined a cluster yet does not use its database.
     let has_state = recovered.base.log_id.index > 0;
-    // A configured id, like that of a replica of a group, stays the same with an empty directory.
-    // So no other id can have used the database.
-    let may_be_replaced = has_state && parts.config.id.is_none();
-    let Some(identity) = recovered.identity.filter(|_| may_be_replaced) else { return Ok(None) };
-    let machine = &mut parts.state_machine;
-    let applied = call_application(machine.applied()).await.map_err(StartError::state_machine)?;
-    if applied == LogId::default() {
+    // A configured id, such as the id of a replica in a host, stays the same with an empty
+    // directory. So no other id can have used the database.
+    let has_fixed_id = parts.config.id.is_some();
+    if !has_state || has_fixed_id {
         return Ok(None);
     }
-    // A position that this log does not contain shows that another id has used the database, even
-    // if the state machine stores no owner. Otherwise, the stored owner decides.
-    let entry = membership.positions().entry_id(applied);
-    if entry.index <= recovered.base.log_id.index || recovered.contains(entry) {
-        let owner = call_application(machine.claim(identity.node)).await;
-        if owner.map_err(StartError::state_machine)? == identity.node {
-            return Ok(None);
-        }
+
+    let machine = &mut *parts.state_machine;
+    let is_foreign = is_database_foreign(machine, identity.node, recovered, membership).await;
+    if !is_foreign.map_err(StartError::state_machine)? {
+        return Ok(None);
     }
+
+    // The other servers are asked only if the log does not contain the removal.
     if let Some(removed) = membership.removal(identity.node) {
         return Ok(Some(removed));
     }
@@ -80,60 +79,109 @@ pub(super) fn spawn_removed(
 ) {
     // The database has the state of another id. With 0 as the applied position, no read that waits
     // for a position uses it.
-    shared.update(|node| (node.applied, node.removed) = (0, Some(removed)));
+    shared.update(|node| {
+        node.applied = 0;
+        node.removed = Some(removed);
+    });
     tracing::warn!(parent: &shared.span, "{DATABASE_NOT_USED}");
     shared.record(EventKind::Removed(removed));
+
     let task = Box::pin(reject_calls(Arc::clone(shared), Arc::clone(runtime), log, removed));
     let guard = (FailCallsOnDrop(Arc::clone(shared)), StoreUser::new(shared));
     let task = Guarded { task, guard };
     runtime.spawn(Box::pin(async move { drop(task.run().await) }));
 }
 
-/// Asks the servers in [`Config::cluster`] and in the membership of this log whether the cluster
-/// has removed this server.
+/// Returns whether a server with another id than `node` has used the database.
+async fn is_database_foreign(
+    machine: &mut dyn StateMachine,
+    node: NodeId,
+    recovered: &Recovered,
+    membership: &Membership,
+) -> Result<bool, BoxError> {
+    let applied = call_application(machine.applied()).await?;
+    if applied == LogId::default() {
+        return Ok(false);
+    }
+
+    // A position that this log does not contain shows that another id has used the database, even
+    // if the state machine stores no owner.
+    let entry = membership.positions().entry_id(applied);
+    let is_compacted = entry.index <= recovered.base.log_id.index;
+    if !is_compacted && !recovered.contains(entry) {
+        return Ok(true);
+    }
+
+    let owner = call_application(machine.claim(node)).await?;
+    Ok(owner != node)
+}
+
+/// Asks the other servers whether the cluster has removed this server. Returns `None` if none of
+/// them reports a removal in time.
 async fn ask_cluster(
     config: &Config,
     runtime: &dyn Runtime,
     transport: &dyn Transport,
-    own: Identity,
+    identity: Identity,
     membership: &Membership,
 ) -> Option<Removed> {
-    let others = membership.all_members().filter(|member| member.id != own.node);
-    let others = others.map(|member| &member.address).chain(&config.cluster);
-    let others: BTreeSet<_> = others.filter(|it| **it != config.address).collect_tree();
-    let addresses = Vec::from_iter(others);
-    if addresses.is_empty() {
+    let peers = known_peers(config, identity.node, membership);
+    if peers.is_empty() {
         return None;
     }
+
     // With the nil cluster id, the other servers treat this server as new, and respond to its
     // discovery requests even if they have removed it.
-    let local = Local { cluster: ClusterId::NIL, group: own.group, node: own.node };
-    let inbox =
-        Arc::new(ResponseInbox { local, received: Mailbox::new(config.max_inbound_messages) });
+    let local = Local { cluster: ClusterId::NIL, group: identity.group, node: identity.node };
+    let received = Mailbox::new(config.max_inbound_messages);
+    let inbox = Arc::new(ResponseInbox { local, received });
     transport.attach(Arc::clone(&inbox) as _);
-    let mut pending: BTreeSet<u64> = (0..addresses.len() as u64).collect_tree();
-    let (incarnation, mut removal) = (runtime.random(), None);
+
+    // The peers that have not responded yet, by the number of their request.
+    let mut pending: BTreeMap<u64, Peer> = (0..).zip(peers).collect_tree();
+    let incarnation = runtime.random();
+    let mut removal = None;
     'rounds: for _ in 0..MAX_DISCOVERY_ROUNDS {
-        for (number, address) in (0..).zip(&addresses).filter(|(at, _)| pending.contains(at)) {
-            let id = RequestId { origin: own.node, incarnation, number };
-            let peer = Peer { id: None, address: (*address).clone() };
+        for (&number, peer) in &pending {
+            let id = RequestId { origin: identity.node, incarnation, number };
             // The next round repeats a request that was not sent.
-            let _ = transport.send(&peer, discovery_request(config, own.group, id));
+            let _ = transport.send(peer, discovery_request(config, identity.group, id));
         }
-        let end = runtime.now() + config.election_timeout;
-        while let Some(responses) = next_items(&inbox.received, runtime, end).await {
-            for response in responses.into_iter().filter(|one| one.id.incarnation == incarnation) {
+
+        // Collect responses for one election timeout. Those to an earlier start do not count.
+        let deadline = runtime.now() + config.election_timeout;
+        while let Some(responses) = next_items(&inbox.received, runtime, deadline).await {
+            for response in responses {
+                if response.id.incarnation != incarnation {
+                    continue;
+                }
                 pending.remove(&response.id.number);
-                removal = removal.or_else(|| reported_removal(response, own, membership));
+                removal = reported_removal(response, identity, membership);
+                if removal.is_some() {
+                    break 'rounds;
+                }
             }
-            if removal.is_some() || pending.is_empty() {
+            if pending.is_empty() {
                 break 'rounds;
             }
         }
     }
+
     let timeout = runtime.timer(runtime.now() + config.request_timeout);
-    select(transport.detach(own.group), timeout).await;
+    select(transport.detach(identity.group), timeout).await;
     removal
+}
+
+/// Returns the servers in `membership` and in [`Config::cluster`], except for `node` itself.
+fn known_peers(config: &Config, node: NodeId, membership: &Membership) -> Vec<Peer> {
+    let addresses: BTreeSet<_> = membership
+        .all_members()
+        .filter(|member| member.id != node)
+        .map(|member| &member.address)
+        .chain(&config.cluster)
+        .filter(|address| **address != config.address)
+        .collect_tree();
+    addresses.into_iter().map(|address| Peer { id: None, address: address.clone() }).collect()
 }
 
 /// Returns a discovery request. In every release, the response shows whether the sender is a member
@@ -153,15 +201,25 @@ fn discovery_request(config: &Config, group: GroupId, id: RequestId) -> Message 
     }
 }
 
-fn reported_removal(response: Response, own: Identity, known: &Membership) -> Option<Removed> {
+/// Returns the removal of this server, if a response to a discovery request reports one.
+fn reported_removal(
+    response: Response,
+    identity: Identity,
+    stored_membership: &Membership,
+) -> Option<Removed> {
     let Ok(Reply::Introduced { introduction }) = response.result else { return None };
-    // Only a response with the right cluster id counts. Otherwise, any host could make this server
-    // leave.
-    let cluster = Introduction::decode(introduction).ok()?.cluster;
-    let removed = cluster.filter(|it| it.id == own.cluster)?.membership.removal(own.node)?;
+    let cluster = Introduction::decode(introduction).ok()?.cluster?;
+
+    // Only a response with the right cluster id counts. Without this check, any host could make
+    // this server leave.
+    if cluster.id != identity.cluster {
+        return None;
+    }
+
+    let removed = cluster.membership.removal(identity.node)?;
     // A removal before the membership in this log is outdated: the id was added again since, and
     // the responding server lags.
-    (removed.index >= known.index()).then_some(removed)
+    (removed.index >= stored_membership.index()).then_some(removed)
 }
 
 /// Rejects all calls until the shutdown. `log` keeps the data directory locked until then.
@@ -171,27 +229,36 @@ async fn reject_calls(
     log: Box<dyn LogStore>,
     removed: Removed,
 ) {
-    let (directory, mut is_shut_down) = (log.directory(), false);
+    let directory = log.directory();
     let reason = loop {
-        let calls =
-            next_items(&shared.calls, &*runtime, runtime.now() + MOUNT_CHECK_INTERVAL).await;
-        let is_check_due = calls.is_none();
-        for call in calls.into_iter().flatten() {
-            is_shut_down |= matches!(call, Call::Shutdown);
+        let next_check = runtime.now() + MOUNT_CHECK_INTERVAL;
+        let calls = next_items(&shared.calls, &*runtime, next_check).await.unwrap_or_default();
+        let is_check_due = calls.is_empty();
+        let is_shut_down = calls.iter().any(|call| matches!(call, Call::Shutdown));
+        for call in calls {
             reject(call, removed);
         }
-        // After a regular shutdown, the application calls `join_again`. If a disk was mounted since
-        // the start, that would move aside the data of another id, so this is an error.
-        if let Some(files) = directory.as_ref().filter(|_| is_check_due || is_shut_down) {
+
+        // After a clean shutdown, the application calls `join_again`. If a disk was mounted since
+        // the start, that would move aside the data of another id, so the node stops with an error.
+        if (is_check_due || is_shut_down)
+            && let Some(directory) = &directory
+        {
             let timeout = runtime.timer(runtime.now() + MOUNT_CHECK_INTERVAL);
-            if matches!(select(files.is_replaced(), timeout).await, Either::Left((true, _))) {
-                break StorageError::replaced(&**files).into();
+            let is_replaced = match select(directory.is_replaced(), timeout).await {
+                Either::Left((is_replaced, _)) => is_replaced,
+                Either::Right(_timed_out) => false,
+            };
+            if is_replaced {
+                break StorageError::replaced(&**directory).into();
             }
         }
+
         if is_shut_down {
             break StopReason::Shutdown;
         }
     };
+
     shared.record(EventKind::Stopped(reason.clone()));
     shared.set_stop_reason(reason);
 }
@@ -203,14 +270,16 @@ fn reject(call: Call, removed: Removed) {
         Call::Join { responder, .. } => responder.fail(JoinError::AlreadyInitialized),
         Call::Propose(_, caller) => caller.respond(Err(removed.into())),
         Call::ProposeMany(batch) => {
-            batch.into_iter().for_each(|(_, caller)| caller.respond(Err(removed.into())));
+            for (_, caller) in batch {
+                caller.respond(Err(removed.into()));
+            }
         }
         Call::Read(responder) => responder.fail(removed),
         Call::Snapshot(responder) => {
             responder.fail(SnapshotError::State { reason: DATABASE_NOT_USED.to_owned() });
         }
         Call::Transfer { responder, .. } => responder.fail(removed),
-        other => other.fail(&StopReason::StateMachine(DATABASE_NOT_USED.into())),
+        call => call.fail(&StopReason::StateMachine(DATABASE_NOT_USED.into())),
     }
 }
 
@@ -218,11 +287,12 @@ fn reject(call: Call, removed: Removed) {
 async fn next_items<T>(
     mailbox: &Mailbox<T>,
     runtime: &dyn Runtime,
-    end: Instant,
+    deadline: Instant,
 ) -> Option<Vec<T>> {
     let mut items = Vec::new();
-    if runtime.now() < end {
-        select(pin!(poll_fn(|cx| mailbox.poll_take(cx, &mut items))), runtime.timer(end)).await;
+    if runtime.now() < deadline {
+        let receive = pin!(poll_fn(|cx| mailbox.poll_take(cx, &mut items)));
+        select(receive, runtime.timer(deadline)).await;
     }
     (!items.is_empty()).then_some(items)
 }
@@ -234,7 +304,9 @@ impl Drop for FailCallsOnDrop {
     fn drop(&mut self) {
         self.0.set_stop_reason(StopReason::Shutdown);
         let reason = self.0.stop_reason().unwrap_or(StopReason::Shutdown);
-        self.0.calls.close().into_iter().for_each(|call| call.fail(&reason));
+        for call in self.0.calls.close() {
+            call.fail(&reason);
+        }
     }
 }
 

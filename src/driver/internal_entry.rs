@@ -14,8 +14,8 @@ use crate::state::sessions::SessionLimits;
 /// a random number.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum InternalEntry {
-    /// Advances the time of the state. Then calls it, if `may_expire` is set and its deadline has
-    /// passed.
+    /// Advances the time of the state. Then calls `expire` on the state machine, if `may_expire` is
+    /// set and the deadline of the state has passed.
     AdvanceStateTime {
         step: Duration,
         may_expire: bool,
@@ -69,21 +69,27 @@ impl InternalEntry {
     ///
     /// A command ends an upload, so this entry does the same. The text after it has no effect.
     pub(crate) fn skipped() -> Bytes {
-        [&Self::Cancel { upload: None }.encode()[..], b"skipped"].concat().into()
+        let cancel = Self::Cancel { upload: None }.encode();
+        [&cancel[..], b"skipped"].concat().into()
     }
 
     /// Returns the beginning of an uploaded state that has no sessions.
     #[cfg(any(feature = "backup", all(feature = "storage-file", feature = "typed")))]
     pub(crate) fn no_sessions() -> Vec<u8> {
         let sessions = super::sessions::table::SessionTable::default().encode();
-        [&(sessions.len() as u64).to_le_bytes()[..], &sessions].concat()
+        let length = (sessions.len() as u64).to_le_bytes();
+        [&length[..], &sessions].concat()
     }
 
     /// Returns `None` for an invalid entry, which has no effect on any server.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         let entry = read(&mut bytes).ok()?;
-        // Further bytes would belong to the digest. Other entries ignore them.
-        (bytes.is_empty() || !matches!(entry, Self::ReportState { .. })).then_some(entry)
+
+        // Trailing bytes are ignored, except after a digest, of which they would be a part.
+        if matches!(entry, Self::ReportState { .. }) && !bytes.is_empty() {
+            return None;
+        }
+        Some(entry)
     }
 }
 

@@ -68,10 +68,13 @@ impl ServerEnv {
         let (Some(directory), Some(had_old_data)) = (&self.data_dir, self.had_old_data) else {
             return Ok(());
         };
-        match directory.is_moving().await? || !had_old_data && directory.has_old_data().await? {
-            true => Err(StorageError::Busy { location: directory.path().display().to_string() }),
-            false => Ok(()),
+
+        let is_moved =
+            directory.is_moving().await? || (!had_old_data && directory.has_old_data().await?);
+        if is_moved {
+            return Err(StorageError::Busy { location: directory.path().display().to_string() });
         }
+        Ok(())
     }
 
     /// Returns an error if the old data is unreadable, and the server has not joined a `cluster`

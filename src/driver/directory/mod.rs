@@ -43,8 +43,10 @@ enum OldData {
 
 impl Directory {
     pub(super) fn new(node: &NodeContext, log_directory: Option<Arc<dyn Files>>) -> Self {
-        let old_data =
-            node.env.server.old_cluster.as_ref().map_or(OldData::None, |_| OldData::Kept(node.now));
+        let old_data = match node.env.server.old_cluster {
+            Some(_) => OldData::Kept(node.now),
+            None => OldData::None,
+        };
         Self {
             log_directory,
             mount_check: None,
@@ -53,22 +55,11 @@ impl Directory {
         }
     }
 
-    /// Returns an error if the node must stop.
+    /// Runs the checks that are due. Returns an error if the node must stop.
     pub(super) fn tick(&mut self, node: &NodeContext) -> Result<(), StorageError> {
-        let checked = self.check_mount(node);
-        if matches!(self.old_data, OldData::Kept(at) if at <= node.now) {
-            self.old_data = OldData::Kept(node.now + CHECK_INTERVAL);
-            // If the other disks fail while this server catches up, its old data is the last copy.
-            if let Some(directory) =
-                node.env.server.data_dir.clone().filter(|_| has_caught_up(node))
-            {
-                self.old_data = OldData::Deleting;
-                let groups = node.env.server.groups.as_ref().and_then(|it| it.get().cloned());
-                let deletion = delete_old_data(directory, self.log_directory.clone(), groups);
-                spawn_job(&*node.env.runtime, &node.shared, deletion.map(JobDone::OldDataDeleted));
-            }
-        }
-        checked
+        let mount_result = self.check_mount(node);
+        self.check_old_data(node);
+        mount_result
     }
 
     /// Handles the result of [`delete_old_data`]. Returns the event to report, if there is one.
@@ -98,9 +89,9 @@ impl Directory {
         vec![LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None }]
     }
 
-    /// Turns the regular shutdown of a removed server into an error if its directory was replaced.
+    /// Turns the clean shutdown of a removed server into an error if its directory was replaced.
     ///
-    /// After a regular shutdown, the application calls `join_again`. That would move aside the data
+    /// After a clean shutdown, the application calls `join_again`. That would move aside the data
     /// on the newly mounted disk, which belongs to another id that may still be a voter.
     pub(super) fn check_shutdown(
         &self,
@@ -108,9 +99,11 @@ impl Directory {
         reason: StopReason,
     ) -> BoxFuture<'static, StopReason> {
         let is_removed = reason == StopReason::Shutdown && node.shared.check_member().is_err();
-        let Some(log_directory) = self.log_directory.clone().filter(|_| is_removed) else {
-            return Box::pin(async { reason });
+        let log_directory = match &self.log_directory {
+            Some(log_directory) if is_removed => Arc::clone(log_directory),
+            _ => return Box::pin(async { reason }),
         };
+
         let timeout = node.env.runtime.timer(node.now + node.env.config.election_timeout);
         Box::pin(async move {
             match select(log_directory.is_replaced(), timeout).await {
@@ -126,17 +119,41 @@ impl Directory {
         node: &NodeContext,
         reason: &StopReason,
     ) -> BoxFuture<'static> {
-        let directory = node.env.server.data_dir.clone();
-        let text = matches!(reason, StopReason::DataLoss(_)).then(|| reason.to_string());
+        let directory = match (&node.env.server.data_dir, reason) {
+            (Some(directory), StopReason::DataLoss(_)) => Arc::clone(directory),
+            _ => return Box::pin(async {}),
+        };
+
+        let text = reason.to_string();
         Box::pin(async move {
-            if let (Some(directory), Some(text)) = (directory, text)
-                && let Err(error) = directory.protect(&text).await
-            {
+            if let Err(error) = directory.protect(&text).await {
                 tracing::error!(error = %Chain(&error), "cannot protect the data against deletion");
             }
         })
     }
 
+    /// Starts to delete the old data once this server no longer needs it.
+    fn check_old_data(&mut self, node: &NodeContext) {
+        let OldData::Kept(next_check) = self.old_data else { return };
+        if node.now < next_check {
+            return;
+        }
+        self.old_data = OldData::Kept(node.now + CHECK_INTERVAL);
+
+        let Some(directory) = &node.env.server.data_dir else { return };
+        // If the other disks fail while this server catches up, its old data is the last copy.
+        if !has_caught_up(node) {
+            return;
+        }
+
+        self.old_data = OldData::Deleting;
+        let groups = node.env.server.groups.as_ref().and_then(|cell| cell.get().cloned());
+        let deletion = delete_old_data(Arc::clone(directory), self.log_directory.clone(), groups);
+        spawn_job(&*node.env.runtime, &node.shared, deletion.map(JobDone::OldDataDeleted));
+    }
+
+    /// Starts or polls the check whether the directory of the log was replaced. Returns an error if
+    /// it was.
     fn check_mount(&mut self, node: &NodeContext) -> Result<(), StorageError> {
         let Some(log_directory) = &self.log_directory else { return Ok(()) };
         if self.mount_check.is_none() && node.now >= self.next_mount_check {
@@ -144,9 +161,9 @@ impl Directory {
             let log_directory = Arc::clone(log_directory);
             self.mount_check = Some(Box::pin(async move { log_directory.is_replaced().await }));
         }
-        let Some(is_replaced) = self.mount_check.as_mut().and_then(|one| one.now_or_never()) else {
-            return Ok(());
-        };
+
+        let Some(check) = &mut self.mount_check else { return Ok(()) };
+        let Some(is_replaced) = check.now_or_never() else { return Ok(()) };
         self.mount_check = None;
         if is_replaced {
             return Err(StorageError::replaced(&**log_directory));
@@ -160,10 +177,11 @@ impl Directory {
 fn has_caught_up(node: &NodeContext) -> bool {
     let server = &node.env.server;
     let is_current = node.shared.with_state(|state| {
-        server.old_cluster.as_ref().is_some_and(|former| former.id == state.cluster)
-            && state.removed.is_none()
-            && state.membership.has_final_role(state.id)
-            && state.applied >= state.membership.index()
+        let is_same_cluster =
+            server.old_cluster.as_ref().is_some_and(|old| old.id == state.cluster);
+        let has_joined = state.removed.is_none() && state.membership.has_final_role(state.id);
+        let has_applied_membership = state.applied >= state.membership.index();
+        is_same_cluster && has_joined && has_applied_membership
     });
     is_current && server.check_groups(|groups| groups.are_fully_replicated())
 }
@@ -183,13 +201,15 @@ async fn delete_old_data(
     if directory.is_protected().await? {
         return Ok(Deletion::Postponed);
     }
+
     // The databases of the old replicas are deleted first. Only the old log has their ids, so a
     // crash in the opposite order would leave them on the disk forever.
     if let Some(groups) = groups {
         let Some(groups) = groups.upgrade() else { return Ok(Deletion::Postponed) };
         groups.delete_old_replicas(Arc::clone(&directory)).await?;
     }
-    directory.delete_old_data().await.map(|()| Deletion::Done)
+    directory.delete_old_data().await?;
+    Ok(Deletion::Done)
 }
 
 /// The time between two checks. `docs/guide/lost_disks.md` states this number.

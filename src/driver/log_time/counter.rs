@@ -14,6 +14,7 @@ pub(super) struct Counter {
 }
 
 impl Counter {
+    /// Sets the interval between two entries. With `None`, stops counting.
     pub(super) fn plan(&mut self, interval: Option<Duration>) {
         if interval.is_none() {
             self.stop();
@@ -23,21 +24,24 @@ impl Counter {
 
     /// Drops the time since the last entry.
     pub(super) fn stop(&mut self) {
-        (self.counted, self.appended) = (None, Duration::ZERO);
+        self.counted = None;
+        self.appended = Duration::ZERO;
     }
 
-    /// Returns the time since the last entry. Begins to count if there was none.
-    pub(super) fn elapsed(&mut self, now: Instant) -> Duration {
-        now.saturating_duration_since(*self.counted.get_or_insert(now))
+    /// Begins to count, unless the counter runs already.
+    pub(super) fn start(&mut self, now: Instant) {
+        self.counted.get_or_insert(now);
     }
 
     /// Returns the step to append now, if the interval or the time `after` has passed.
     pub(super) fn take_after(&mut self, now: Instant, after: Duration) -> Option<Duration> {
         let interval = self.interval?;
+        self.start(now);
         let elapsed = self.elapsed(now);
         if elapsed < interval.min(after) {
             return None;
         }
+
         self.counted = Some(now);
         // The clock may have jumped, for example because the machine was suspended.
         let step = elapsed.min(2 * interval);
@@ -47,8 +51,8 @@ impl Counter {
 
     /// Returns the time until [`take_after`](Self::take_after) returns a step.
     pub(super) fn time_to(&self, now: Instant, after: Duration) -> Option<Duration> {
-        let elapsed = self.counted.map(|counted| now.saturating_duration_since(counted));
-        Some(self.interval?.min(after).saturating_sub(elapsed.unwrap_or_default()))
+        let wait = self.interval?.min(after);
+        Some(wait.saturating_sub(self.elapsed(now)))
     }
 
     /// Returns the time that this leader has appended since it has begun to count.
@@ -58,6 +62,14 @@ impl Counter {
 
     pub(super) fn is_counting(&self) -> bool {
         self.counted.is_some()
+    }
+
+    /// Returns the time that has passed, but is not appended yet.
+    fn elapsed(&self, now: Instant) -> Duration {
+        match self.counted {
+            Some(counted) => now.saturating_duration_since(counted),
+            None => Duration::ZERO,
+        }
     }
 }
 

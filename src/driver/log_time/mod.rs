@@ -1,10 +1,10 @@
 //! Time in the log. The leader measures durations (`counter.rs`) and appends them, and each server
 //! adds them up. The sums never go back, and stand still without a leader.
 //!
-//! There are two sums. That of the sessions advances in rare steps. That of the state is exact at
-//! each command, because an entry precedes each proposal. Otherwise, time from before a command
-//! would count for its lease. It runs only while the state has a deadline, so other states do not
-//! pay for these entries.
+//! There are two sums. The time of the sessions advances in rare steps. The time of the state is
+//! exact at each command, because an entry precedes each proposal. Without that entry, time from
+//! before a command would count for its lease. The time of the state runs only while the state has
+//! a deadline, so other states do not pay for these entries.
 
 use std::time::{Duration, Instant};
 
@@ -23,27 +23,41 @@ pub(super) struct LogClock {
     state: Counter,
     /// The time until the deadline of the state, after the applied entries.
     remaining: Duration,
-    /// The position of the last entry of this leader that may call the state.
-    last_call: u64,
+    /// The position of the last entry of this leader that may call `expire`.
+    last_call: Option<u64>,
     /// The time at which the leader warns that the state has a deadline, but no clock yet.
     warn_at: Option<Instant>,
 }
 
 impl LogClock {
-    /// Plans the next entries.
+    /// Plans the next entries with time, after the state machine has applied `entries`.
     pub(super) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
         self.sessions.plan(entries.time_step);
-        // An older server would ignore the entries.
-        let is_active = || node.core.membership().version().kontiki >= Version::TIME;
-        let remaining = entries.time_to_deadline.filter(|_| is_active());
-        let is_waiting = entries.time_to_deadline.is_some() && remaining.is_none();
-        let first_warning = || node.now + node.env.config.request_timeout;
-        self.warn_at = is_waiting.then(|| self.warn_at.unwrap_or_else(first_warning));
-        let min = MIN_INTERVAL.max(node.env.config.tick);
-        self.state.plan(remaining.map(|remaining| (remaining / STEPS).min(MAX_ASLEEP).max(min)));
-        self.remaining = remaining.unwrap_or_default();
-        if remaining.is_some() && node.core.can_serve() {
-            self.state.elapsed(node.now);
+
+        // The time of the state runs only while the state has a deadline.
+        let Some(remaining) = entries.time_to_deadline else {
+            self.warn_at = None;
+            self.stop_state_time();
+            return;
+        };
+
+        // An older server would ignore the entries, so the deadline must wait for the upgrade.
+        if node.core.membership().version().kontiki < Version::TIME {
+            if self.warn_at.is_none() {
+                self.warn_at = Some(node.now + node.env.config.request_timeout);
+            }
+            self.stop_state_time();
+            return;
+        }
+        self.warn_at = None;
+
+        // Approach the deadline in several steps. Only the leader counts the time.
+        let min_interval = MIN_INTERVAL.max(node.env.config.tick);
+        let interval = (remaining / STEPS).min(MAX_ASLEEP).max(min_interval);
+        self.state.plan(Some(interval));
+        self.remaining = remaining;
+        if node.core.can_serve() {
+            self.state.start(node.now);
         }
     }
 
@@ -53,36 +67,44 @@ impl LogClock {
         Some(InternalEntry::AdvanceTime { step })
     }
 
-    /// Returns the entry that advances the time of the state, if it is due. While a backup is
-    /// uploaded, the state machine may be busy with its check.
+    /// Returns the entry that advances the time of the state, if it is due.
     pub(super) fn state_entry(
         &mut self,
         node: &NodeContext,
         is_uploading: bool,
     ) -> Option<InternalEntry> {
-        if self.warn_at.is_some_and(|at| node.now >= at) {
+        if self.warn_at.is_some_and(|warn_at| node.now >= warn_at) {
             self.warn_at = Some(node.now + WARNING_INTERVAL);
             tracing::warn!(
                 "nothing expires until all members have announced version 3 of kontiki's data"
             );
         }
-        let is_calling = node.core.applied().index < self.last_call;
+
+        // The entry may call `expire`, so it waits until the previous one is applied. It also waits
+        // during the upload of a backup, because the state machine may be busy with the check.
+        let applied = node.core.applied().index;
+        let is_calling = self.last_call.is_some_and(|position| applied < position);
         if is_calling || is_uploading {
             return None;
         }
+
         let step = self.state.take_after(node.now, self.max_wait(MAX_AWAKE))?;
         Some(InternalEntry::AdvanceStateTime { step, may_expire: true })
     }
 
     /// Records the position of the last [`state_entry`](Self::state_entry) in the log.
     pub(super) fn state_entry_appended(&mut self, position: u64) {
-        self.last_call = position;
+        self.last_call = Some(position);
     }
 
     /// Returns the entry that must precede the commands that this leader has received so far.
     pub(super) fn before_commands(&mut self, node: &NodeContext) -> Option<InternalEntry> {
-        // A command may have arrived after the beginning of the turn.
-        let now = self.state.is_counting().then(|| node.env.runtime.now())?;
+        if !self.state.is_counting() {
+            return None;
+        }
+
+        // Read the clock again, because a command may have arrived after the beginning of the turn.
+        let now = node.env.runtime.now();
         let step = self.state.take_after(now, Duration::from_nanos(1))?;
         Some(InternalEntry::AdvanceStateTime { step, may_expire: false })
     }
@@ -98,13 +120,19 @@ impl LogClock {
     pub(super) fn handle_leader_change(&mut self) {
         self.sessions.stop();
         self.state.stop();
-        self.last_call = 0;
+        self.last_call = None;
     }
 
     /// Returns the time until the next entry of a sleeping leader is due, if there is one.
     pub(super) fn time_to_entry(&self, now: Instant) -> Option<Duration> {
         let sessions = self.sessions.time_to(now, Duration::MAX);
-        sessions.into_iter().chain(self.state.time_to(now, self.max_wait(MAX_ASLEEP))).min()
+        let state = self.state.time_to(now, self.max_wait(MAX_ASLEEP));
+        [sessions, state].into_iter().flatten().min()
+    }
+
+    fn stop_state_time(&mut self) {
+        self.state.plan(None);
+        self.remaining = Duration::ZERO;
     }
 
     /// Returns the longest time between the last entry for the state and the next one.

@@ -29,7 +29,14 @@ struct Place {
     /// The number of the command in its session.
     number: u64,
     /// The index in `stored`, plus `dropped`. It may wrap around.
-    at: usize,
+    sequence: usize,
+}
+
+impl Place {
+    /// Returns the index in `stored`, after `dropped` responses were removed from its front.
+    fn index(self, dropped: usize) -> usize {
+        self.sequence.wrapping_sub(dropped)
+    }
 }
 
 impl Responses {
@@ -37,16 +44,18 @@ impl Responses {
     pub(super) fn push(&mut self, id: CommandId, head: &[u8], rest: &[u8]) -> Bytes {
         let response = self.copy(head, rest);
         self.bytes += counted_bytes(&response);
+
         let places = self.places.entry(id.session).or_default();
         match search(places, id.number) {
             // The session had expired, and was registered again.
-            Ok(found) => {
-                let (_, old) = &mut self.stored[places[found].at.wrapping_sub(self.dropped)];
-                self.bytes -= counted_bytes(&std::mem::replace(old, response.clone()));
+            Ok(slot) => {
+                let (_, stored) = &mut self.stored[places[slot].index(self.dropped)];
+                self.bytes -= counted_bytes(stored);
+                *stored = response.clone();
             }
-            Err(free) => {
-                let at = self.dropped.wrapping_add(self.stored.len());
-                places.insert(free, Place { number: id.number, at });
+            Err(slot) => {
+                let sequence = self.dropped.wrapping_add(self.stored.len());
+                places.insert(slot, Place { number: id.number, sequence });
                 self.stored.push_back((id, response.clone()));
             }
         }
@@ -60,8 +69,10 @@ impl Responses {
         {
             self.bytes -= counted_bytes(&response);
             self.dropped = self.dropped.wrapping_add(1);
+
             let places = self.places.get_mut(&id.session).expect("each response has a place");
-            places.remove(search(places, id.number).expect("each response has a place"));
+            let slot = search(places, id.number).expect("each response has a place");
+            places.remove(slot);
             if places.is_empty() {
                 self.places.remove(&id.session);
             } else if places.len() < places.capacity() / 4 {
@@ -73,8 +84,9 @@ impl Responses {
 
     pub(super) fn get(&self, id: CommandId) -> Option<&Bytes> {
         let places = self.places.get(&id.session)?;
-        let place = places[search(places, id.number).ok()?];
-        Some(&self.stored[place.at.wrapping_sub(self.dropped)].1)
+        let slot = search(places, id.number).ok()?;
+        let (_, response) = &self.stored[places[slot].index(self.dropped)];
+        Some(response)
     }
 
     /// Returns all responses, oldest first.
@@ -82,11 +94,13 @@ impl Responses {
         self.stored.iter()
     }
 
+    /// Concatenates `head` and `rest`. Short responses share a buffer.
     fn copy(&mut self, head: &[u8], rest: &[u8]) -> Bytes {
         let len = head.len() + rest.len();
         if len > MAX_SHARED_BYTES {
             return [head, rest].concat().into();
         }
+
         if self.buffer.capacity() < len {
             self.buffer = BytesMut::with_capacity(BUFFER_BYTES);
         }
@@ -96,7 +110,7 @@ impl Responses {
     }
 }
 
-/// Like a binary search, but finds the usual results at once.
+/// Like a binary search, but first tries the usual cases: the oldest number, and a new one.
 fn search(places: &VecDeque<Place>, number: u64) -> Result<usize, usize> {
     match (places.front(), places.back()) {
         (Some(first), _) if first.number == number => Ok(0),

@@ -40,10 +40,12 @@ struct StoredSession {
 }
 
 impl SessionTable {
+    /// Adds a session, and evicts the oldest sessions and responses that exceed the new `limits`.
     pub(crate) fn register(&mut self, id: SessionId, limits: SessionLimits) {
         self.limits = limits;
         self.sessions.entry(id).or_default();
         self.touch(id);
+
         while self.sessions.len() > limits.max_sessions as usize {
             self.remove_oldest();
         }
@@ -53,7 +55,8 @@ impl SessionTable {
     /// Advances the log time, and removes expired sessions.
     pub(crate) fn advance(&mut self, step: Duration) {
         self.now = self.now.saturating_add(step);
-        // The last use may have been just before a step.
+
+        // The last use may have been just before a step, so one more step must pass.
         let timeout = self.limits.timeout.saturating_add(self.limits.step());
         while let Some(oldest) = self.by_last_use.values().next()
             && let Some(session) = self.sessions.get(oldest)
@@ -65,8 +68,8 @@ impl SessionTable {
 
     /// Returns whether to apply a command, and marks it as applied.
     pub(crate) fn accept(&mut self, id: CommandId) -> bool {
-        let session = self.touch(id.session);
-        session.is_some_and(|session| session.applied.insert(id.number))
+        let Some(session) = self.touch(id.session) else { return false };
+        session.applied.insert(id.number)
     }
 
     /// Stores the response to an applied command. Returns it encoded for
@@ -80,11 +83,15 @@ impl SessionTable {
     /// Returns the encoded response to a command that was not accepted.
     pub(crate) fn response_to(&self, id: CommandId) -> Bytes {
         let session = self.sessions.get(&id.session);
-        if session.is_none_or(|session| !session.applied.contains(id.number)) {
+        let is_applied = session.is_some_and(|session| session.applied.contains(id.number));
+        if !is_applied {
             return Outcome::Expired.encode();
         }
-        let stored = self.responses.get(id);
-        stored.cloned().unwrap_or_else(|| Outcome::AlreadyApplied.encode())
+
+        match self.responses.get(id) {
+            Some(response) => response.clone(),
+            None => Outcome::AlreadyApplied.encode(),
+        }
     }
 
     pub(crate) fn clear_responses(&mut self) {
@@ -99,8 +106,10 @@ impl SessionTable {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = self.encode_sessions();
-        for (id, response) in self.responses.iter().filter(|_| !self.sessions.is_empty()) {
-            out.put(id).put(&response.len()).raw(response);
+        if !self.sessions.is_empty() {
+            for (id, response) in self.responses.iter() {
+                out.put(id).put(&response.len()).raw(response);
+            }
         }
         out.into_bytes()
     }
@@ -118,6 +127,7 @@ impl SessionTable {
         if self.sessions.is_empty() {
             return out;
         }
+
         out.put(&self.limits).put(&self.now).put(&self.sessions.len());
         for (id, session) in &self.sessions {
             out.put(id).put(session);
@@ -125,39 +135,58 @@ impl SessionTable {
         out
     }
 
+    /// Decodes a table: the time of the state, the sessions, and their stored responses. Each of
+    /// these sections may be absent.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let mut table = Self::default();
         if bytes.starts_with(&HAS_TIME) {
-            let (_, nanos): (u64, u64) = read(&mut bytes)?;
+            let (_marker, nanos): (u64, u64) = read(&mut bytes)?;
             table.state_time = LogTime::from_nanos(nanos);
         }
         if bytes.is_empty() {
             return Ok(table);
         }
+
+        // The sessions begin with their timeout, which must not be zero like the marker.
         if bytes.starts_with(&HAS_TIME) {
             return Err(DecodeError::Invalid { field: "the timeout of sessions" });
         }
         table.limits = read(&mut bytes)?;
         table.now = read(&mut bytes)?;
-        for _ in 0..read::<u64>(&mut bytes)? {
+        let session_count: u64 = read(&mut bytes)?;
+        for _ in 0..session_count {
             let id = read(&mut bytes)?;
-            let session @ StoredSession { last_use, used_at, .. } = read(&mut bytes)?;
-            let is_repeated = table.by_last_use.insert(last_use, id).is_some()
-                || table.sessions.insert(id, session).is_some();
-            if is_repeated || used_at > table.now || !(1..u64::MAX).contains(&last_use) {
-                return Err(DecodeError::Invalid { field: "the last use of a session" });
-            }
-            table.uses = table.uses.max(last_use);
+            let session = read(&mut bytes)?;
+            table.insert_decoded(id, session)?;
         }
+
+        // The responses take up the remaining bytes.
         while !bytes.is_empty() {
             let id = read(&mut bytes)?;
             let len = read(&mut bytes)?;
             if len > bytes.len() {
                 return Err(DecodeError::Truncated);
             }
-            table.responses.push(id, &[], &bytes.split_to(len));
+            let response = bytes.split_to(len);
+            table.responses.push(id, &[], &response);
         }
         Ok(table)
+    }
+
+    /// Adds a decoded session. Returns an error if it contradicts the rest of the table.
+    fn insert_decoded(&mut self, id: SessionId, session: StoredSession) -> Result<(), DecodeError> {
+        let last_use = session.last_use;
+        let is_repeated =
+            self.by_last_use.contains_key(&last_use) || self.sessions.contains_key(&id);
+        let is_use_valid = session.used_at <= self.now && (1..u64::MAX).contains(&last_use);
+        if is_repeated || !is_use_valid {
+            return Err(DecodeError::Invalid { field: "the last use of a session" });
+        }
+
+        self.by_last_use.insert(last_use, id);
+        self.sessions.insert(id, session);
+        self.uses = self.uses.max(last_use);
+        Ok(())
     }
 
     /// Records a use of a session, if it exists.
@@ -166,7 +195,8 @@ impl SessionTable {
         self.uses += 1;
         self.by_last_use.remove(&session.last_use);
         self.by_last_use.insert(self.uses, id);
-        (session.last_use, session.used_at) = (self.uses, self.now);
+        session.last_use = self.uses;
+        session.used_at = self.now;
         Some(session)
     }
 
@@ -202,16 +232,20 @@ impl Default for AppliedNumbers {
 impl AppliedNumbers {
     /// Adds a number. Returns `false` if it was applied before, or if it is too high.
     fn insert(&mut self, number: u64) -> bool {
-        let Some(word) = (number / 64).checked_sub(self.first_word) else { return false };
-        let Some(word) = usize::try_from(word).ok().filter(|word| *word < MAX_WORDS) else {
-            return false;
+        let Some(offset) = (number / WORD_BITS).checked_sub(self.first_word) else { return false };
+        let index = match usize::try_from(offset) {
+            Ok(index) if index < MAX_WORDS => index,
+            _ => return false,
         };
-        if self.words.len() <= word {
-            self.words.resize(word + 1, 0);
+        if self.words.len() <= index {
+            self.words.resize(index + 1, 0);
         }
-        let bit = 1 << (number % 64);
-        let is_new = self.words[word] & bit == 0;
-        self.words[word] |= bit;
+
+        let bit = 1 << (number % WORD_BITS);
+        let is_new = self.words[index] & bit == 0;
+        self.words[index] |= bit;
+
+        // Full words at the front need no memory.
         while self.words.front() == Some(&u64::MAX) {
             self.words.pop_front();
             self.first_word += 1;
@@ -220,9 +254,11 @@ impl AppliedNumbers {
     }
 
     fn contains(&self, number: u64) -> bool {
-        let Some(word) = (number / 64).checked_sub(self.first_word) else { return true };
-        let word = usize::try_from(word).ok().and_then(|word| self.words.get(word));
-        word.is_some_and(|word| word & 1 << (number % 64) != 0)
+        let Some(offset) = (number / WORD_BITS).checked_sub(self.first_word) else { return true };
+        let Ok(index) = usize::try_from(offset) else { return false };
+
+        let bit = 1 << (number % WORD_BITS);
+        self.words.get(index).is_some_and(|word| word & bit != 0)
     }
 }
 
@@ -231,7 +267,9 @@ fields! { StoredSession { last_use, used_at, applied } }
 impl Field for AppliedNumbers {
     fn write(&self, out: &mut Encoder) {
         out.put(&self.first_word).put(&self.words.len());
-        self.words.iter().for_each(|word| word.write(out));
+        for word in &self.words {
+            word.write(out);
+        }
     }
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
@@ -239,7 +277,9 @@ impl Field for AppliedNumbers {
         if len > MAX_WORDS {
             return Err(DecodeError::Invalid { field: "the numbers of a session" });
         }
-        Ok(Self { first_word, words: (0..len).map(|_| read(bytes)).collect::<Result<_, _>>()? })
+
+        let words = (0..len).map(|_| read(bytes)).collect::<Result<_, _>>()?;
+        Ok(Self { first_word, words })
     }
 }
 
@@ -247,6 +287,7 @@ impl Field for AppliedNumbers {
 const HAS_TIME: [u8; 8] = [0; 8];
 /// A session remembers the numbers of this many times 64 commands after its first unapplied one.
 const MAX_WORDS: usize = 1_024;
+const WORD_BITS: u64 = 64;
 
 #[cfg(test)]
 mod tests {
