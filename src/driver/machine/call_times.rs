@@ -12,7 +12,7 @@ use crate::driver::report::metrics::Timer;
 use crate::driver::shared::SharedNode;
 use crate::runtime::Runtime;
 
-pub(crate) struct CallTimes {
+pub(super) struct CallTimes {
     apply: Timer,
     capture: Timer,
     has_warned_of_apply: bool,
@@ -28,36 +28,53 @@ pub(super) struct CallTime {
 }
 
 impl CallTimes {
-    pub(crate) fn new(env: &Env) -> Self {
-        let (apply, capture) = (Timer::for_apply(env), Timer::for_capture(env));
-        Self { apply, capture, has_warned_of_apply: false, has_warned_of_capture: false }
+    pub(super) fn new(env: &Env) -> Self {
+        Self {
+            apply: Timer::for_apply(env),
+            capture: Timer::for_capture(env),
+            has_warned_of_apply: false,
+            has_warned_of_capture: false,
+        }
     }
 
-    /// Records a call that has applied these commands.
+    /// Records a call that has applied these commands, and warns if it is the first slow one.
     pub(super) fn applied(&mut self, time: CallTime, commands: &[LogId], shared: &SharedNode) {
         self.apply.record(time.total);
         if time.total < SLOW || self.has_warned_of_apply {
             return;
         }
-        // Thousands of fast commands also take long, for example after a restart.
-        let average = time.total / u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
-        // On a busy machine, the thread that takes over a call can displace that of the executor.
+
+        // Only the average counts, because thousands of fast commands also take long, for example
+        // after a restart.
+        let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
+        let average = time.total / count;
+        // A call that runs on another thread does not block the executor. It may seem to, because
+        // on a busy machine, that thread can displace the executor's thread.
         let may_block = !shared.applying.is_offloaded.load(Ordering::Relaxed);
-        let (duration, advice) = match time.blocked {
-            blocked if may_block && blocked >= SLOW => (blocked, BLOCKING_APPLY),
-            _ if average >= SLOW => (average, SLOW_APPLY),
-            _ => return,
+        let (duration, advice) = if may_block && time.blocked >= SLOW {
+            (time.blocked, BLOCKING_APPLY)
+        } else if average >= SLOW {
+            (average, SLOW_APPLY)
+        } else {
+            return;
         };
+
         self.has_warned_of_apply = true;
         let first = commands.first().copied().unwrap_or_default();
-        let (ms, commands) = (duration.as_millis(), commands.len());
-        tracing::warn!(parent: &shared.span, %first, commands, "`apply` took {ms} ms{advice}");
+        let ms = duration.as_millis();
+        tracing::warn!(
+            parent: &shared.span,
+            %first,
+            commands = commands.len(),
+            "`apply` took {ms} ms{advice}"
+        );
     }
 
     /// Records a call that has captured the state.
     pub(super) fn captured(&mut self, time: Duration, shared: &SharedNode) {
         self.capture.record(time);
-        if time >= SLOW && !std::mem::replace(&mut self.has_warned_of_capture, true) {
+        if time >= SLOW && !self.has_warned_of_capture {
+            self.has_warned_of_capture = true;
             tracing::warn!(
                 parent: &shared.span,
                 "capturing the state for a snapshot (`Clone`) took {} ms, while commands and \
@@ -74,19 +91,27 @@ pub(super) async fn timed<T>(
     runtime: &dyn Runtime,
     mut call: Pin<&mut impl Future<Output = T>>,
 ) -> (T, CallTime) {
-    let (mut began, mut time) = (None, CallTime::default());
+    let mut first_poll = None;
+    let mut time = CallTime::default();
     let result = poll_fn(|cx| {
-        let polled = runtime.now();
+        let poll_began = runtime.now();
         let result = call.as_mut().poll(cx);
         let now = runtime.now();
-        let blocked = now.saturating_duration_since(polled);
+
+        let blocked = now.saturating_duration_since(poll_began);
         time.blocked = time.blocked.max(blocked);
-        // Most calls end in their first poll.
-        time.total = began.map_or(blocked, |began| now.saturating_duration_since(began));
-        began.get_or_insert(polled);
+        match first_poll {
+            Some(began) => time.total = now.saturating_duration_since(began),
+            // Most calls end in their first poll.
+            None => {
+                first_poll = Some(poll_began);
+                time.total = blocked;
+            }
+        }
         result
-    });
-    (result.await, time)
+    })
+    .await;
+    (result, time)
 }
 
 /// The duration from which on a call is reported. It is the default interval of heartbeats.

@@ -16,33 +16,39 @@ use crate::state::time::LogTime;
 
 impl Applier {
     /// Calls the state machine if its deadline has passed.
-    pub(super) async fn expire(&mut self, at: LogId) -> Result<(), StopReason> {
+    pub(super) async fn expire(&mut self, position: LogId) -> Result<(), StopReason> {
         self.report_changes().await?;
-        let before = self.capture_pre_upload_state(at).await;
-        let (mut machine, now) = (self.machine.lock().await, self.sessions.state_time);
-        let mut passed = None;
+        let old_states = self.capture_pre_upload_state(position).await;
+
+        let mut machine = self.machine.lock().await;
+        let now = self.sessions.state_time;
+        let mut passed_deadline = None;
         let call = async {
-            passed = machine.next_deadline().filter(|deadline| *deadline <= now);
-            if passed.is_some() { machine.expire(at, now).await } else { Ok(()) }
+            if let Some(deadline) = machine.next_deadline()
+                && deadline <= now
+            {
+                passed_deadline = Some(deadline);
+                machine.expire(position, now).await?;
+            }
+            Ok(())
         };
-        self.shared.applying.set_time(Some(now));
-        self.call_at(at, "expire", call).await?;
+        self.node.shared.applying.set_time(Some(now));
+        self.call_at(position, "expire", call).await?;
         drop(machine);
-        self.count_expiration(at, passed);
-        self.keep_old_state_if_changed(before).await;
+
+        self.count_expiration(position, passed_deadline);
+        self.keep_old_state_if_changed(old_states).await;
         Ok(())
     }
 
     /// Warns if `expire` is called again and again for one deadline. The only other symptom is a
     /// log that grows without commands.
-    fn count_expiration(&mut self, at: LogId, passed: Option<LogTime>) {
-        let (last, calls) = self.callbacks.expired;
-        let calls = if passed.is_some() && passed == last { calls.saturating_add(1) } else { 1 };
-        self.callbacks.expired = (passed, calls);
+    fn count_expiration(&mut self, position: LogId, passed_deadline: Option<LogTime>) {
+        let calls = self.callbacks.count_expiration(passed_deadline);
         if calls == MAX_CALLS_FOR_A_DEADLINE {
             tracing::warn!(
-                parent: &self.shared.span,
-                %at,
+                parent: &self.node.shared.span,
+                at = %position,
                 "`expire` was called {calls} times, but `next_deadline` still returns the same \
                  time, so the leader appends an entry at each tick; `expire` must remove what has \
                  expired"
@@ -50,58 +56,64 @@ impl Applier {
         }
     }
 
-    /// Informs the state machine of a change. A check of a backup may use it for minutes. The
-    /// change then waits in a list, because later entries keep the upload going.
+    /// Informs the state machine of a membership change.
+    ///
+    /// The check of a backup may hold the state machine for minutes. The change is then deferred,
+    /// because this task must go on to the later entries, which keep the upload going.
     pub(super) async fn membership_changed(
         &mut self,
-        at: LogId,
+        position: LogId,
         membership: &Membership,
     ) -> Result<(), StopReason> {
-        self.callbacks.changes.push((at, membership.clone()));
+        self.callbacks.push_change(position, membership.clone());
         self.report_or_defer_changes().await
     }
 
     /// Passes the pending changes to the state machine, unless it checks a backup. The event loop
     /// then lets reads wait.
     pub(super) async fn report_or_defer_changes(&mut self) -> Result<(), StopReason> {
-        if self.upload.is_none() || self.machine.try_lock().is_some() {
+        let is_checking = self.uploads.is_active() && self.machine.try_lock().is_none();
+        if !is_checking {
             return self.report_changes().await;
         }
-        if let Some((first, _)) = self.callbacks.changes.first()
-            && !std::mem::replace(&mut self.callbacks.are_deferred, true)
-        {
-            self.shared.job_done(JobDone::Upload(UploadEvent::ChangeDeferred(first.index)));
+
+        if let Some(first) = self.callbacks.defer_changes() {
+            self.node.shared.job_done(JobDone::Upload(UploadEvent::ChangeDeferred(first.index)));
         }
         Ok(())
     }
 
     /// Passes the pending changes to the state machine. Call this before each other use of it.
     pub(super) async fn report_changes(&mut self) -> Result<(), StopReason> {
-        for (at, membership) in std::mem::take(&mut self.callbacks.changes) {
-            let before = self.capture_pre_upload_state(at).await;
+        for (position, membership) in self.callbacks.take_changes() {
+            let old_states = self.capture_pre_upload_state(position).await;
             let mut machine = self.machine.lock().await;
-            // No entry with the time precedes a change, so a lease from here could end early.
-            self.shared.applying.set_time(None);
-            let call = machine.membership_changed(at, &membership);
-            self.call_at(at, "membership_changed", call).await?;
+            // The state machine gets no time. No entry with the time precedes a membership change,
+            // so a lease that began here could end early.
+            self.node.shared.applying.set_time(None);
+            let call = machine.membership_changed(position, &membership);
+            self.call_at(position, "membership_changed", call).await?;
             drop(machine);
-            self.keep_old_state_if_changed(before).await;
+            self.keep_old_state_if_changed(old_states).await;
         }
-        if std::mem::take(&mut self.callbacks.are_deferred) {
-            self.shared.job_done(JobDone::Upload(UploadEvent::ChangesReported));
+
+        let were_deferred = self.callbacks.take_deferred();
+        if were_deferred {
+            self.node.shared.job_done(JobDone::Upload(UploadEvent::ChangesReported));
         }
         Ok(())
     }
 
-    /// Returns the time until the deadline of the state. During a check of a backup, the deadline
-    /// is that of the last call.
-    pub(super) fn time_to_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
+    /// Asks the state machine for its next deadline, and returns the time until then. During the
+    /// check of a backup, the last known deadline is used.
+    pub(super) fn refresh_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
         if let Some(machine) = self.machine.try_lock() {
             let deadline = catch_unwind(AssertUnwindSafe(|| machine.next_deadline()));
             self.callbacks.deadline = deadline.map_err(|panic| {
                 failed(&format!("`next_deadline` panicked: {}", panic_text(&*panic)))
             })?;
         }
+
         self.publish_time();
         let now = self.sessions.state_time;
         Ok(self.callbacks.deadline.map(|deadline| deadline.saturating_duration_since(now)))
@@ -110,25 +122,27 @@ impl Applier {
     /// Lets reads see the time of the state.
     pub(super) fn publish_time(&self) {
         let is_running = self.callbacks.deadline.is_some();
-        self.shared.log_time.set(self.sessions.state_time, is_running, || self.runtime.now());
+        self.node.shared.log_time.set(self.sessions.state_time, is_running, || self.node.now());
     }
 
+    /// Runs the callback `name` for the entry at `position`. An error or a panic stops the node.
     async fn call_at(
         &self,
-        at: LogId,
+        position: LogId,
         name: &str,
         call: impl Future<Output = Result<(), BoxError>>,
     ) -> Result<(), StopReason> {
-        let result = call_application(self.shared.applying.run(at, call)).await;
-        self.shared.applying.end();
+        let result = call_application(self.node.shared.applying.run(position, call)).await;
+        self.node.shared.applying.end();
+
         result.map_err(|error| {
-            let problem = format!("`{name}` at {at} failed: {}", Chain(&*error));
+            let problem = format!("`{name}` at {position} failed: {}", Chain(&*error));
             if is_disk_failure(&*error) { disk_failed(&problem) } else { failed(&problem) }
         })
     }
 }
 
-/// These calls cannot be skipped like a command.
+/// Returns the reason for the stop after a failed callback. Unlike a command, it cannot be skipped.
 fn failed(problem: &str) -> StopReason {
     StopReason::StateMachine(format!("{problem}; start a fixed release").into())
 }

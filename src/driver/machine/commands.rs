@@ -19,37 +19,50 @@ use crate::driver::recent_responses::RecentResponses;
 use crate::error::StopReason;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::batch::Batch;
-use crate::state::machine::{Command, LocalFailure};
+use crate::state::machine::{BoxError, Command, LocalFailure};
 use crate::state::sessions::{CommandId, decode_command};
 use crate::storage::{EntryKind, copy_if_short};
 
 /// Commands that are passed to the state machine together.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct CommandBuffer {
     commands: Vec<Command>,
-    /// The commands of sessions, by their place in `commands`.
-    ids: Vec<(usize, CommandId)>,
+    /// The ids of the commands that belong to a session, with their index in `commands`.
+    command_ids: Vec<(usize, CommandId)>,
     bytes: usize,
     /// Either all commands are envelopes, or none is.
     has_envelopes: bool,
 }
 
-impl Group {
+impl CommandBuffer {
     fn push(&mut self, log_id: LogId, data: Bytes) {
         self.bytes += data.len();
         self.commands.push(Command { log_id, data });
     }
 
-    /// Returns whether the next command fits into this group.
+    /// Returns whether the next command fits. The first command always does.
     fn has_space(&self, next: &Bytes, limits: &Limits) -> bool {
+        if self.commands.is_empty() {
+            return true;
+        }
         let bytes = (self.bytes + next.len()) as u64;
-        self.commands.is_empty()
-            || !limits.max_apply_entries.is_full(self.commands.len())
-                && !limits.max_apply_bytes.is_exceeded(bytes)
+        !limits.max_apply_entries.is_full(self.commands.len())
+            && !limits.max_apply_bytes.is_exceeded(bytes)
     }
 }
 
-/// The method of the state machine that applies a group.
+/// The reason why [`Applier::fill`] has stopped.
+enum FillEnd {
+    BufferFull,
+    NoMoreCommands,
+    /// The sessions have rejected a command, usually because it was applied before.
+    Rejected {
+        id: CommandId,
+        position: LogId,
+    },
+}
+
+/// The method of the state machine that applies commands.
 #[derive(Clone, Copy)]
 enum Method {
     Envelopes,
@@ -58,140 +71,150 @@ enum Method {
 }
 
 impl Applier {
-    /// Adds the commands of an entry. The last one has the position `last`.
+    /// Adds the commands of a batch to `buffer`. Their positions are consecutive and end at `last`.
     pub(super) async fn add_batch(
         &mut self,
         batch: Batch,
         last: LogId,
-        group: &mut Group,
-        kept: &mut Option<RecentResponses>,
+        buffer: &mut CommandBuffer,
+        kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        // Every command ends an upload, also if a recovery has dropped it.
-        self.upload = None;
-        group.commands.reserve(batch.len());
-        let (kind, later) = (batch.kind, (0..batch.len() as u64).rev());
-        let keeps_commands = self.keeps_commands;
-        let commands = later.zip(batch.into_commands()).filter_map(|(later, command)| {
-            let command = if keeps_commands { copy_if_short(command?) } else { command? };
-            Some((LogId { index: last.index - later, ..last }, command))
+        // Every command ends an upload, even if a recovery has dropped the command.
+        self.uploads.cancel();
+        buffer.commands.reserve(batch.len());
+
+        let kind = batch.kind;
+        let keeps_commands = self.machine.keeps_commands();
+        let distances_to_last = (0..batch.len() as u64).rev();
+        let numbered_commands = distances_to_last.zip(batch.into_commands());
+        let commands = numbered_commands.filter_map(|(distance, command)| {
+            // A dropped command is `None`, but still takes up its position.
+            let mut command = command?;
+            if keeps_commands {
+                command = copy_if_short(command);
+            }
+            Some((LogId { index: last.index - distance, ..last }, command))
         });
-        self.add_commands(kind, commands, group, kept).await
+        self.add_commands(kind, commands, buffer, kept_responses).await
     }
 
-    /// Adds commands to those that are applied next, and applies full groups.
+    /// Adds commands to `buffer`, and flushes it to the state machine whenever it is full.
     pub(super) async fn add_commands(
         &mut self,
         kind: EntryKind,
         commands: impl Iterator<Item = (LogId, Bytes)> + Send,
-        group: &mut Group,
-        kept: &mut Option<RecentResponses>,
+        buffer: &mut CommandBuffer,
+        kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        if group.has_envelopes != kind.is_envelope() {
-            self.apply_group(std::mem::take(group), kept).await?;
+        // Envelopes and plain commands go to different methods of the state machine.
+        if buffer.has_envelopes != kind.is_envelope() {
+            self.flush(buffer, kept_responses).await?;
         }
+
         let mut commands = commands.peekable();
         while commands.peek().is_some() {
-            group.has_envelopes = kind.is_envelope();
-            match self.fill(group, kind, &mut commands) {
-                Some((id, log_id)) => self.respond_again(id, log_id, group, kept).await?,
-                None if commands.peek().is_some() => {
-                    self.apply_group(std::mem::take(group), kept).await?;
+            buffer.has_envelopes = kind.is_envelope();
+            match self.fill(buffer, kind, &mut commands) {
+                FillEnd::BufferFull => self.flush(buffer, kept_responses).await?,
+                FillEnd::NoMoreCommands => break,
+                FillEnd::Rejected { id, position } => {
+                    // A duplicate gets the response of the original, which may still be buffered.
+                    self.flush(buffer, kept_responses).await?;
+                    let response = self.sessions.response_to(id);
+                    self.respond(&[position], vec![response], kept_responses);
                 }
-                None => {}
             }
         }
         Ok(())
     }
 
-    /// Adds commands to `group` while it has space. If the session of one has applied it before,
-    /// returns its id and its position instead.
+    /// Moves commands to `buffer`, until it is full or the sessions reject a command.
     fn fill(
         &mut self,
-        group: &mut Group,
+        buffer: &mut CommandBuffer,
         kind: EntryKind,
         commands: &mut Peekable<impl Iterator<Item = (LogId, Bytes)>>,
-    ) -> Option<(CommandId, LogId)> {
-        let shared = Arc::clone(&self.shared);
-        let has_space = |group: &Group, next: &Bytes| group.has_space(next, &shared.limits);
-        while let Some((log_id, data)) = commands.next_if(|(_, next)| has_space(group, next)) {
-            if !self.range.contains(&log_id.index) {
+    ) -> FillEnd {
+        let limits = &self.node.shared.limits;
+        while let Some((position, data)) =
+            commands.next_if(|(_, data)| buffer.has_space(data, limits))
+        {
+            if !self.progress.should_apply(position) {
                 continue;
             }
             if !kind.has_command_id() {
-                group.push(log_id, data);
+                buffer.push(position, data);
                 continue;
             }
-            // An invalid command has no effect on any server.
+
+            // The command belongs to a session, which accepts each id only once. An invalid command
+            // has no effect on any server.
             let Ok((id, command)) = decode_command(data) else { continue };
-            if !self.sessions.accept(id) {
-                return Some((id, log_id));
+            let is_accepted = self.sessions.accept(id);
+            if !is_accepted {
+                return FillEnd::Rejected { id, position };
             }
-            group.ids.push((group.commands.len(), id));
-            group.push(log_id, command);
+            buffer.command_ids.push((buffer.commands.len(), id));
+            buffer.push(position, command);
         }
-        None
+
+        if commands.peek().is_some() { FillEnd::BufferFull } else { FillEnd::NoMoreCommands }
     }
 
-    /// Responds to a command that its session has applied before, perhaps in this group.
-    async fn respond_again(
+    /// Applies the commands in `buffer`, responds to their callers, and leaves the buffer empty.
+    pub(super) async fn flush(
         &mut self,
-        id: CommandId,
-        log_id: LogId,
-        group: &mut Group,
-        kept: &mut Option<RecentResponses>,
+        buffer: &mut CommandBuffer,
+        kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        self.apply_group(std::mem::take(group), kept).await?;
-        self.respond(&[log_id], vec![self.sessions.response_to(id)], kept);
-        Ok(())
-    }
+        let CommandBuffer { commands, command_ids, bytes, has_envelopes } = std::mem::take(buffer);
+        let Some(last) = commands.last().map(|command| command.log_id) else { return Ok(()) };
 
-    pub(super) async fn apply_group(
-        &mut self,
-        group: Group,
-        kept: &mut Option<RecentResponses>,
-    ) -> Result<(), StopReason> {
-        let Group { commands, ids, bytes, has_envelopes } = group;
-        if commands.is_empty() {
-            return Ok(());
-        }
-        // This also ends a check of the uploaded state, which uses the state machine.
-        self.upload = None;
-        if !self.callbacks.changes.is_empty() {
+        // A command cancels the upload of a backup, whose check may hold the state machine.
+        // Membership changes that have waited for that check precede the commands.
+        self.uploads.cancel();
+        if self.callbacks.has_changes() {
             self.report_changes().await?;
         }
+
         self.state_tests.applied(commands.len());
-        self.cost.bytes += bytes as u64;
-        let log_ids: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
-        self.database.last_command = log_ids[log_ids.len() - 1];
-        // All callers of these commands are known, unless the responses are kept for later ones.
-        let last = log_ids.last().map_or(0, |last| last.index);
-        let needs_responses =
-            kept.is_some() || !ids.is_empty() || self.shared.applying_callers.has_up_to(last);
-        let method = match (has_envelopes, needs_responses) {
-            (true, _) => Method::Envelopes,
-            (false, true) => Method::WithResponses,
-            (false, false) => Method::WithoutResponses,
+        self.progress.add_bytes(bytes);
+        self.database.last_command = last;
+
+        // Responses are needed for callers that register later, for sessions, and for callers that
+        // wait already.
+        let needs_responses = kept_responses.is_some()
+            || !command_ids.is_empty()
+            || self.node.shared.applying_callers.has_up_to(last.index);
+        let method = if has_envelopes {
+            Method::Envelopes
+        } else if needs_responses {
+            Method::WithResponses
+        } else {
+            Method::WithoutResponses
         };
-        let responses = self.call_machine(commands, &log_ids, method).await?;
+
+        let positions: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
+        let responses = self.call_machine(commands, &positions, method).await?;
         let Some(mut responses) = responses else { return Ok(()) };
-        for (at, id) in ids {
-            responses[at] = self.sessions.store(id, &responses[at]);
+
+        // Sessions store their responses for retries. Their callers receive the stored encoding.
+        for (index, id) in command_ids {
+            responses[index] = self.sessions.store(id, &responses[index]);
         }
-        self.respond(&log_ids, responses, kept);
+        self.respond(&positions, responses, kept_responses);
         Ok(())
     }
 
-    /// Lets the state machine apply commands. Returns the responses if they are needed. If this
-    /// fails, the reason names the command.
+    /// Lets the state machine apply the commands at `positions`. Returns one response for each, or
+    /// `None` if `method` produces none. After a failure, the reason names the command.
     async fn call_machine(
         &mut self,
         commands: Vec<Command>,
-        log_ids: &[LogId],
+        positions: &[LogId],
         method: Method,
     ) -> Result<Option<Vec<Bytes>>, StopReason> {
         let mut machine = self.machine.lock().await;
-        let (runtime, applying) = (&self.runtime, &self.shared.applying);
-        let first = log_ids.first().copied().unwrap_or_default();
         let apply = async {
             match method {
                 Method::Envelopes => machine.apply_envelopes(commands).await.map(Some),
@@ -201,86 +224,118 @@ impl Applier {
                 }
             }
         };
+
+        // Run the call, and catch a panic. `applying` tracks which command is in progress.
+        let applying = &self.node.shared.applying;
+        let first = positions.first().copied().unwrap_or_default();
         applying.set_time(Some(self.sessions.state_time));
-        let (result, time) = timed(&**runtime, pin!(caught(applying.run(first, apply)))).await;
+        let (result, time) =
+            timed(&*self.node.runtime, pin!(caught(applying.run(first, apply)))).await;
         drop(machine);
         let (last_started, is_exact) = applying.end();
-        self.cost.time += time.total;
-        self.call_times.applied(time, log_ids, &self.shared);
-        let is_exact = is_exact || log_ids.len() == 1;
-        let failed = if is_exact { slice::from_ref(&last_started) } else { log_ids };
-        let problem = match result {
-            Ok(Ok(Some(responses))) if responses.len() != log_ids.len() => {
-                let reason =
-                    format!("{} commands, but {} responses", log_ids.len(), responses.len());
-                return Err(StopReason::StateMachine(reason.into()));
-            }
-            Ok(Ok(responses)) => return Ok(responses),
-            Ok(Err(error)) if error.is::<LocalFailure>() => {
-                // Other servers may have applied the command, so its outcome is unknown.
-                return Err(StopReason::StateMachine(
-                    format!("{} failed: {error}", name(failed)).into(),
-                ));
-            }
-            Ok(Err(error)) if is_disk_failure(&*error) => {
-                // The outcome of all commands is unknown to their callers.
-                return Err(disk_failed(&format!("{} failed: {}", name(failed), Chain(&*error))));
-            }
-            Ok(Err(error)) => format!("failed: {}", Chain(&*error)),
-            Err(panic) => format!("panicked: {panic}"),
+
+        self.progress.add_time(time.total);
+        self.call_times.applied(time, positions, &self.node.shared);
+
+        // A failure is blamed on the command in progress if that is known, or else on all of them.
+        let is_command_known = is_exact || positions.len() == 1;
+        let suspects = if is_command_known { slice::from_ref(&last_started) } else { positions };
+        let responses = match result {
+            Ok(Ok(responses)) => responses,
+            Ok(Err(error)) => return Err(self.handle_machine_error(suspects, &error)),
+            Err(panic) => return Err(self.command_failed(suspects, &format!("panicked: {panic}"))),
         };
-        Err(self.command_failed(failed, &problem))
+
+        if let Some(responses) = &responses
+            && responses.len() != positions.len()
+        {
+            let reason = format!("{} commands, but {} responses", positions.len(), responses.len());
+            return Err(StopReason::StateMachine(reason.into()));
+        }
+        Ok(responses)
     }
 
-    /// Responds to the callers of the commands that were passed to the state machine together.
-    /// Returns the reason for the stop. One of the commands in `failed` has caused it.
-    fn command_failed(&self, failed: &[LogId], problem: &str) -> StopReason {
-        let reason: Arc<str> = format!("{} {problem}", name(failed)).into();
-        let last = failed.last().map_or(0, |last| last.index);
-        for (log_id, caller) in self.shared.applying_callers.take_up_to(last) {
-            caller.respond(Err(match failed.contains(&log_id) {
-                true => ProposeError::StateMachine { log_id, reason: Arc::clone(&reason) },
-                false => ProposeError::Unknown,
-            }));
+    /// Handles an error of the state machine at one of the commands in `suspects`. Returns the
+    /// reason for the stop.
+    fn handle_machine_error(&self, suspects: &[LogId], error: &BoxError) -> StopReason {
+        // After a failure of this server or its disk, other servers may still apply the commands.
+        // Their outcome is unknown, so the callers are not told that they have failed.
+        if error.is::<LocalFailure>() {
+            let problem = format!("{} failed: {error}", describe(suspects));
+            return StopReason::StateMachine(problem.into());
         }
-        let own = self.shared.with_config(|config| config.application_version);
-        let advice = self.shared.with_state(|it| advice(failed, it.id, own, &it.membership));
+        if is_disk_failure(&**error) {
+            return disk_failed(&format!("{} failed: {}", describe(suspects), Chain(&**error)));
+        }
+
+        self.command_failed(suspects, &format!("failed: {}", Chain(&**error)))
+    }
+
+    /// Fails the callers of the commands up to the last of `suspects`, one of which the state
+    /// machine cannot apply. Returns the reason for the stop.
+    fn command_failed(&self, suspects: &[LogId], problem: &str) -> StopReason {
+        let shared = &self.node.shared;
+        let reason: Arc<str> = format!("{} {problem}", describe(suspects)).into();
+
+        let last = suspects.last().map_or(0, |position| position.index);
+        for (log_id, caller) in shared.applying_callers.take_up_to(last) {
+            let error = if suspects.contains(&log_id) {
+                ProposeError::StateMachine { log_id, reason: Arc::clone(&reason) }
+            } else {
+                ProposeError::Unknown
+            };
+            caller.respond(Err(error));
+        }
+
+        let version = shared.with_config(|config| config.application_version);
+        let advice =
+            shared.with_state(|state| advice(suspects, state.id, version, &state.membership));
         StopReason::StateMachine(format!("{reason}; {advice}").into())
     }
 
-    /// Responds to the callers of these entries and of all earlier ones. Adds the responses to
-    /// `kept`, if there may be further callers.
+    /// Responds to all callers up to the last of `positions`. `responses` has one item for each
+    /// position. They are also added to `kept_responses`, if callers may register later.
     pub(super) fn respond(
         &self,
-        log_ids: &[LogId],
+        positions: &[LogId],
         mut responses: Vec<Bytes>,
-        kept: &mut Option<RecentResponses>,
+        kept_responses: &mut Option<RecentResponses>,
     ) {
-        let last = log_ids.last().map_or(0, |position| position.index);
-        let mut at = 0;
-        for (position, caller) in self.shared.applying_callers.take_up_to(last) {
-            at += log_ids[at..].iter().take_while(|log_id| log_id.index < position.index).count();
-            let response = responses.get_mut(at).filter(|_| log_ids[at] == position);
-            let response = response.map(|response| match kept {
-                // The first clone allocates memory, and most callers are on other servers.
-                Some(_) => response.clone(),
-                None => std::mem::take(response),
-            });
-            let applied = response.map(|response| Applied { log_id: position, response });
-            caller.respond(applied.ok_or(ProposeError::Superseded));
+        let shared = &self.node.shared;
+        let last = positions.last().map_or(0, |position| position.index);
+
+        // Both the callers and the positions are sorted, so one pass matches them.
+        let mut cursor = 0;
+        for (log_id, caller) in shared.applying_callers.take_up_to(last) {
+            while positions.get(cursor).is_some_and(|position| position.index < log_id.index) {
+                cursor += 1;
+            }
+            if positions.get(cursor) != Some(&log_id) {
+                // Another entry has taken the position of the caller's command.
+                caller.respond(Err(ProposeError::Superseded));
+                continue;
+            }
+
+            // The first clone of a response allocates memory, so clone it only if it is kept.
+            let response = match kept_responses {
+                Some(_) => responses[cursor].clone(),
+                None => std::mem::take(&mut responses[cursor]),
+            };
+            caller.respond(Ok(Applied { log_id, response }));
         }
-        if let Some(kept) = kept {
-            for (log_id, response) in log_ids.iter().zip(responses) {
-                kept.push(*log_id, response, &self.shared.limits, self.shared.max_response_bytes);
+
+        if let Some(kept_responses) = kept_responses {
+            for (position, response) in positions.iter().zip(responses) {
+                kept_responses.push(*position, response, &shared.limits, shared.max_response_bytes);
             }
         }
     }
 }
 
 /// Names the commands of which one has failed.
-fn name(failed: &[LogId]) -> String {
-    match failed {
+fn describe(suspects: &[LogId]) -> String {
+    match suspects {
         [first, .., last] => format!("one of the commands {first} to {last}"),
-        _ => format!("the command {}", failed.first().copied().unwrap_or_default()),
+        _ => format!("the command {}", suspects.first().copied().unwrap_or_default()),
     }
 }

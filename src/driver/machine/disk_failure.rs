@@ -22,6 +22,7 @@ pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
             // `io::Error::source` skips the wrapped error itself, so use `get_ref`.
             || error.get_ref().is_some_and(|inner| is_disk_failure(inner));
     }
+
     // Transparent wrappers, such as `anyhow::Error`, hide the type of the wrapped error, so also
     // match its message.
     let text = error.to_string();
@@ -39,6 +40,15 @@ pub(super) fn disk_failed(problem: &str) -> StopReason {
          although their disks work, see the page `skip_command` of the guide)"
     );
     StorageError::Other(Arc::from(BoxError::from(text))).into()
+}
+
+/// Returns the reason with which the node stops after `error`, whether or not a disk has caused it.
+pub(super) fn machine_failed(problem: String, error: &BoxError) -> StopReason {
+    if is_disk_failure(&**error) {
+        disk_failed(&problem)
+    } else {
+        StopReason::StateMachine(problem.into())
+    }
 }
 
 #[cfg(test)]

@@ -1,13 +1,18 @@
 //! Applies committed entries in the order of the log.
 
 use std::iter;
+use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use super::access::NodeAccess;
 use super::applier::Applier;
-use super::commands::Group;
+use super::commands::CommandBuffer;
+use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
 use crate::core::ApplyJob;
-use crate::driver::messages::{AppliedEntries, Cost};
+use crate::driver::messages::AppliedEntries;
 use crate::driver::recent_responses::RecentResponses;
 use crate::error::StopReason;
 use crate::membership::Membership;
@@ -16,100 +21,143 @@ use crate::state::batch::Batch;
 use crate::storage::{Entry, EntryKind, StorageError};
 
 impl Applier {
+    /// Applies the committed entries of `job`, and responds to their callers.
+    ///
+    /// If `kept_responses` is given, it collects the responses for callers that register later.
     pub(super) async fn apply(
         &mut self,
         job: ApplyJob,
-        keep_responses: bool,
+        mut kept_responses: Option<RecentResponses>,
     ) -> Result<AppliedEntries, StopReason> {
         if !self.database.has_owner {
             self.bind_owner().await?;
         }
-        let mut kept = keep_responses.then(RecentResponses::default);
-        let mut next = job.missing.start;
-        while next < job.missing.end {
-            let missing = next.0..job.missing.end.0;
-            let limit = &self.shared.limits.max_apply_read_bytes;
-            let entries = match self.reader.read(missing, limit.max() as u64).await {
-                Err(error) if error.is_out_of_files() && self.shared.stop_reason().is_none() => {
-                    self.shared.warn_out_of_files(&error);
-                    self.runtime.timer(self.runtime.now() + READ_RETRY_DELAY).await;
-                    continue;
-                }
-                read => read?,
-            };
-            let Some(last) = entries.last() else {
-                let (location, reason) = ("the log".into(), format!("entry {} is missing", next.0));
-                return Err(StorageError::Corrupt { location, offset: 0, reason }.into());
-            };
-            next = EntryIndex(last.log_id().index).next();
-            limit.count_if(next < job.missing.end);
-            self.apply_entries(entries, job.positions, &job.memberships, &mut kept).await?;
+
+        // The oldest entries may no longer be in memory. Read them from the log, in chunks.
+        let ApplyJob { mut missing, entries, memberships, positions, last, .. } = job;
+        while !missing.is_empty() {
+            let chunk = self.read_chunk(&mut missing).await?;
+            self.apply_entries(chunk, positions, &memberships, &mut kept_responses).await?;
         }
-        self.apply_entries(job.entries, job.positions, &job.memberships, &mut kept).await?;
-        for (_, caller) in self.shared.applying_callers.take_up_to(job.last.index) {
+        self.apply_entries(entries, positions, &memberships, &mut kept_responses).await?;
+
+        // If a caller still waits, another entry has taken the position of its command.
+        for (_, caller) in self.node.shared.applying_callers.take_up_to(last.index) {
             caller.respond(Err(ProposeError::Superseded));
         }
-        if self.upload.is_none() && !self.callbacks.changes.is_empty() {
+
+        // Membership changes may have waited for an upload that has ended now.
+        if !self.uploads.is_active() && self.callbacks.has_changes() {
             self.report_changes().await?;
         }
-        self.applied = job.positions.entry(job.last.index);
+
+        let work = self.progress.finish_job(positions.entry(last.index));
+        let has_upload_ended = self.uploads.take_ended();
+        let time_to_deadline = self.refresh_deadline()?;
         Ok(AppliedEntries {
-            last: job.last,
-            count: std::mem::take(&mut self.count),
-            cost: std::mem::take(&mut self.cost),
-            responses: kept,
+            last,
+            count: work.count,
+            cost: work.cost,
+            responses: kept_responses,
             upload: self.current_upload(),
-            has_upload_ended: std::mem::take(&mut self.upload_ended),
+            has_upload_ended,
             time_step: self.sessions.step(),
-            time_to_deadline: self.time_to_deadline()?,
+            time_to_deadline,
         })
     }
 
+    /// Reads the first entries of `missing` from the log, and removes them from that range. Retries
+    /// while the process is out of file descriptors.
+    async fn read_chunk(
+        &self,
+        missing: &mut Range<EntryIndex>,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let NodeAccess { log, runtime, shared, .. } = &self.node;
+        let limit = &shared.limits.max_apply_read_bytes;
+        let entries = loop {
+            match log.read(missing.start.0..missing.end.0, limit.max() as u64).await {
+                Ok(entries) => break entries,
+                Err(error) if error.is_out_of_files() && shared.stop_reason().is_none() => {
+                    shared.warn_out_of_files(&error);
+                    runtime.timer(runtime.now() + READ_RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        };
+
+        let Some(last) = entries.last() else {
+            let reason = format!("entry {} is missing", missing.start.0);
+            return Err(StorageError::Corrupt { location: "the log".into(), offset: 0, reason });
+        };
+        missing.start = EntryIndex(last.log_id().index).next();
+        let has_reached_limit = !missing.is_empty();
+        limit.count_if(has_reached_limit);
+        Ok(entries)
+    }
+
+    /// Applies consecutive entries. `memberships` has the results of the membership changes among
+    /// them of which the state machine must be informed.
+    ///
+    /// Commands are buffered, so that the state machine receives many in one call. To keep the
+    /// order of the log, the buffer is flushed before any other entry takes effect.
     async fn apply_entries(
         &mut self,
         entries: Vec<Entry>,
         positions: Positions,
         memberships: &[Membership],
-        kept: &mut Option<RecentResponses>,
+        kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        let mut group = Group::default();
+        let mut buffer = CommandBuffer::default();
         for entry in entries {
-            let log_id = positions.of_id(entry.log_id());
-            let mut commands = 1;
+            let position = positions.of_id(entry.log_id());
+            // Every entry counts as one command, except for a batch.
+            let mut command_count = 1;
+
             match entry.kind {
                 EntryKind::Application | EntryKind::Session => {
-                    let command = iter::once((log_id, entry.data));
-                    self.add_commands(entry.kind, command, &mut group, kept).await?;
+                    let command = iter::once((position, entry.data));
+                    self.add_commands(entry.kind, command, &mut buffer, kept_responses).await?;
                 }
+                // A system entry is either a batch of commands, or an internal entry.
                 EntryKind::System => match Batch::of(&entry, positions) {
                     Some(batch) => {
-                        commands = batch.len() as u64;
-                        self.add_batch(batch, log_id, &mut group, kept).await?;
+                        command_count = batch.len() as u64;
+                        self.add_batch(batch, position, &mut buffer, kept_responses).await?;
                     }
                     None => {
-                        self.apply_group(std::mem::take(&mut group), kept).await?;
-                        let began = self.runtime.now();
-                        let response = self.apply_internal(&entry, log_id).await?;
-                        // These entries contain whole backups, and let deadlines expire.
-                        let time = self.runtime.now().saturating_duration_since(began);
-                        self.cost.add(Cost { bytes: entry.data.len() as u64, time });
-                        self.respond(&[log_id], vec![response], kept);
+                        self.flush(&mut buffer, kept_responses).await?;
+                        let response = self.apply_internal_timed(&entry, position).await?;
+                        self.respond(&[position], vec![response], kept_responses);
                     }
                 },
                 EntryKind::Change => {
-                    if let Some(new) = memberships.iter().find(|new| new.index() == log_id.index) {
-                        self.apply_group(std::mem::take(&mut group), kept).await?;
-                        self.membership_changed(log_id, new).await?;
+                    let membership = memberships.iter().find(|new| new.index() == position.index);
+                    if let Some(membership) = membership {
+                        self.flush(&mut buffer, kept_responses).await?;
+                        self.membership_changed(position, membership).await?;
                     }
                 }
                 // Envelopes are always in batches.
                 EntryKind::Empty | EntryKind::Envelope | EntryKind::SessionEnvelope => {}
             }
-            if self.range.contains(&log_id.index) {
-                self.count += commands;
-            }
+
+            self.progress.count(position, command_count);
         }
-        self.apply_group(group, kept).await
+        self.flush(&mut buffer, kept_responses).await
+    }
+
+    /// Applies an internal entry, and records its cost. These entries can be expensive: they
+    /// contain whole backups, and let deadlines expire.
+    async fn apply_internal_timed(
+        &mut self,
+        entry: &Entry,
+        position: LogId,
+    ) -> Result<Bytes, StopReason> {
+        let began = self.node.now();
+        let response = self.apply_internal(entry, position).await?;
+        self.progress.add_time(self.node.elapsed_since(began));
+        self.progress.add_bytes(entry.data.len());
+        Ok(response)
     }
 }
 

@@ -1,19 +1,27 @@
 //! The state machine. At the end of a turn, the event loop gives `queue.rs` the next work:
 //! committed entries or a snapshot. `applier.rs`, the task that owns the state machine, executes it
-//! and responds to callers. `dispatch.rs` passes the result to [`Machine`]. Internal entries let
-//! `state_replacement.rs` restore a backup, and `state_comparison.rs` compare the states of the
-//! servers. `state_test.rs` tests whether the state can be saved. `replay.rs` is part of the start.
-//! `disk_failure.rs` classifies the errors of the state machine, and `advice.rs` says what helps.
-//! `callbacks.rs` informs it of deadlines and membership changes. `database.rs` handles a state in
-//! a database. `call_times.rs` reports slow calls.
+//! and responds to callers. `dispatch.rs` passes the result to [`Machine`].
+//!
+//! The task keeps its state in the types of `access.rs`, `task_state.rs` and `uploads.rs`. Its work
+//! is divided as follows:
+//!
+//! - `entries.rs` applies the log, with `commands.rs` and `internal_entries.rs`.
+//! - `callbacks.rs` informs the state machine of deadlines and membership changes.
+//! - `snapshots.rs` captures and restores the state. `database.rs` handles a state in a database.
+//! - `state_replacement.rs` restores a backup, `state_comparison.rs` compares the states of the
+//!   servers, and `state_test.rs` tests whether the state can be saved.
+//! - `replay.rs` rebuilds the sessions when the node starts.
+//! - `disk_failure.rs` classifies the errors of the state machine, `advice.rs` says what helps, and
+//!   `call_times.rs` reports slow calls.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+mod access;
 mod advice;
 pub(super) mod applier;
-pub(super) mod call_times;
+mod call_times;
 mod callbacks;
 mod commands;
 mod database;
@@ -25,7 +33,9 @@ mod replay;
 mod snapshots;
 mod state_comparison;
 mod state_replacement;
-pub(super) mod state_test;
+mod state_test;
+mod task_state;
+mod uploads;
 
 use self::queue::ApplyQueue;
 use self::state_comparison::{ComparisonResult, StateComparison};
@@ -53,8 +63,13 @@ pub(super) struct Machine {
 
 impl Machine {
     pub(super) fn new(queue: ApplyQueue) -> Self {
-        let (replacement, comparison) = Default::default();
-        Self { queue, replacement, upload_checks: Vec::new(), has_check_ended: false, comparison }
+        Self {
+            queue,
+            replacement: StateReplacement::default(),
+            upload_checks: Vec::new(),
+            has_check_ended: false,
+            comparison: StateComparison::default(),
+        }
     }
 
     /// Lets the state machine check the uploaded backup when its task is free.
@@ -62,30 +77,34 @@ impl Machine {
         self.upload_checks.push(responder);
     }
 
+    /// Records that the task has applied entries, and informs the core.
     pub(super) fn applied(&mut self, node: &mut NodeContext, entries: &AppliedEntries) {
         let timeout = node.env.config.request_timeout;
         self.replacement.applied(entries, node.now, timeout);
         self.queue.entries_applied(node.now);
-        let before = node.core.applied().index;
-        node.core.count_commands(before, entries.last.index, entries.count);
+
+        let previous_position = node.core.applied().index;
+        node.core.count_commands(previous_position, entries.last.index, entries.count);
         node.core.handle_applied(entries.last);
         node.shared.count(|counters| counters.entries_applied += entries.count);
     }
 
-    /// Handles a report of the task. Returns whether it has kept a state for a file.
+    /// Handles what the task reports about an upload. Returns whether the task has kept the state
+    /// from before the upload, which must be written to a file.
     pub(super) fn handle_upload(&mut self, node: &NodeContext, event: &UploadEvent) -> bool {
         match *event {
             UploadEvent::ChangeDeferred(position) => node.shared.defer_reads_from(Some(position)),
             UploadEvent::ChangesReported => node.shared.defer_reads_from(None),
             UploadEvent::CheckEnded => self.has_check_ended = true,
-            UploadEvent::OldStateKept(upload) => self.replacement.has_old_state = Some(upload),
+            UploadEvent::OldStateKept(upload) => self.replacement.old_state_upload = Some(upload),
         }
         matches!(event, UploadEvent::OldStateKept(_))
     }
 
     /// Returns the next work for an upload, apart from its entries.
     pub(super) fn take_upload_task(&mut self) -> Option<ApplyTask> {
-        if std::mem::take(&mut self.has_check_ended) {
+        if self.has_check_ended {
+            self.has_check_ended = false;
             return Some(ApplyTask::ReportChanges);
         }
         self.upload_checks.pop().map(ApplyTask::CheckUpload)
@@ -115,28 +134,35 @@ impl Machine {
         self.queue.pending_restore.get_or_insert(meta);
     }
 
-    /// Ends the upload of a state whose sender has failed. It would prevent snapshots.
+    /// Ends the upload of a state whose sender has failed. An open upload prevents snapshots.
     pub(super) fn cancel_upload(&mut self, node: &mut NodeContext) {
-        let timeout = node.env.config.request_timeout;
-        if node.core.can_serve() && self.replacement.must_cancel(node.now, timeout) {
+        if !node.core.can_serve() {
+            return;
+        }
+
+        let has_timed_out = self.replacement.must_cancel(node.now, node.env.config.request_timeout);
+        if has_timed_out {
             node.append_internal(&InternalEntry::Cancel { upload: None });
         }
     }
 
-    /// Starts to compare the states of all servers, except during a restoration.
+    /// Starts to compare the states of all servers, except during the upload of a backup.
     pub(super) fn compare_states(&mut self, node: &mut NodeContext) {
-        let interval = node.env.config.compare_states_every;
-        if node.core.can_serve()
+        let may_compare = node.core.can_serve()
             && node.shared.companion.is_none()
-            && !self.replacement.blocks_snapshots()
-            && self.comparison.is_due(node.now, interval)
-        {
+            && !self.replacement.blocks_snapshots();
+        if !may_compare {
+            return;
+        }
+
+        let is_due = self.comparison.is_due(node.now, node.env.config.compare_states_every);
+        if is_due {
             node.append_internal(&InternalEntry::CompareStates);
         }
     }
 
-    /// Returns the command that appends the digest of the own state to the log. If it fails, the
-    /// next comparison is complete.
+    /// Returns the command that appends the digest of this server's state to the log. A failed
+    /// command is not retried, because the next comparison makes up for it.
     pub(super) fn report_state(
         node: &NodeContext,
         at: u64,
@@ -147,6 +173,7 @@ impl Machine {
             // During an upgrade, releases may encode equal states differently.
             return None;
         }
+
         let entry = InternalEntry::ReportState { server: node.core.raft_id(), at, digest };
         let permit = node.shared.budget.take(0).ok()?;
         let caller = ProposeCaller {
@@ -169,11 +196,12 @@ impl Machine {
         at: u64,
         digest: StateDigest,
     ) {
-        let (own, membership) = (node.core.raft_id(), node.core.membership());
-        let result = self.comparison.add((server, at, digest), own, membership);
-        if server == own {
+        let own_id = node.core.raft_id();
+        let result = self.comparison.add(server, at, digest, own_id, node.core.membership());
+        if server == own_id {
             node.shared.count(|counters| counters.state_comparisons += 1);
         }
+
         match result {
             ComparisonResult::Consistent => {}
             ComparisonResult::Undecided => {
@@ -195,17 +223,27 @@ impl Machine {
         if self.allows_snapshot(node) {
             return Some(node.core.applied());
         }
-        let first = self.replacement.export_before(node.now, node.env.config.request_timeout)?;
-        let index = node.core.positions().of(EntryIndex(first.0 - 1));
-        (index >= node.core.base().index).then(|| LogId { term: node.core.term_of(index), index })
+
+        let timeout = node.env.config.request_timeout;
+        let first_entry = self.replacement.export_before(node.now, timeout)?;
+        let index = node.core.positions().of(EntryIndex(first_entry.0 - 1));
+        let is_compacted = index < node.core.base().index;
+        if is_compacted {
+            return None;
+        }
+        Some(LogId { term: node.core.term_of(index), index })
     }
 
     /// Returns whether a snapshot may be taken now.
     pub(super) fn allows_snapshot(&self, node: &NodeContext) -> bool {
-        // A removed server never learns that an upload has ended, unless it is added again. Then a
-        // leader sends the rest, for which the log must keep the beginning.
-        let is_removed = || node.shared.check_member().is_err() && node.core.leader().is_none();
-        !self.replacement.blocks_snapshots() || is_removed()
+        if !self.replacement.blocks_snapshots() {
+            return true;
+        }
+
+        // A removed server never learns that an upload has ended, so it does not wait. But if it is
+        // added again, a leader sends the rest, for which the log must keep the beginning.
+        let is_removed = node.shared.check_member().is_err();
+        is_removed && node.core.leader().is_none()
     }
 
     pub(super) fn is_busy(&self, node: &NodeContext) -> bool {

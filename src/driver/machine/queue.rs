@@ -68,8 +68,8 @@ impl ApplyQueue {
 
     /// Marks the task as free after it has applied entries.
     pub(crate) fn entries_applied(&mut self, now: Instant) {
-        let since = self.applying_since;
-        self.is_slow = since.is_some_and(|at| now.saturating_duration_since(at) > MAX_SHORT);
+        let elapsed = self.applying_since.map(|began| now.saturating_duration_since(began));
+        self.is_slow = elapsed.is_some_and(|elapsed| elapsed > MAX_SHORT);
         self.finished();
     }
 
@@ -85,7 +85,8 @@ impl ApplyQueue {
 
     /// Returns whether the task is free, or will probably be free soon.
     pub(crate) fn is_free_soon(&self) -> bool {
-        !self.busy || self.applying_since.is_some() && !self.is_slow
+        let is_applying_quickly = self.applying_since.is_some() && !self.is_slow;
+        !self.busy || is_applying_quickly
     }
 
     pub(crate) fn has_restore(&self) -> bool {

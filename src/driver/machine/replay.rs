@@ -5,11 +5,8 @@
 //! them. So the node replays these commands into the sessions, without passing them to the state
 //! machine.
 
-use std::sync::Arc;
-
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::lock::Mutex;
 
 use super::applier::Applier;
 use crate::common::error_chain::Chain;
@@ -24,24 +21,26 @@ impl Applier {
     /// Replays into the sessions the commands that the state machine has applied since the last
     /// snapshot. Returns their number. Call this before the node starts, because a snapshot from
     /// the leader could remove these commands from the log.
-    pub(crate) async fn restore_sessions(&mut self, applied: ApplyJob) -> Result<u64, StartError> {
+    pub(crate) async fn restore_sessions(&mut self, job: ApplyJob) -> Result<u64, StartError> {
         // A log entry can hold several commands, and the state machine may have applied only some
-        // of them. `range` splits such an entry at `next`, so that no command is repeated or
+        // of them. Such an entry is split at `next`, so that no command is repeated or
         // skipped.
-        let next = applied.last.index + 1;
-        if applied.missing.is_empty() {
-            self.range = next..u64::MAX;
+        let next = job.last.index + 1;
+        if job.missing.is_empty() {
+            self.progress.apply_only(next..u64::MAX);
             return Ok(0);
         }
-        let stand_in: Box<dyn StateMachine> = Box::new(AlreadyApplied);
-        let machine = std::mem::replace(&mut self.machine, Arc::new(Mutex::new(stand_in)));
-        self.range = 0..next;
-        let result = self.apply(applied, false).await;
-        self.range = next..u64::MAX;
+
+        let machine = self.machine.substitute(Box::new(AlreadyApplied));
+        self.progress.apply_only(0..next);
+        let result = self.apply(job, None).await;
+        self.progress.apply_only(next..u64::MAX);
         self.machine = machine;
+
         // The replay has produced empty placeholders. A client that retries must not receive one as
         // the response to its command.
         self.sessions.clear_responses();
+
         match result {
             Ok(applied) => Ok(applied.count),
             Err(StopReason::Storage(error)) => Err(error.into()),

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -15,19 +14,19 @@ use sha2::{Digest as _, Sha256};
 use super::applier::Applier;
 use crate::common::id::RaftId;
 use crate::common::tree::CollectTree as _;
-use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{JobDone, StateDigest};
+use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::membership::Membership;
-use crate::state::machine::MESSAGE_PACK;
+use crate::state::machine::{Decoder, MESSAGE_PACK, Snapshot};
 
 /// The digests of the newest comparison.
 #[derive(Debug, Default)]
 pub(crate) struct StateComparison {
     /// The time of the next comparison that this leader starts.
     next: Option<Instant>,
-    /// The index of the compared states.
-    at: u64,
+    /// The position of the compared states.
+    position: u64,
     /// The digests by the [`raft_id`](crate::NodeId::raft_id) of their servers.
     digests: BTreeMap<RaftId, StateDigest>,
 }
@@ -49,95 +48,143 @@ impl StateComparison {
         if interval.is_zero() {
             return false;
         }
-        let is_due = now >= *self.next.get_or_insert(now + interval);
+
+        let due_at = *self.next.get_or_insert(now + interval);
+        let is_due = now >= due_at;
         if is_due {
             self.next = Some(now + interval);
         }
         is_due
     }
 
-    /// Adds the digest of a server for the state at `at`.
+    /// Adds the digest of the state of `server` at `position`. Returns what the digests so far say
+    /// about the state of this server, `own_id`.
     pub(crate) fn add(
         &mut self,
-        (server, at, digest): (RaftId, u64, StateDigest),
-        own: RaftId,
+        server: RaftId,
+        position: u64,
+        digest: StateDigest,
+        own_id: RaftId,
         membership: &Membership,
     ) -> ComparisonResult {
-        if at < self.at {
+        // Only the newest comparison counts.
+        if position < self.position {
             return ComparisonResult::Consistent;
         }
-        if at > self.at {
-            (self.at, self.digests) = (at, BTreeMap::new());
+        if position > self.position {
+            self.position = position;
+            self.digests.clear();
         }
+
         self.digests.insert(server, digest);
-        let different: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
-        // The program changes its format, and only some servers have been restarted yet.
-        let binary = different.iter().filter(|digest| digest.starts_with(BINARY)).count();
-        if different.len() < 2 || (1..different.len()).contains(&binary) {
+        self.evaluate(own_id, membership)
+    }
+
+    /// Compares the digest of this server, `own_id`, with the digests that the others have sent.
+    fn evaluate(&self, own_id: RaftId, membership: &Membership) -> ComparisonResult {
+        let distinct: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
+        if distinct.len() < 2 {
             return ComparisonResult::Consistent;
         }
-        let is_of_majority = |digest: &&&StateDigest| {
-            membership.has_majority(|id| self.digests.get(&id) == Some(**digest))
-        };
+
+        // Digests of different formats cannot be compared. They occur while the application changes
+        // its format, and only some servers have been restarted yet.
+        let binary_count = distinct.iter().filter(|digest| digest.starts_with(BINARY)).count();
+        let has_mixed_formats = 0 < binary_count && binary_count < distinct.len();
+        if has_mixed_formats {
+            return ComparisonResult::Consistent;
+        }
+
+        // If a majority agrees, its state is the right one.
+        let majority_digest = distinct
+            .into_iter()
+            .find(|&digest| membership.has_majority(|id| self.digests.get(&id) == Some(digest)));
+        if let Some(majority_digest) = majority_digest {
+            return match self.digests.get(&own_id) {
+                Some(own_digest) if own_digest != majority_digest => ComparisonResult::Wrong,
+                _ => ComparisonResult::Consistent,
+            };
+        }
+
+        // A majority may still form as long as digests are missing.
         let is_complete = membership.has_majority(|id| self.digests.contains_key(&id))
             && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()));
-        match different.iter().find(is_of_majority) {
-            Some(right) if self.digests.get(&own).is_some_and(|own| own != *right) => {
-                ComparisonResult::Wrong
-            }
-            None if is_complete => ComparisonResult::Undecided,
-            _ => ComparisonResult::Consistent,
-        }
+        if is_complete { ComparisonResult::Undecided } else { ComparisonResult::Consistent }
     }
 }
 
 impl Applier {
-    /// Computes the digest of the current state, whose last entry is `at`. A server that is still
-    /// computing the last one skips this comparison.
-    pub(super) async fn start_digest(&mut self, at: u64) {
-        if self.is_digesting.swap(true, Ordering::Relaxed) {
+    /// Starts to compute the digest of the current state, which is at `position`. A server that is
+    /// still computing the previous digest skips this comparison.
+    pub(super) async fn start_digest(&mut self, position: u64) {
+        if !self.digests.try_begin() {
             return;
         }
         let state = match self.capture_machine().await {
             Ok(state) => state,
             Err(reason) => {
-                self.is_digesting.store(false, Ordering::Relaxed);
-                return self.shared.job_done(JobDone::StateTested(Some(Err(reason))));
+                self.digests.finish();
+                self.node.shared.job_done(JobDone::StateTested(Some(Err(reason))));
+                return;
             }
         };
-        let (is_digesting, shared) = (Arc::clone(&self.is_digesting), Arc::clone(&self.shared));
-        // A corrected release may encode a state differently if it could not be read back.
-        let decoder = shared.snapshot_decoder();
-        spawn_job(&*self.runtime, &self.shared, async move {
-            let mut hash = Sha256::new();
-            let (mut bytes_since_pause, mut is_binary) = (0, None);
-            let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| {
-                if shared.stop_reason().is_some() {
-                    return Poll::Ready(Err(io::Error::other("the node is shutting down")));
-                }
-                if bytes_since_pause >= MAX_BYTES_PER_POLL {
-                    bytes_since_pause = 0;
-                    cx.waker().wake_by_ref();
-                    return Poll::Pending;
-                }
-                bytes_since_pause += chunk.len();
-                is_binary.get_or_insert_with(|| chunk.starts_with(&MESSAGE_PACK));
-                hash.update(chunk);
-                Poll::Ready(Ok(chunk.len()))
-            });
-            let written = write_checked(state, &mut sink, decoder).await;
-            is_digesting.store(false, Ordering::Relaxed);
-            let mut digest: StateDigest = hash.finalize().into();
-            if is_binary == Some(true) {
-                digest[..BINARY.len()].copy_from_slice(BINARY);
-            }
-            match written {
-                Ok(()) => JobDone::Digested { at, digest },
+
+        // A state that the decoder cannot read back gets no digest, because a fixed release may
+        // encode it differently.
+        let decoder = self.node.shared.snapshot_decoder();
+        let digests = self.digests.clone();
+        let shared = Arc::clone(&self.node.shared);
+        self.node.spawn_job(async move {
+            let result = compute_digest(state, decoder, &shared).await;
+            digests.finish();
+            match result {
+                Ok(digest) => JobDone::Digested { at: position, digest },
+                // The shutdown interrupts the computation, which says nothing about the state.
                 Err(_) if shared.stop_reason().is_some() => JobDone::StateTested(None),
                 Err(reason) => JobDone::StateTested(Some(Err(reason))),
             }
         });
     }
+}
+
+/// Hashes the encoding of a captured state. Returns the reason if the state cannot be written, if
+/// `decoder` cannot read it back, or if the node stops.
+async fn compute_digest(
+    state: Box<dyn Snapshot>,
+    decoder: Option<Arc<dyn Decoder>>,
+    shared: &SharedNode,
+) -> Result<StateDigest, String> {
+    let mut hash = Sha256::new();
+    let mut bytes_since_pause = 0;
+    let mut is_binary = None;
+    let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| {
+        if shared.stop_reason().is_some() {
+            return Poll::Ready(Err(io::Error::other("the node is shutting down")));
+        }
+
+        // Yield now and then, so that a large state does not starve the other tasks.
+        if bytes_since_pause >= MAX_BYTES_PER_POLL {
+            bytes_since_pause = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        bytes_since_pause += chunk.len();
+
+        // The first chunk shows the format.
+        if is_binary.is_none() {
+            is_binary = Some(chunk.starts_with(&MESSAGE_PACK));
+        }
+        hash.update(chunk);
+        Poll::Ready(Ok(chunk.len()))
+    });
+    write_checked(state, &mut sink, decoder).await?;
+
+    // Mark the format in the digest, so that states in different formats are not compared.
+    let mut digest: StateDigest = hash.finalize().into();
+    if is_binary == Some(true) {
+        digest[..BINARY.len()].copy_from_slice(BINARY);
+    }
+    Ok(digest)
 }
 
 /// The beginning of the digest of a state in MessagePack.

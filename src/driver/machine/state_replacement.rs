@@ -9,95 +9,100 @@
 //! internal entries are applied, so that reads of the old state succeed.
 
 use std::io;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use std::ops::Range;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use futures::TryStreamExt as _;
-use futures::stream;
+use futures::{TryStreamExt as _, stream};
 
-use super::applier::{Applier, Upload};
+use super::applier::Applier;
 use super::disk_failure::{disk_failed, is_disk_failure};
+use super::uploads::Upload;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::internal_entry::InternalEntry;
-use crate::driver::jobs::{call_application, spawn_job};
+use crate::driver::jobs::call_application;
 use crate::driver::messages::{AppliedEntries, CheckResult, JobDone, Responder, UploadEvent};
 use crate::driver::snapshots::save::read_sessions;
 use crate::error::StopReason;
 use crate::runtime::ByteReader;
 use crate::state::machine::{BoxError, LocalFailure, StateMachine};
-use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
+use crate::storage::{Entry, EntryKind, LogReader, SnapshotMeta, StorageError};
 
 /// Returns the reason for the stop if a backup in the log cannot be restored.
-fn not_restored(at: LogId, error: &BoxError) -> StopReason {
-    let problem = format!("the backup at {at} cannot be restored: {}", Chain(&**error));
+fn not_restored(position: LogId, error: &BoxError) -> StopReason {
+    let problem = format!("the backup at {position} cannot be restored: {}", Chain(&**error));
     if is_disk_failure(&**error) {
         return disk_failed(&problem);
     }
     if error.is::<LocalFailure>() {
         return StopReason::StateMachine(problem.into());
     }
+
     let reason = format!(
         "{problem}; start a fixed release, or keep the old state with \
-         `kontiki data recover --skip {at}`"
+         `kontiki data recover --skip {position}`"
     );
     StopReason::StateMachine(reason.into())
 }
 
 impl Applier {
-    /// Replaces the state by the parts of an upload before the entry `end`, whose position is `at`.
+    /// Replaces the state and the sessions by an uploaded backup. Its parts are in the log before
+    /// the entry `end`, which is at `position`.
     pub(super) async fn replace_state(
         &mut self,
         upload: Upload,
         end: EntryIndex,
-        at: LogId,
+        position: LogId,
     ) -> Result<(), StopReason> {
-        let failure = LogFailure::default();
-        let mut parts = self.read_parts(&upload, end, &failure);
-        let meta = SnapshotMeta { log_id: at, ..SnapshotMeta::default() };
-        // Waits for the end of the check.
+        let log_failure = LogFailure::default();
+        let mut parts = self.read_parts(&upload, end, &log_failure);
+        let meta = SnapshotMeta { log_id: position, ..SnapshotMeta::default() };
+
+        // The check of the backup holds the lock, so this waits for its result.
         let mut machine = self.machine.lock().await;
-        let is_accepted = self.accepted_upload.load(Ordering::Relaxed) == upload.id;
+        let is_accepted = self.uploads.accepted().is(upload.id);
+
+        // The backup begins with the sessions, and the state machine reads the rest.
         let restored = match read_sessions(&mut parts).await {
             Ok(sessions) => {
                 self.sessions = sessions;
-                let restoring = async {
-                    if is_accepted && machine.restore_checked(&meta).await? {
-                        return Ok(());
-                    }
-                    machine.restore(&meta, parts).await
-                };
-                call_application(restoring).await
+                call_application(load(&mut **machine, &meta, parts, is_accepted)).await
             }
             Err(error) => Err(error.into()),
         };
-        restored.map_err(|error| match failure.get() {
-            Some(failure) => failure.clone().into(),
-            None => not_restored(at, &error),
+
+        // If the log could not be read, neither the backup nor the state machine is at fault.
+        restored.map_err(|error| match log_failure.get() {
+            Some(log_error) => log_error.clone().into(),
+            None => not_restored(position, &error),
         })
     }
 
     /// Starts to check whether the state machine accepts the current upload, whose parts are before
     /// the entry `end`. Does not wait for the result.
     pub(super) async fn start_check(&mut self, end: EntryIndex, responder: Responder<CheckResult>) {
-        if let Some(upload) = &mut self.upload {
-            upload.is_checked = true;
-        }
-        let Some(upload) = &self.upload else {
+        self.uploads.mark_checked();
+        let Some(upload) = self.uploads.current() else {
             // The upload was interrupted, so it will have no effect.
-            return responder.respond_locally(Ok(()));
+            responder.respond_locally(Ok(()));
+            return;
         };
-        let (id, accepted) = (upload.id, Arc::clone(&self.accepted_upload));
+        let id = upload.id;
         let parts = self.read_parts(upload, end, &LogFailure::default());
-        // An earlier check ends soon, because its upload has ended.
-        let mut machine = Arc::clone(&self.machine).lock_owned().await;
-        accepted.store(0, Ordering::Relaxed);
-        spawn_job(&*self.runtime, &self.shared, async move {
+
+        // An earlier check may hold the lock. It ends soon, because its upload has ended.
+        let mut machine = self.machine.lock_owned().await;
+        let accepted = self.uploads.accepted().clone();
+        accepted.set(None);
+
+        self.node.spawn_job(async move {
             let result = check(&mut **machine, parts).await;
-            accepted.store(if result.is_ok() { id } else { 0 }, Ordering::Relaxed);
+            if result.is_ok() {
+                accepted.set(Some(id));
+            }
             drop(machine);
             responder.respond_locally(result.map_err(|error| Chain(&*error).to_string()));
             JobDone::Upload(UploadEvent::CheckEnded)
@@ -107,29 +112,68 @@ impl Applier {
     /// Reads the parts of an upload before the entry `end` from the log. Membership changes may be
     /// between them. An error of the log is also stored in `failure`.
     fn read_parts(&self, upload: &Upload, end: EntryIndex, failure: &LogFailure) -> ByteReader {
-        let (id, current) = (upload.id, Arc::downgrade(&upload.current));
-        let begin = (Arc::clone(&self.reader), Arc::clone(failure), upload.first.0..end.0);
-        let parts = stream::try_unfold(begin, move |(log, failure, rest)| {
-            let is_current = current.strong_count() > 0;
-            async move {
-                if rest.is_empty() {
-                    return Ok(None);
-                }
-                if !is_current {
-                    return Err(io::Error::other("the restore was interrupted"));
-                }
-                let entries = log.read(rest.clone(), READ_BYTES).await.map_err(|error| {
-                    let text = Chain(&error).to_string();
-                    let _ = failure.set(error);
-                    io::Error::other(text)
-                })?;
-                let last = entries.last().ok_or(io::ErrorKind::UnexpectedEof)?;
-                let next = last.log_id().index + 1;
-                Ok(Some((data_of(&entries, id), (log, failure, next..rest.end))))
-            }
-        });
-        Box::pin(Box::pin(parts).into_async_read())
+        let reader = PartReader {
+            log: Arc::clone(&self.node.log),
+            failure: Arc::clone(failure),
+            upload: upload.id,
+            upload_alive: Arc::downgrade(&upload.alive),
+            unread: upload.first.0..end.0,
+        };
+        let chunks = Box::pin(stream::try_unfold(reader, PartReader::read_next));
+        Box::pin(chunks.into_async_read())
     }
+}
+
+/// Reads the parts of an upload from the log.
+struct PartReader {
+    log: Arc<dyn LogReader>,
+    failure: LogFailure,
+    upload: u64,
+    upload_alive: Weak<()>,
+    /// The indexes of the remaining entries.
+    unread: Range<u64>,
+}
+
+impl PartReader {
+    /// Returns the next bytes of the upload and the reader for the rest, or `None` at the end.
+    async fn read_next(mut self) -> io::Result<Option<(BytesMut, Self)>> {
+        if self.unread.is_empty() {
+            return Ok(None);
+        }
+        if self.upload_alive.strong_count() == 0 {
+            return Err(io::Error::other("the restore was interrupted"));
+        }
+
+        let entries = match self.log.read(self.unread.clone(), READ_BYTES).await {
+            Ok(entries) => entries,
+            Err(error) => {
+                let text = Chain(&error).to_string();
+                let _ = self.failure.set(error);
+                return Err(io::Error::other(text));
+            }
+        };
+
+        let last = entries.last().ok_or(io::ErrorKind::UnexpectedEof)?;
+        self.unread.start = last.log_id().index + 1;
+        Ok(Some((data_of(&entries, self.upload), self)))
+    }
+}
+
+/// Loads an uploaded state. If the state machine has accepted it in a check, the state machine may
+/// have kept it, and need not read the parts again.
+async fn load(
+    machine: &mut dyn StateMachine,
+    meta: &SnapshotMeta,
+    parts: ByteReader,
+    is_accepted: bool,
+) -> Result<(), BoxError> {
+    if is_accepted {
+        let is_restored = machine.restore_checked(meta).await?;
+        if is_restored {
+            return Ok(());
+        }
+    }
+    machine.restore(meta, parts).await
 }
 
 /// Returns an error if the state machine does not accept an uploaded state.
@@ -165,19 +209,26 @@ pub(crate) struct StateReplacement {
     upload: Option<u64>,
     /// The upload whose parts the state machine has received, but not the entry that puts them into
     /// force.
-    applied: Option<u64>,
-    /// The first entry of that upload, and the time at which entries were last applied.
-    progress: Option<(EntryIndex, Instant)>,
+    applied: Option<AppliedUpload>,
     /// The last upload for which the state machine's task has kept the old state of a database.
-    pub(super) has_old_state: Option<u64>,
+    pub(super) old_state_upload: Option<u64>,
     /// The leader rejects commands until then.
     reject_until: Option<Instant>,
     /// The time at which the leader ends the upload, unless another part arrives.
     cancel_at: Option<Instant>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct AppliedUpload {
+    id: u64,
+    first_entry: EntryIndex,
+    /// The time at which entries were last applied.
+    last_progress: Instant,
+}
+
 impl StateReplacement {
-    /// Records an internal entry that this leader is about to propose.
+    /// Records an internal entry that this leader is about to propose. The entries of an upload
+    /// determine how long the leader rejects commands.
     pub(crate) fn proposed(&mut self, entry: &Bytes, now: Instant, timeout: Duration) {
         let (upload, reject_until) = match InternalEntry::decode(entry.clone()) {
             Some(InternalEntry::Begin { upload }) => {
@@ -193,11 +244,15 @@ impl StateReplacement {
             Some(InternalEntry::Cancel { upload }) => (upload, None),
             _ => return,
         };
-        let current = self.upload.or(self.applied);
-        if current.is_some() && upload.is_some() && upload != current {
-            // It has no effect, because another upload has begun since.
+
+        // The entry will have no effect if another upload has begun since.
+        let applied_upload = self.applied.map(|applied| applied.id);
+        if let Some(current) = self.upload.or(applied_upload)
+            && upload.is_some_and(|id| id != current)
+        {
             return;
         }
+
         self.reject_until = reject_until;
         self.cancel_at = self.reject_until;
     }
@@ -219,19 +274,23 @@ impl StateReplacement {
 
     /// Records the upload whose parts the state machine has received.
     pub(crate) fn set_applied(&mut self, upload: Option<(u64, EntryIndex)>, now: Instant) {
-        self.applied = upload.map(|(id, _)| id);
-        self.progress = upload.map(|(_, first)| (first, now));
+        self.applied =
+            upload.map(|(id, first_entry)| AppliedUpload { id, first_entry, last_progress: now });
     }
 
     /// Returns the first entry of an upload if the state before it is needed: the task has kept it
     /// for a file, or the upload can neither continue nor end, because nothing is committed.
     pub(super) fn export_before(&self, now: Instant, timeout: Duration) -> Option<EntryIndex> {
-        let is_kept = self.has_old_state == self.applied;
-        self.progress.filter(|(_, at)| is_kept || now >= *at + timeout).map(|(first, _)| first)
+        let upload = self.applied?;
+        let is_kept = self.old_state_upload == Some(upload.id);
+        let is_stalled = now >= upload.last_progress + timeout;
+        (is_kept || is_stalled).then_some(upload.first_entry)
     }
 
     pub(crate) fn handle_leader_change(&mut self) {
-        (self.upload, self.reject_until, self.cancel_at) = (None, None, None);
+        self.upload = None;
+        self.reject_until = None;
+        self.cancel_at = None;
     }
 
     /// Returns whether snapshots must wait. A snapshot would not contain the parts, and would
@@ -243,7 +302,12 @@ impl StateReplacement {
     /// Returns whether the leader must end an upload, because its sender has failed. Call this once
     /// per tick.
     pub(crate) fn must_cancel(&mut self, now: Instant, timeout: Duration) -> bool {
-        if self.applied.is_none() || now < *self.cancel_at.get_or_insert(now + timeout) {
+        if self.applied.is_none() {
+            return false;
+        }
+
+        let cancel_at = *self.cancel_at.get_or_insert(now + timeout);
+        if now < cancel_at {
             return false;
         }
         self.cancel_at = None;

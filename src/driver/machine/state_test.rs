@@ -16,7 +16,7 @@ use crate::state::machine::{Decoder, Snapshot};
 
 /// Decides when the state is tested, and tests it.
 #[derive(Debug)]
-pub(crate) struct StateTests {
+pub(super) struct StateTests {
     /// The number of commands since the start of the node.
     commands: u64,
     /// The number of commands before the last test, or `None` if there was none.
@@ -37,7 +37,7 @@ enum TestResult {
 impl StateTests {
     /// `snapshot_bytes` is the size of the newest snapshot. A large state is tested only by its
     /// snapshots.
-    pub(crate) fn new(snapshot_bytes: u64) -> Self {
+    pub(super) fn new(snapshot_bytes: u64) -> Self {
         let is_large = snapshot_bytes > MAX_BYTES;
         Self { commands: 0, tested: None, last: Arc::default(), is_large }
     }
@@ -58,15 +58,21 @@ impl StateTests {
             return false;
         }
         let Some(tested) = self.tested else { return true };
-        self.commands > tested
-            && match self.last.get() {
-                Some(TestResult::Failed) => self.commands > tested + tested / 8,
-                Some(TestResult::Passed) => self.commands >= 8 * tested && tested < LAST_TEST,
-                Some(TestResult::Cancelled) | None => false,
+        if self.commands <= tested {
+            return false;
+        }
+
+        match self.last.get() {
+            Some(TestResult::Failed) => self.commands > tested + tested / RETRY_DIVISOR,
+            Some(TestResult::Passed) => {
+                self.commands >= BACKOFF_FACTOR * tested && tested < LAST_TEST
             }
+            Some(TestResult::Cancelled) | None => false,
+        }
     }
 
-    /// Tests a captured state, or reports why it could not be captured.
+    /// Starts a job that tests whether a captured state can be written and read back. If the
+    /// capture has failed, reports that as the result.
     pub(super) fn start(
         &mut self,
         state: Result<Box<dyn Snapshot>, String>,
@@ -74,38 +80,58 @@ impl StateTests {
         runtime: &dyn Runtime,
         shared: &Arc<SharedNode>,
     ) {
-        let last = Arc::new(OnceLock::new());
-        (self.tested, self.last) = (Some(self.commands), Arc::clone(&last));
+        let result_slot = Arc::new(OnceLock::new());
+        self.tested = Some(self.commands);
+        self.last = Arc::clone(&result_slot);
+
         let state = match state {
             Ok(state) => state,
             Err(reason) => {
-                let _ = last.set(TestResult::Failed);
-                return shared.job_done(JobDone::StateTested(Some(Err(reason))));
+                let _ = result_slot.set(TestResult::Failed);
+                shared.job_done(JobDone::StateTested(Some(Err(reason))));
+                return;
             }
         };
+
         let node = Arc::clone(shared);
         spawn_job(runtime, shared, async move {
-            let mut bytes = 0;
-            let is_cancelled = |bytes: u64| bytes > MAX_BYTES || node.stop_reason().is_some();
-            let mut sink = Inspect(|_: &mut Context<'_>, chunk: &[u8]| {
-                bytes += chunk.len() as u64;
-                match is_cancelled(bytes) {
-                    true => Poll::Ready(Err(io::Error::other("the test is cancelled"))),
-                    false => Poll::Ready(Ok(chunk.len())),
-                }
-            });
-            let tested = write_checked(state, &mut sink, Some(decoder)).await;
-            let tested = Some(tested).filter(|_| !is_cancelled(bytes));
-            let _ = last.set(match tested {
+            let outcome = write_and_decode(state, decoder, &node).await;
+            let result = match outcome {
                 Some(Ok(())) => TestResult::Passed,
                 Some(Err(_)) => TestResult::Failed,
                 None => TestResult::Cancelled,
-            });
-            JobDone::StateTested(tested)
+            };
+            let _ = result_slot.set(result);
+            JobDone::StateTested(outcome)
         });
     }
 }
 
+/// Encodes and decodes a state without storing it. Returns `None` if the test was cancelled,
+/// because the state is too large or the node stops.
+async fn write_and_decode(
+    state: Box<dyn Snapshot>,
+    decoder: Arc<dyn Decoder>,
+    shared: &SharedNode,
+) -> Option<Result<(), String>> {
+    let is_cancelled = |bytes: u64| bytes > MAX_BYTES || shared.stop_reason().is_some();
+    let mut written_bytes = 0;
+    let mut sink = Inspect(|_: &mut Context<'_>, chunk: &[u8]| {
+        written_bytes += chunk.len() as u64;
+        if is_cancelled(written_bytes) {
+            return Poll::Ready(Err(io::Error::other("the test is cancelled")));
+        }
+        Poll::Ready(Ok(chunk.len()))
+    });
+
+    let result = write_checked(state, &mut sink, Some(decoder)).await;
+    if is_cancelled(written_bytes) { None } else { Some(result) }
+}
+
+/// After a passed test, the number of commands must grow by this factor before the next test.
+const BACKOFF_FACTOR: u64 = 8;
+/// After a failed test, the number of commands must grow by more than one part in this many.
+const RETRY_DIVISOR: u64 = 8;
 /// The maximum size of a state that is tested.
 const MAX_BYTES: u64 = 16 << 20;
 /// The number of commands after which no further tests follow.

@@ -1,6 +1,7 @@
 //! Restores the state machine from a snapshot when a node starts, or checks that its database
 //! belongs to the log.
 
+use std::cmp::Reverse;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -29,7 +30,9 @@ use crate::storage::{Recovered, SnapshotMeta, SnapshotStore, StorageError};
 
 /// The state with which a node starts.
 pub(crate) struct Restored {
-    /// The sessions in the last snapshot.
+    /// The snapshot or checkpoint from which the node continues. A new node has none.
+    pub(crate) snapshot: Option<SnapshotMeta>,
+    /// The sessions in that snapshot.
     pub(crate) sessions: SessionTable,
     /// The entries after that snapshot that the state machine has applied already.
     pub(crate) replayed: ApplyJob,
@@ -39,6 +42,7 @@ pub(crate) struct Restored {
     pub(in crate::driver) cost: Cost,
     /// The position of a database whose log is lost. It stays unused until a leader replaces it.
     pub(crate) orphan: Option<LogId>,
+    pub(crate) existing_data: ExistingData,
 }
 
 /// Returns the snapshots that belong to the history of this log, newest first. A snapshot that was
@@ -51,20 +55,19 @@ pub(crate) async fn usable_snapshots(
     recovered: &Recovered,
     node: NodeId,
 ) -> Result<Vec<SnapshotMeta>, StartError> {
-    let base = recovered.base.log_id;
-    let entry_of = |meta: &SnapshotMeta| {
+    let mut usable = Vec::new();
+    for meta in store.list().await? {
         let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-        (membership.positions().entry_id(meta.log_id), membership)
-    };
-    let mut all = store.list().await?;
-    for meta in &all {
-        let (entry, membership) = entry_of(meta);
-        let own = match recovered.contains(entry) {
-            true => membership_at(recovered, entry.index) == Ok(membership),
+        let last_entry = membership.positions().entry_id(meta.log_id);
+        let is_in_log = recovered.contains(last_entry);
+
+        let is_of_this_cluster = if is_in_log {
+            membership_at(recovered, last_entry.index) == Ok(membership)
+        } else {
             // A leader sends snapshots only to members.
-            false => membership.all_members().any(|member| member.id == node),
+            membership.all_members().any(|member| member.id == node)
         };
-        if !own {
+        if !is_of_this_cluster {
             let reason = format!(
                 "the snapshot of {} belongs to another cluster; to create a cluster from a backup, \
                  use `kontiki data restore`",
@@ -72,91 +75,54 @@ pub(crate) async fn usable_snapshots(
             );
             return Err(StartError::Inconsistent(reason));
         }
+
+        if is_in_log {
+            usable.push(meta);
+        }
     }
-    all.retain(|meta| recovered.contains(entry_of(meta).0));
-    all.sort_by_key(|meta| std::cmp::Reverse(meta.log_id));
-    if all.is_empty() && base.index > 0 {
+    usable.sort_by_key(|meta| Reverse(meta.log_id));
+
+    // Only a snapshot can replace the entries that were compacted.
+    let base = recovered.base.log_id;
+    if usable.is_empty() && base.index > 0 {
         let reason =
             format!("the log begins at {base}, but there is no snapshot from there on; {RESET}");
         return Err(StartError::Inconsistent(reason));
     }
-    Ok(all)
+    Ok(usable)
 }
 
 /// Brings the state machine to the state with which the node starts.
 ///
-/// Tries the `usable` files from the newest on, and returns the first one that works: a readable
-/// snapshot, or a checkpoint that the database has reached. A stored state that is newer than this
-/// file stays as it is. Corrupt files that were skipped are removed.
+/// `usable` lists the snapshots, newest first. `applied` is the position of the state that the
+/// state machine has stored by itself. If that state is newer than the snapshot, it stays as it is.
 pub(crate) async fn restore(
     parts: &mut Parts,
-    usable: Vec<SnapshotMeta>,
+    usable: &[SnapshotMeta],
     recovered: &Recovered,
     positions: Positions,
     existing_data: ExistingData,
     applied: LogId,
-) -> Result<(Option<SnapshotMeta>, Restored), StartError> {
+) -> Result<Restored, StartError> {
     let id = recovered.identity.expect("a node has an identity when it starts").node;
-    let is_database = applied != LogId::default() && is_database(parts).await?;
-    let applied = match existing_data {
-        ExistingData::Protected if !usable.is_empty() => {
-            find_equal_snapshot(parts, &usable).await?
-        }
-        _ => applied,
+    let has_stored_state = applied != LogId::default();
+    let is_database = has_stored_state && is_database(parts).await?;
+    let mut attempt = StartAttempt {
+        parts,
+        recovered,
+        positions,
+        id,
+        applied,
+        is_database,
+        existing_data,
+        may_lose_data: false,
     };
-    let may_lose_data = existing_data == ExistingData::Unknown
-        && !usable.is_empty()
-        && seems_to_have_data(&mut *parts.state_machine).await;
-    let mut start = StartAttempt { parts, recovered, positions, id, applied, is_database };
-    let (mut corrupt, mut needed) = (Vec::new(), None);
-    let mut rest = usable.into_iter().peekable();
-    while let Some(meta) = rest.next() {
-        let failure = FailureSlot::default();
-        match start.start_from(&meta, &failure).await {
-            Ok(restored) => {
-                if may_lose_data && start.is_database {
-                    warn_of_unprotected("and a snapshot has replaced it");
-                }
-                for old in corrupt {
-                    start.parts.snapshots.remove(&old).await?;
-                }
-                return Ok((Some(meta), restored));
-            }
-            Err(StartError::Database(DatabaseMismatch::TooOld {
-                needed: by_checkpoint, ..
-            })) => {
-                needed = Some(by_checkpoint);
-            }
-            Err(error) if failure.get().is_some() && rest.peek().is_some() => {
-                let (at, error) = (meta.log_id, Chain(&error));
-                tracing::warn!(%at, %error, "a snapshot cannot be read; trying the one before");
-                // After a temporary failure, the file may be intact, so it is not deleted.
-                if matches!(failure.get(), Some(ReadFailure::Corrupt(_))) {
-                    corrupt.push(meta);
-                }
-            }
-            // The state machine is not at fault if it cannot decode a corrupt file.
-            Err(error) => match failure.get() {
-                Some(ReadFailure::Corrupt(corruption)) => return Err(corruption.clone().into()),
-                _ => return Err(error),
-            },
-        }
+
+    if usable.is_empty() {
+        return Ok(attempt.start_without_snapshot());
     }
-    let applied = start.applied;
-    if let Some(needed) = needed {
-        // If the database belongs to another server, that is the more helpful error. An empty
-        // database gets no owner, because the next start may have another id.
-        if applied != LogId::default() {
-            start.bind_owner().await?;
-        }
-        return Err(DatabaseMismatch::TooOld { applied, needed }.into());
-    }
-    // Without a log, nothing shows that the database belongs to the cluster that this server joins.
-    // So its position is ignored, and the leader replaces it before any command.
-    let (orphan, applied) =
-        if is_database { (Some(applied), LogId::default()) } else { (None, applied) };
-    let restored = restored(applied, applied, SessionTable::default(), positions);
-    Ok((None, Restored { orphan, ..restored }))
+    attempt.protect_existing_data(usable).await?;
+    attempt.start_from_newest(usable).await
 }
 
 /// Returns the position of the snapshot that equals the data from before kontiki.
@@ -168,25 +134,30 @@ async fn find_equal_snapshot(
     parts: &mut Parts,
     usable: &[SnapshotMeta],
 ) -> Result<LogId, StartError> {
-    let mut own = Sha256::new();
+    let mut hash = Sha256::new();
     let state = call_machine(parts.state_machine.snapshot()).await?;
-    call_machine(state.write_to(&mut hashing(&mut own))).await?;
-    let (own, mut error) = (own.finalize(), DatabaseMismatch::NotEmpty.into());
+    call_machine(state.write_to(&mut hashing(&mut hash))).await?;
+    let existing_digest = hash.finalize();
+
+    // If no snapshot is equal, a failure to read one takes precedence over the mismatch.
+    let mut error = DatabaseMismatch::NotEmpty.into();
     for meta in usable {
         match hash_of_state(&*parts.snapshots, meta).await.map(Sha256::finalize) {
-            Ok(stored) if stored == own => return Ok(meta.log_id),
+            Ok(digest) if digest == existing_digest => return Ok(meta.log_id),
             Ok(_) => {}
-            Err(unreadable) => error = unreadable.into(),
+            Err(read_error) => error = read_error.into(),
         }
     }
     Err(error)
 }
 
+/// Hashes the state in a snapshot, without the sessions that precede it.
 async fn hash_of_state(
     store: &dyn SnapshotStore,
     meta: &SnapshotMeta,
 ) -> Result<Sha256, StorageError> {
-    let (mut reader, mut hash) = (store.open(meta, 0).await?, Sha256::new());
+    let mut reader = store.open(meta, 0).await?;
+    let mut hash = Sha256::new();
     let read = async {
         read_head(&mut reader).await?;
         futures::io::copy(reader, &mut hashing(&mut hash)).await
@@ -211,57 +182,182 @@ struct StartAttempt<'a> {
     /// The position of the state that the state machine has stored.
     applied: LogId,
     is_database: bool,
+    existing_data: ExistingData,
+    /// Whether the state machine seems to have data from before kontiki, but does not say so.
+    may_lose_data: bool,
 }
 
 impl StartAttempt<'_> {
-    /// Returns the state with which the node continues at a snapshot or a checkpoint.
+    /// Returns the state of a node that has no snapshot yet.
+    fn start_without_snapshot(&self) -> Restored {
+        // Without a log, nothing shows that a database belongs to the cluster that this server
+        // joins. So its position is ignored, and the leader replaces it before any command.
+        let orphan = self.is_database.then_some(self.applied);
+        let applied = if self.is_database { LogId::default() } else { self.applied };
+
+        Restored {
+            snapshot: None,
+            sessions: SessionTable::default(),
+            replayed: replay_job(applied, applied, self.positions),
+            kind: SnapshotKind::State,
+            cost: Cost::default(),
+            orphan,
+            existing_data: self.existing_data,
+        }
+    }
+
+    /// Examines data from before kontiki, which loading a snapshot would erase.
+    async fn protect_existing_data(&mut self, usable: &[SnapshotMeta]) -> Result<(), StartError> {
+        match self.existing_data {
+            ExistingData::Absent | ExistingData::Replaceable => {}
+            ExistingData::Protected => {
+                self.applied = find_equal_snapshot(self.parts, usable).await?;
+            }
+            ExistingData::Unknown => {
+                self.may_lose_data = seems_to_have_data(&mut *self.parts.state_machine).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries the `usable` files from the newest on, and starts from the first one that works: a
+    /// readable snapshot, or a checkpoint that the database has reached.
+    ///
+    /// After a success, removes the corrupt files that were skipped. `usable` must not be empty.
+    async fn start_from_newest(&mut self, usable: &[SnapshotMeta]) -> Result<Restored, StartError> {
+        let mut corrupt_files = Vec::new();
+        let mut candidates = usable.iter().peekable();
+        let restored = loop {
+            let meta = candidates.next().expect("the oldest file ends the loop");
+            let read_failure = FailureSlot::default();
+            let error = match self.start_from(meta, &read_failure).await {
+                Ok(restored) => break restored,
+                Err(error) => error,
+            };
+            let has_older_file = candidates.peek().is_some();
+
+            // The database has not reached this checkpoint, but an older file may fit.
+            if let StartError::Database(DatabaseMismatch::TooOld { needed, .. }) = error {
+                if has_older_file {
+                    continue;
+                }
+                return Err(self.database_too_old(needed).await);
+            }
+
+            // After any other error, an older file helps only if this file could not be read.
+            let Some(read_failure) = read_failure.get() else { return Err(error) };
+            if !has_older_file {
+                return Err(read_failure.root_cause(error));
+            }
+            tracing::warn!(
+                at = %meta.log_id,
+                error = %Chain(&error),
+                "a snapshot cannot be read; trying the one before"
+            );
+
+            // After a temporary failure, the file may be intact, so it is not deleted.
+            if matches!(read_failure, ReadFailure::Corrupt(_)) {
+                corrupt_files.push(meta);
+            }
+        };
+
+        if self.may_lose_data && self.is_database {
+            warn_of_unprotected("and a snapshot has replaced it");
+        }
+        for meta in corrupt_files {
+            self.parts.snapshots.remove(meta).await?;
+        }
+        Ok(restored)
+    }
+
+    /// Returns the error for a database that has not reached the position `needed`.
+    async fn database_too_old(&mut self, needed: LogId) -> StartError {
+        // If the database belongs to another server, that is the more helpful error. An empty
+        // database gets no owner, because the next start may have another id.
+        if self.applied != LogId::default() {
+            let claimed = self.bind_owner().await;
+            if let Err(error) = claimed {
+                return error;
+            }
+        }
+        DatabaseMismatch::TooOld { applied: self.applied, needed }.into()
+    }
+
+    /// Returns the state with which the node continues at a snapshot or a checkpoint. If the file
+    /// cannot be read, also records the cause in `failure`.
     async fn start_from(
         &mut self,
         meta: &SnapshotMeta,
         failure: &FailureSlot,
     ) -> Result<Restored, StartError> {
         let began = self.parts.runtime.now();
-        let opened = self.parts.snapshots.open(meta, 0).await;
-        let reader = opened.inspect_err(|error| {
-            let _ = failure.set(match error {
-                StorageError::Corrupt { .. } => ReadFailure::Corrupt(error.clone()),
-                _ => ReadFailure::MayBeTemporary,
-            });
-        })?;
-        let (failure, at) = (Arc::clone(failure), meta.log_id);
-        let mut reader: ByteReader = Box::pin(WatchedReader { reader, failure, at });
+        let mut reader = open_watched(&*self.parts.snapshots, meta, failure).await?;
         let head = read_head(&mut reader).await;
         let (sessions, last_change) = head.map_err(StorageError::io("reading a snapshot"))?;
-        let applied = self.applied;
+
         match last_change {
-            // The database was deleted or is an old copy. The commands up to the checkpoint may be
-            // compacted, so continuing would leave a silent gap in the state.
-            Some(needed) if applied.index < needed.index => {
-                return Err(DatabaseMismatch::TooOld { applied, needed }.into());
+            // A checkpoint contains no state, only the position that the database must have.
+            Some(needed) => self.check_reached(needed)?,
+            // A snapshot replaces a stored state that is older, or that belongs to a previous id.
+            None => {
+                let is_state_older = self.applied.index < meta.log_id.index;
+                if is_state_older || self.is_of_previous_server(meta).await? {
+                    self.load(meta, reader).await?;
+                }
             }
-            None if meta.log_id.index > applied.index => self.load(meta, reader).await?,
-            None if self.is_of_previous_server(meta).await? => self.load(meta, reader).await?,
-            _ => {}
         }
+
         self.bind_owner().await?;
-        // A database that is exactly at the snapshot, or at the last change of the checkpoint, is
-        // valid even if that log entry was compacted.
-        let is_in_log = self.applied == last_change.unwrap_or(meta.log_id)
-            || self.recovered.contains(self.positions.entry_id(self.applied));
-        // The database has a command that the log lacks. So the log has lost entries that this
-        // server has acknowledged, and its vote could elect a leader without them.
-        if !is_in_log && (self.is_database || last_change.is_some()) {
-            let last = self.positions.of_id(self.recovered.last);
-            return Err(DatabaseMismatch::NotInLog { applied, last }.into());
-        }
+        self.check_in_log(meta, last_change)?;
+
         let kind = match last_change {
             Some(_) => SnapshotKind::Checkpoint,
             None if self.is_database => SnapshotKind::Copy,
             None => SnapshotKind::State,
         };
-        let time = self.parts.runtime.now().saturating_duration_since(began);
-        let cost = restore_cost(meta, &sessions, time);
-        Ok(Restored { kind, cost, ..restored(self.applied, meta.log_id, sessions, self.positions) })
+        let elapsed = self.parts.runtime.now().saturating_duration_since(began);
+        let cost = restore_cost(meta, &sessions, elapsed);
+        Ok(Restored {
+            snapshot: Some(meta.clone()),
+            sessions,
+            replayed: replay_job(meta.log_id, self.applied, self.positions),
+            kind,
+            cost,
+            orphan: None,
+            existing_data: self.existing_data,
+        })
+    }
+
+    /// Returns an error if the database is older than a checkpoint requires.
+    fn check_reached(&self, needed: LogId) -> Result<(), DatabaseMismatch> {
+        // The database was deleted or is an old copy. The commands up to the checkpoint may be
+        // compacted, so continuing would leave a silent gap in the state.
+        if self.applied.index < needed.index {
+            return Err(DatabaseMismatch::TooOld { applied: self.applied, needed });
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the database has a command that the log lacks. The log has then lost
+    /// entries that this server has acknowledged, and its vote could elect a leader without them.
+    fn check_in_log(
+        &self,
+        meta: &SnapshotMeta,
+        last_change: Option<LogId>,
+    ) -> Result<(), DatabaseMismatch> {
+        // A database that is exactly at the snapshot, or at the last change of the checkpoint, is
+        // valid even if that log entry was compacted.
+        let is_at_file = self.applied == last_change.unwrap_or(meta.log_id);
+        if is_at_file || self.recovered.contains(self.positions.entry_id(self.applied)) {
+            return Ok(());
+        }
+
+        let is_checkpoint = last_change.is_some();
+        if self.is_database || is_checkpoint {
+            let last = self.positions.of_id(self.recovered.last);
+            return Err(DatabaseMismatch::NotInLog { applied: self.applied, last });
+        }
+        Ok(())
     }
 
     /// Returns whether this server has received `meta` from a leader or a backup, but its database
@@ -271,33 +367,48 @@ impl StartAttempt<'_> {
         let base = self.positions.of_id(self.recovered.base.log_id);
         // The snapshot at index 1 is not received: each founder of a cluster writes its own.
         let is_received = meta.log_id == base && base.index > 1;
-        Ok(is_received && call_machine(self.parts.state_machine.claim(self.id)).await? != self.id)
+        if !is_received {
+            return Ok(false);
+        }
+
+        let owner = call_machine(self.parts.state_machine.claim(self.id)).await?;
+        Ok(owner != self.id)
     }
 
+    /// Replaces the state by the content of a snapshot.
     async fn load(&mut self, meta: &SnapshotMeta, state: ByteReader) -> Result<(), StartError> {
-        if let Err(error) = call_machine(self.parts.state_machine.restore(meta, state)).await {
+        let loaded = call_machine(self.parts.state_machine.restore(meta, state)).await;
+        if let Err(error) = loaded {
             // A database replaces its state atomically, so its position is still right. Any other
             // state may be half replaced, and the next file must be loaded in any case.
-            self.applied = match self.is_database {
-                true => call_machine(self.parts.state_machine.applied()).await?,
-                false => LogId::default(),
+            self.applied = if self.is_database {
+                call_machine(self.parts.state_machine.applied()).await?
+            } else {
+                LogId::default()
             };
             return Err(error);
         }
-        (self.applied, self.is_database) = (meta.log_id, is_database(self.parts).await?);
+
+        self.is_database = is_database(self.parts).await?;
+        self.applied = meta.log_id;
         Ok(())
     }
 
     /// Records this server as the owner of the database, or returns an error if another server owns
     /// it. Two servers that share a database would apply each command twice.
     async fn bind_owner(&mut self) -> Result<(), StartError> {
-        let (owner, id) = (call_machine(self.parts.state_machine.claim(self.id)).await?, self.id);
-        if owner == id { Ok(()) } else { Err(DatabaseMismatch::OtherOwner { owner, id }.into()) }
+        let owner = call_machine(self.parts.state_machine.claim(self.id)).await?;
+        if owner != self.id {
+            return Err(DatabaseMismatch::OtherOwner { owner, id: self.id }.into());
+        }
+        Ok(())
     }
 }
 
+/// Lets the state machine fsync, and returns whether it has a durable state of its own.
 async fn is_database(parts: &mut Parts) -> Result<bool, StartError> {
-    Ok(call_machine(parts.state_machine.sync()).await? != LogId::default())
+    let synced = call_machine(parts.state_machine.sync()).await?;
+    Ok(synced != LogId::default())
 }
 
 /// Awaits a call of the state machine, and turns its error or panic into a [`StartError`].
@@ -305,17 +416,17 @@ async fn call_machine<T>(call: impl Future<Output = Result<T, BoxError>>) -> Res
     call_application(call).await.map_err(StartError::state_machine)
 }
 
-fn restored(
-    applied: LogId,
-    snapshot: LogId,
-    sessions: SessionTable,
-    positions: Positions,
-) -> Restored {
-    let (first, last) = (snapshot.index + 1, applied.max(snapshot));
-    let missing = positions.entry(snapshot.index).next()..positions.entry(last.index).next();
-    let (entries, memberships) = Default::default();
-    let replayed = ApplyJob { missing, entries, memberships, positions, first, last };
-    Restored { sessions, replayed, kind: SnapshotKind::State, cost: Cost::default(), orphan: None }
+/// Returns the job that reads the entries after `snapshot` and up to `applied` from the log.
+fn replay_job(snapshot: LogId, applied: LogId, positions: Positions) -> ApplyJob {
+    let last = applied.max(snapshot);
+    ApplyJob {
+        missing: positions.entry(snapshot.index).next()..positions.entry(last.index).next(),
+        entries: Vec::new(),
+        memberships: Vec::new(),
+        positions,
+        first: snapshot.index + 1,
+        last,
+    }
 }
 
 /// Why a snapshot file could not be read.
@@ -324,16 +435,49 @@ enum ReadFailure {
     MayBeTemporary,
 }
 
+impl ReadFailure {
+    /// Returns the error to report after this failure has led to `error`.
+    fn root_cause(&self, error: StartError) -> StartError {
+        match self {
+            // The state machine is not at fault if it cannot decode a corrupt file.
+            Self::Corrupt(corruption) => corruption.clone().into(),
+            Self::MayBeTemporary => error,
+        }
+    }
+}
+
 /// Receives the first failure of a file. The state machine reads the file, and its own error does
 /// not show whether the file or the state machine is at fault.
 type FailureSlot = Arc<OnceLock<ReadFailure>>;
+
+/// Opens a snapshot. The first failure to open or read it is recorded in `failure`.
+async fn open_watched(
+    store: &dyn SnapshotStore,
+    meta: &SnapshotMeta,
+    failure: &FailureSlot,
+) -> Result<ByteReader, StorageError> {
+    match store.open(meta, 0).await {
+        Ok(reader) => {
+            let failure = Arc::clone(failure);
+            Ok(Box::pin(WatchedReader { reader, failure, position: meta.log_id }))
+        }
+        Err(error) => {
+            let cause = match error {
+                StorageError::Corrupt { .. } => ReadFailure::Corrupt(error.clone()),
+                _ => ReadFailure::MayBeTemporary,
+            };
+            let _ = failure.set(cause);
+            Err(error)
+        }
+    }
+}
 
 /// Records a failure to read a snapshot.
 struct WatchedReader {
     reader: ByteReader,
     failure: FailureSlot,
     /// The position of the snapshot.
-    at: LogId,
+    position: LogId,
 }
 
 impl AsyncRead for WatchedReader {
@@ -344,19 +488,26 @@ impl AsyncRead for WatchedReader {
     ) -> Poll<io::Result<usize>> {
         let read = self.reader.as_mut().poll_read(cx, into);
         if let Poll::Ready(Err(error)) = &read {
-            let _ = self.failure.set(classify(error, self.at));
+            let _ = self.failure.set(classify(error, self.position));
         }
         read
     }
 }
 
-/// Classifies an error that occurred while the snapshot at `at` was read.
-fn classify(error: &io::Error, at: LogId) -> ReadFailure {
+/// Classifies an error that occurred while the snapshot at `position` was read.
+fn classify(error: &io::Error, position: LogId) -> ReadFailure {
     if error.kind() != io::ErrorKind::InvalidData {
         return ReadFailure::MayBeTemporary;
     }
-    let of_store = error.get_ref().and_then(|inner| inner.downcast_ref::<StorageError>()).cloned();
-    let (location, reason) = (format!("the snapshot of {at}"), Chain(error).to_string());
-    let corrupt = of_store.unwrap_or(StorageError::Corrupt { location, offset: 0, reason });
-    ReadFailure::Corrupt(corrupt)
+
+    if let Some(inner) = error.get_ref()
+        && let Some(storage_error) = inner.downcast_ref::<StorageError>()
+    {
+        return ReadFailure::Corrupt(storage_error.clone());
+    }
+    ReadFailure::Corrupt(StorageError::Corrupt {
+        location: format!("the snapshot of {position}"),
+        offset: 0,
+        reason: Chain(error).to_string(),
+    })
 }

@@ -1,0 +1,188 @@
+//! What the state machine's task remembers between two operations, with one type for each job.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::common::id::LogId;
+use crate::common::position::EntryIndex;
+use crate::core::Core;
+use crate::driver::messages::Cost;
+use crate::driver::snapshots::save::Checkpoint;
+use crate::membership::Membership;
+use crate::state::time::LogTime;
+use crate::storage::SnapshotMeta;
+
+/// How far the task has applied the log.
+pub(super) struct Progress {
+    /// The last entry that this task has applied.
+    applied: EntryIndex,
+    /// The last entry of the log when the node started.
+    last_at_start: EntryIndex,
+    /// The positions whose commands this task applies. A state on disk can contain the beginning of
+    /// an entry, which must not be repeated.
+    range: Range<u64>,
+    work: Work,
+}
+
+/// What the current job has applied.
+#[derive(Default)]
+pub(super) struct Work {
+    /// The number of commands and other entries.
+    pub(super) count: u64,
+    /// What they have cost, and would cost again after a restart.
+    pub(super) cost: Cost,
+}
+
+impl Progress {
+    pub(super) fn new(core: &Core) -> Self {
+        let positions = core.positions();
+        Self {
+            applied: positions.entry(core.applied().index),
+            last_at_start: positions.entry(core.last().index),
+            range: 0..u64::MAX,
+            work: Work::default(),
+        }
+    }
+
+    /// Lets the task skip all commands outside of `positions`.
+    pub(super) fn apply_only(&mut self, positions: Range<u64>) {
+        self.range = positions;
+    }
+
+    /// Counts the commands of the entry that ends at `position`.
+    pub(super) fn count(&mut self, position: LogId, commands: u64) {
+        if self.should_apply(position) {
+            self.work.count += commands;
+        }
+    }
+
+    pub(super) fn add_bytes(&mut self, bytes: usize) {
+        self.work.cost.bytes += bytes as u64;
+    }
+
+    pub(super) fn add_time(&mut self, time: Duration) {
+        self.work.cost.time += time;
+    }
+
+    /// Ends a job at the entry `last`, and returns what the job has applied.
+    pub(super) fn finish_job(&mut self, last: EntryIndex) -> Work {
+        self.applied = last;
+        std::mem::take(&mut self.work)
+    }
+
+    pub(super) fn should_apply(&self, position: LogId) -> bool {
+        self.range.contains(&position.index)
+    }
+
+    pub(super) fn next_entry(&self) -> EntryIndex {
+        self.applied.next()
+    }
+
+    /// Returns whether an entry is beyond the log with which the node has started. This server may
+    /// have executed the checks and comparisons of earlier entries before its restart.
+    pub(super) fn is_new(&self, entry: EntryIndex) -> bool {
+        entry > self.last_at_start
+    }
+}
+
+/// The membership changes and the deadline of the state machine. The task remembers them, because
+/// it cannot call the state machine during the check of a backup.
+#[derive(Debug, Default)]
+pub(super) struct Callbacks {
+    /// The changes of which the state machine is not informed yet.
+    changes: Vec<(LogId, Membership)>,
+    /// Whether the event loop knows of such changes.
+    are_deferred: bool,
+    /// The last result of `next_deadline`.
+    pub(super) deadline: Option<LogTime>,
+    /// The deadline for which `expire` was called last.
+    expired_deadline: Option<LogTime>,
+    /// The number of consecutive calls for that deadline.
+    expire_calls: u32,
+}
+
+impl Callbacks {
+    pub(super) fn push_change(&mut self, position: LogId, membership: Membership) {
+        self.changes.push((position, membership));
+    }
+
+    pub(super) fn take_changes(&mut self) -> Vec<(LogId, Membership)> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Marks the pending changes as deferred. Returns the position of the first one, unless they
+    /// were deferred already.
+    pub(super) fn defer_changes(&mut self) -> Option<LogId> {
+        if self.are_deferred {
+            return None;
+        }
+        let (first, _) = self.changes.first()?;
+        self.are_deferred = true;
+        Some(*first)
+    }
+
+    /// Returns whether changes were deferred, and clears that mark.
+    pub(super) fn take_deferred(&mut self) -> bool {
+        std::mem::take(&mut self.are_deferred)
+    }
+
+    /// Records the deadline that has passed, if any. Returns how often in a row it has passed.
+    pub(super) fn count_expiration(&mut self, deadline: Option<LogTime>) -> u32 {
+        let is_repeated = deadline.is_some() && deadline == self.expired_deadline;
+        self.expired_deadline = deadline;
+        self.expire_calls = if is_repeated { self.expire_calls.saturating_add(1) } else { 1 };
+        self.expire_calls
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+}
+
+/// What the task knows about a state in a database.
+#[derive(Debug, Default)]
+pub(super) struct Database {
+    /// The last command that the state machine has received since the start.
+    pub(super) last_command: LogId,
+    pub(super) has_owner: bool,
+    /// Whether the state may be from before kontiki, although the state machine does not say so.
+    pub(super) may_be_unreplicated: bool,
+    /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
+    /// because the sync might never catch up with the commands.
+    pub(super) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
+}
+
+impl Database {
+    pub(super) fn new(may_be_unreplicated: bool) -> Self {
+        Self { may_be_unreplicated, ..Self::default() }
+    }
+}
+
+/// Permits one computation of a digest of the state at a time. Clones share this limit.
+#[derive(Clone)]
+pub(super) struct Digests {
+    are_comparable: bool,
+    is_computing: Arc<AtomicBool>,
+}
+
+impl Digests {
+    pub(super) fn new(are_comparable: bool) -> Self {
+        Self { are_comparable, is_computing: Arc::default() }
+    }
+
+    /// Returns whether equal states have equal snapshots, and therefore equal digests.
+    pub(super) fn are_comparable(&self) -> bool {
+        self.are_comparable
+    }
+
+    /// Begins a computation. Returns `false` if the last one has not finished.
+    pub(super) fn try_begin(&self) -> bool {
+        !self.is_computing.swap(true, Ordering::Relaxed)
+    }
+
+    pub(super) fn finish(&self) {
+        self.is_computing.store(false, Ordering::Relaxed);
+    }
+}

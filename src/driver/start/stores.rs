@@ -1,0 +1,182 @@
+//! Recovers the log and the snapshots, and checks that this node may use them.
+
+use std::sync::Arc;
+
+use tracing::Instrument as _;
+
+use super::settings::Settings;
+use crate::common::id::{ClusterId, GroupId, NodeId};
+use crate::common::version::UnsupportedVersion;
+use crate::config::Config;
+use crate::core::{DataLoss, committed_membership};
+use crate::driver::SharedNode;
+use crate::driver::snapshots::restore::{Restored, usable_snapshots};
+use crate::driver::snapshots::save::prune;
+use crate::format_0;
+use crate::membership::Membership;
+use crate::parts::Parts;
+use crate::results::database::RESET;
+use crate::results::operations::StartError;
+use crate::runtime::{Files, Runtime};
+use crate::storage::{
+    Identity, Recovered, SnapshotMeta, SnapshotStore, StorageError, WriteBatch, log_dropped_write,
+};
+
+/// What the stores contain when the node starts.
+pub(super) struct StoredData {
+    pub(super) recovered: Recovered,
+    pub(super) identity: Identity,
+    /// The snapshots that belong to the history of the log, newest first.
+    pub(super) snapshots: Vec<SnapshotMeta>,
+    /// The newest committed membership.
+    pub(super) membership: Membership,
+    /// The directory of the log, if it has one and this node must watch it.
+    pub(super) log_directory: Option<Arc<dyn Files>>,
+    pub(super) is_in_memory: bool,
+}
+
+/// Recovers the log, and finds the identity, the snapshots and the membership of this node.
+///
+/// The stores in the returned `Parts` can also read data of format version 0.
+pub(super) async fn recover_stores(
+    mut parts: Parts,
+    settings: &Settings,
+) -> Result<(Parts, StoredData), StartError> {
+    let is_in_memory = parts.log.is_in_memory();
+    let mut recovered = parts.log.recover().await?;
+
+    // Check that the data is still in its place. The groups of a host share one log, whose
+    // directory only the node of the catalog watches.
+    let log_directory = match settings.host {
+        Some(_) => None,
+        None => parts.log.directory(),
+    };
+    if let Some(directory) = &log_directory {
+        check_not_replaced(&**directory).await?;
+    }
+    settings.server.check_not_moved().await?;
+
+    (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
+    check_data_loss(&parts.config, settings, &recovered)?;
+
+    // The first start creates the identity of the server, and each later one must match it.
+    let identity = match recovered.identity {
+        Some(identity) => {
+            check_identity(&parts, identity)?;
+            identity
+        }
+        None => create_identity(&mut parts).await?,
+    };
+    settings.server.check_old_data(identity.cluster)?;
+    recovered.identity = Some(identity);
+    warn_of_dropped_write(&parts, &recovered);
+
+    let snapshots = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
+    let membership = supported_membership(&parts.config, &recovered, snapshots.first())?;
+
+    let stored =
+        StoredData { recovered, identity, snapshots, membership, log_directory, is_in_memory };
+    Ok((parts, stored))
+}
+
+/// Removes outdated snapshots. The last process may have stopped before it could do so.
+pub(super) async fn prune_snapshots(
+    store: &dyn SnapshotStore,
+    config: &Config,
+    shared: &SharedNode,
+    restored: &Restored,
+) {
+    let Some(newest) = &restored.snapshot else { return };
+    let files_to_keep = restored.kind.files_to_keep(config.snapshots_to_keep);
+    prune(store, shared, newest.log_id, files_to_keep).instrument(shared.span.clone()).await;
+}
+
+/// Returns an error if a disk was mounted over the directory while the log was read. The snapshots
+/// would then belong to another server.
+async fn check_not_replaced(log_directory: &dyn Files) -> Result<(), StorageError> {
+    if log_directory.is_replaced().await {
+        return Err(StorageError::replaced(log_directory));
+    }
+    Ok(())
+}
+
+/// Returns an error if this server has stopped with `DataLoss`, and was not recovered since.
+fn check_data_loss(
+    config: &Config,
+    settings: &Settings,
+    recovered: &Recovered,
+) -> Result<(), StartError> {
+    let membership = supported_membership(config, recovered, None)?;
+    let Some(loss) = DataLoss::stored_in(recovered.hard_state) else { return Ok(()) };
+    let Some(Identity { cluster, node, group }) = recovered.identity else { return Ok(()) };
+
+    let mut text = loss.describe(recovered.hard_state.term, node.to_raft(), &membership);
+    if settings.host.is_some() && group != GroupId::default() {
+        text += loss.advice_for_host();
+    }
+    Err(StartError::Inconsistent(format!(
+        "server {node} of cluster {cluster} has stopped with data loss in group {group}: {text}"
+    )))
+}
+
+/// Returns an error if the log belongs to another group or server than the configured one.
+fn check_identity(parts: &Parts, stored: Identity) -> Result<(), StartError> {
+    if stored.group != parts.group {
+        return Err(StartError::WrongGroup { found: stored.group, wanted: parts.group });
+    }
+    if let Some(id) = parts.config.id
+        && id != stored.node
+    {
+        let reason = format!("the store belongs to server {}, not {id}", stored.node);
+        return Err(StartError::Inconsistent(reason));
+    }
+    Ok(())
+}
+
+/// Creates the identity of a new server, and writes it to the log.
+async fn create_identity(parts: &mut Parts) -> Result<Identity, StartError> {
+    // Snapshots of another cluster must not become the state of this one. They may also be all that
+    // is left of the data, so they are not deleted.
+    let snapshots = parts.snapshots.list().await?;
+    if !snapshots.is_empty() {
+        let reason = format!("there are snapshots, but the log is missing; {RESET}");
+        return Err(StartError::Inconsistent(reason));
+    }
+
+    let node = match parts.config.id {
+        Some(id) => id,
+        None => random_node_id(&*parts.runtime),
+    };
+    let identity = Identity { cluster: ClusterId::NIL, node, group: parts.group };
+
+    let batch = WriteBatch { identity: Some(identity), sync: true, ..WriteBatch::default() };
+    parts.log.write(batch).await?;
+    Ok(identity)
+}
+
+fn random_node_id(runtime: &dyn Runtime) -> NodeId {
+    let high = runtime.random() | (1 << 63);
+    let low = runtime.random();
+    NodeId::from_random(high, low)
+}
+
+/// Warns if the recovery has dropped an incomplete write.
+fn warn_of_dropped_write(parts: &Parts, recovered: &Recovered) {
+    // A log in files warns as soon as it is opened, because a start need not follow.
+    let has_warned = parts.log.maintenance().is_some();
+    if !has_warned {
+        log_dropped_write(recovered.dropped_bytes);
+    }
+}
+
+/// Returns the newest committed membership, if this release supports its version.
+fn supported_membership(
+    config: &Config,
+    recovered: &Recovered,
+    newest_snapshot: Option<&SnapshotMeta>,
+) -> Result<Membership, StartError> {
+    let membership =
+        committed_membership(recovered, newest_snapshot).map_err(StartError::Inconsistent)?;
+    UnsupportedVersion::check(config.version(), membership.version())?;
+    Ok(membership)
+}

@@ -1,0 +1,218 @@
+//! Assembles and spawns the two tasks of a node: the event loop, and the state machine's task.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::node::StartingNode;
+use super::settings::Settings;
+use crate::common::id::LogId;
+use crate::core::witness::WitnessVote;
+use crate::core::{ApplyJob, Core};
+use crate::driver::context::Shutdown;
+use crate::driver::env::Env;
+use crate::driver::machine::applier::Applier;
+use crate::driver::machine::queue::ApplyQueue;
+use crate::driver::messages::{Call, Cost, SnapshotKind};
+use crate::driver::peers::network::Network;
+use crate::driver::peers::pending_requests::PendingRequests;
+use crate::driver::report::metrics::Metrics;
+use crate::driver::report::reporter::{Reporter, Source};
+use crate::driver::snapshots::restore::Restored;
+use crate::driver::witness::numbers::RecordNumbers;
+use crate::driver::{
+    Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HealthExchange,
+    Leadership, LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator,
+    SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
+};
+use crate::parts::Parts;
+use crate::results::operations::StartError;
+use crate::runtime::Files;
+use crate::storage::StorageError;
+use crate::transport::Transport;
+
+/// Spawns the event loop and the state machine's task. Returns the state that they share with the
+/// handles of the node.
+pub(super) async fn spawn_tasks(
+    parts: Parts,
+    settings: Settings,
+    node: StartingNode,
+) -> Result<Arc<SharedNode>, StartError> {
+    let StartingNode { mut core, shared, seed, restored, log_directory } = node;
+    let first_state = FirstState::of(&restored);
+
+    // Collect what both tasks need.
+    let maintenance = parts.log.maintenance().map(|maintenance| maintenance.0);
+    let apply_queue = ApplyQueue::new();
+    let log = LogWriter::new(parts.log, Arc::clone(&parts.runtime));
+    let log_reader = log.reader();
+    let now = parts.runtime.now();
+    let incarnation = parts.runtime.random();
+    let env = Env {
+        config: parts.config,
+        ticks: settings.ticks,
+        group: parts.group,
+        id: shared.id(),
+        seed,
+        incarnation,
+        runtime: parts.runtime,
+        snapshots: parts.snapshots,
+        maintenance,
+        host: settings.host,
+        server: settings.server,
+        existing_data: restored.existing_data,
+    };
+    let witness = load_witness(&env, log_directory.clone()).await?;
+
+    // Prepare the state machine's task. The replay reads the log, so it must end before a snapshot
+    // from the leader can replace the log.
+    let mut applier = Applier::new(
+        parts.state_machine,
+        log_reader,
+        apply_queue.mailbox(),
+        restored.sessions,
+        &core,
+        &env,
+        &shared,
+    );
+    replay_sessions(&mut applier, &mut core, restored.replayed).await?;
+
+    // Prepare the event loop. From here on, other servers can reach this node.
+    let context = connect(parts.transport, core, env, &shared, now);
+    let mut driver = new_driver(context, log, log_directory, apply_queue, witness, first_state);
+    // A state on disk may be in the middle of the upload of a backup, if the membership has changed
+    // during that upload.
+    driver.machine.replacement.set_applied(applier.current_upload(), now);
+
+    driver.spawn(applier);
+    Ok(shared)
+}
+
+/// What the event loop needs to know of the [`Restored`] state.
+struct FirstState {
+    position: u64,
+    kind: SnapshotKind,
+    cost: Cost,
+    orphan: Option<LogId>,
+}
+
+impl FirstState {
+    fn of(restored: &Restored) -> Self {
+        Self {
+            position: restored.replayed.last.index,
+            kind: restored.kind,
+            cost: restored.cost,
+            orphan: restored.orphan,
+        }
+    }
+}
+
+/// Creates the component for the witness, with the stored numbers of its records.
+async fn load_witness(
+    env: &Env,
+    log_directory: Option<Arc<dyn Files>>,
+) -> Result<Witnessing, StorageError> {
+    // The numbers are beside the log, or in the data directory if the log has no directory.
+    let directory = if env.config.witness.is_none() {
+        None
+    } else if log_directory.is_some() {
+        log_directory
+    } else if let Some(data_dir) = &env.server.data_dir {
+        Some(data_dir.files("")?)
+    } else {
+        tracing::warn!(
+            "this server has a witness but no data directory, so it cannot recognize an old copy \
+             of the witness's object after a restart; set Builder::data_dir"
+        );
+        None
+    };
+
+    let numbers = RecordNumbers::load(directory).await?;
+    Ok(Witnessing::new(numbers))
+}
+
+/// Adds the commands that were applied after the snapshot to the sessions, and tells the core their
+/// number.
+async fn replay_sessions(
+    applier: &mut Applier,
+    core: &mut Core,
+    replayed: ApplyJob,
+) -> Result<(), StartError> {
+    let snapshot_position = replayed.first - 1;
+    let commands = applier.restore_sessions(replayed).await?;
+    core.count_commands(snapshot_position, core.applied().index, commands);
+    Ok(())
+}
+
+/// Attaches the node to its transport, and returns the context that all components receive.
+fn connect(
+    transport: Arc<dyn Transport>,
+    core: Core,
+    env: Env,
+    shared: &Arc<SharedNode>,
+    now: Instant,
+) -> NodeContext {
+    transport.attach(Arc::clone(shared) as _);
+    if core.is_leader() {
+        // Without a wake-up, the first turn of the event loop would wait for a tick.
+        let _ = shared.calls.push(Call::Wake);
+    }
+
+    NodeContext {
+        now,
+        shared: Arc::clone(shared),
+        network: Network::new(transport, &env, Arc::clone(shared)),
+        requests: PendingRequests::new(&env.config),
+        reporter: Reporter::default(),
+        metrics: Metrics::new(&env),
+        shutdown: Shutdown::default(),
+        witness_vote: WitnessVote::default(),
+        core,
+        env,
+    }
+}
+
+/// Creates the event loop with all its components.
+fn new_driver(
+    mut node: NodeContext,
+    mut log: LogWriter,
+    log_directory: Option<Arc<dyn Files>>,
+    apply_queue: ApplyQueue,
+    witness: Witnessing,
+    first_state: FirstState,
+) -> Box<Driver> {
+    log.start_maintenance(&node);
+    let snapshots = Snapshots::new(&node, first_state.position, first_state.kind, first_state.cost);
+
+    let directory = Directory::new(&node, log_directory);
+    node.report_lost_disks(Source::Directory, directory.lost_disks(&node));
+
+    let NodeContext { core, env, now, shared, .. } = &node;
+    Box::new(Driver {
+        commands: Commands::new(&node),
+        directory,
+        forming: Forming::new(shared.local().cluster, first_state.orphan, core, env, *now),
+        health: HealthExchange::default(),
+        leadership: Leadership::default(),
+        log,
+        log_time: LogClock::default(),
+        machine: Machine::new(apply_queue),
+        members: Members::new(&node),
+        reads: Reads::new(),
+        sleep: Sleep::new(env.incarnation),
+        space: Space::new(&node, snapshots.disk_use(&node)),
+        snapshots,
+        witness,
+        event_loop: EventLoop {
+            clock: Clock::new(&*env.runtime, *now, env.config.tick),
+            deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(&shared.limits)),
+            group_commit: GroupCommit::default(),
+            timings: Timings::default(),
+            calls: Vec::new(),
+            jobs: Vec::new(),
+            inbound: Vec::new(),
+            unprocessed: VecDeque::new(),
+        },
+        node,
+    })
+}
