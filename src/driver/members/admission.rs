@@ -14,11 +14,18 @@ use crate::transport::{Rejection, Request, RequestBody, RequestId, Route};
 pub(crate) struct JoinAdmission {
     /// The earliest time at which the next rejected server is reported. An unknown host can send
     /// any number of requests.
-    next_join: Instant,
+    next_join_report: Instant,
     /// The earliest time at which the next request of a server that is not a member is reported.
-    next_request: Instant,
-    /// The joining servers that this leader is contacting, each with the number of its request.
-    contacts: Vec<(u64, Joiner)>,
+    next_request_report: Instant,
+    /// The joining servers that this leader is contacting. The oldest contact is first.
+    contacts: Vec<Contact>,
+}
+
+/// A request of this leader that a joining server must respond to before it is added.
+#[derive(Debug)]
+struct Contact {
+    request_number: u64,
+    joiner: Joiner,
 }
 
 /// A server that wants to join, and that the join policy has approved.
@@ -32,7 +39,7 @@ pub(crate) struct Joiner {
 
 impl JoinAdmission {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { next_join: now, next_request: now, contacts: Vec::new() }
+        Self { next_join_report: now, next_request_report: now, contacts: Vec::new() }
     }
 
     /// Checks the secret of a request to join. The first member that receives the request does
@@ -51,15 +58,19 @@ impl JoinAdmission {
             // A request that any host may send must have a proof, or it would bypass the secret.
             _ => return Err(None),
         };
+
         if !member.is_valid() {
             // `Raft::join` never sends such a member. A response could go to an address of any
             // length.
             node.shared.count(|counters| counters.rejected_joins += 1);
             return Err(None);
         }
+
         let policy = &node.env.config.join_policy;
-        let checked = policy.check_secret(node.env.group, request.id, member, proof.as_ref());
-        checked.map_err(|rejection| Some(self.reject(node, member, rejection)))
+        match policy.check_secret(node.env.group, request.id, member, proof.as_ref()) {
+            Ok(()) => Ok(()),
+            Err(rejection) => Err(Some(self.reject(node, member, rejection))),
+        }
     }
 
     /// Checks whether the application permits `member` to join. The leader calls this for a request
@@ -69,8 +80,10 @@ impl JoinAdmission {
         node: &NodeContext,
         member: &Member,
     ) -> Result<(), Rejection> {
-        let approved = node.env.config.join_policy.check_approval(member);
-        approved.map_err(|rejection| self.reject(node, member, rejection))
+        match node.env.config.join_policy.check_approval(member) {
+            Ok(()) => Ok(()),
+            Err(rejection) => Err(self.reject(node, member, rejection)),
+        }
     }
 
     /// Records the request `number` to a joining server, which must respond before it is added.
@@ -78,7 +91,7 @@ impl JoinAdmission {
         if limits.max_joiner_contacts.is_full(self.contacts.len()) {
             self.contacts.remove(0);
         }
-        self.contacts.push((number, joiner));
+        self.contacts.push(Contact { request_number: number, joiner });
     }
 
     /// Returns whether this leader awaits responses of joining servers.
@@ -88,23 +101,24 @@ impl JoinAdmission {
 
     /// Returns whether the request `number` awaits a response of this joining server.
     pub(crate) fn has_contacted(&self, from: NodeId, number: u64) -> bool {
-        self.contacts.iter().any(|(sent, joiner)| *sent == number && joiner.member.id == from)
+        self.contacts.iter().any(|contact| contact.awaits(from, number))
     }
 
     /// Removes and returns the joining server that has responded to the request `number`. Any
     /// response proves that this leader can reach the server.
     pub(crate) fn take_contacted(&mut self, from: NodeId, number: u64) -> Option<Joiner> {
-        let is_from = |(sent, joiner): &(u64, Joiner)| *sent == number && joiner.member.id == from;
-        let at = self.contacts.iter().position(is_from)?;
-        Some(self.contacts.remove(at).1)
+        let position = self.contacts.iter().position(|contact| contact.awaits(from, number))?;
+        Some(self.contacts.remove(position).joiner)
     }
 
     /// Reports joining servers that did not respond before the deadline, unless they have become
     /// members.
     pub(crate) fn expire(&mut self, node: &NodeContext) {
-        let is_expired = |(_, joiner): &mut (u64, Joiner)| joiner.deadline <= node.now;
-        let expired: Vec<_> = self.contacts.extract_if(.., is_expired).collect();
-        for (_, Joiner { member, .. }) in expired {
+        let expired: Vec<Contact> =
+            self.contacts.extract_if(.., |contact| contact.joiner.deadline <= node.now).collect();
+
+        for contact in expired {
+            let member = contact.joiner.member;
             if node.core.membership().member(member.id).is_none() {
                 self.report(node, &member, JoinRejection::Unreachable);
             }
@@ -114,14 +128,16 @@ impl JoinAdmission {
     /// Reports a request that only members may send.
     pub(crate) fn report_unknown(&mut self, node: &NodeContext, from: NodeId) {
         node.shared.count(|counters| counters.rejected_requests += 1);
-        if node.now >= self.next_request {
-            self.next_request = node.now + WARNING_INTERVAL;
+        if node.now >= self.next_request_report {
+            self.next_request_report = node.now + WARNING_INTERVAL;
             node.shared.record(EventKind::RequestRejected { from });
         }
     }
 
+    /// Counts and reports a rejection by the join policy, and returns it as the response.
     fn reject(&mut self, node: &NodeContext, member: &Member, rejection: Rejection) -> Rejection {
         node.shared.count(|counters| counters.rejected_joins += 1);
+
         let reason = match rejection {
             Rejection::WrongSecret => JoinRejection::WrongSecret,
             _ => JoinRejection::NotApproved,
@@ -131,11 +147,21 @@ impl JoinAdmission {
     }
 
     fn report(&mut self, node: &NodeContext, member: &Member, reason: JoinRejection) {
-        if node.now >= self.next_join {
-            self.next_join = node.now + WARNING_INTERVAL;
-            let (id, address) = (member.id, member.address.clone());
-            node.shared.record(EventKind::JoinRejected { id, address, reason });
+        if node.now >= self.next_join_report {
+            self.next_join_report = node.now + WARNING_INTERVAL;
+            node.shared.record(EventKind::JoinRejected {
+                id: member.id,
+                address: member.address.clone(),
+                reason,
+            });
         }
+    }
+}
+
+impl Contact {
+    /// Returns whether this contact awaits the response of `from` to the request `number`.
+    fn awaits(&self, from: NodeId, number: u64) -> bool {
+        self.request_number == number && self.joiner.member.id == from
     }
 }
 

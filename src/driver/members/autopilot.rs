@@ -22,33 +22,34 @@ pub(crate) struct Autopilot {
 }
 
 impl Autopilot {
-    /// Records the current state of the members.
+    /// Records the current state of the members, if this server leads.
     pub(crate) fn observe(&mut self, NodeContext { core, env, .. }: &NodeContext) {
-        // A server can lose its leadership and win it again between two calls.
-        let term = core.is_leader().then(|| core.term());
-        if std::mem::replace(&mut self.led_term, term).is_some_and(|old| Some(old) != term) {
+        // Observations count only for one term. A server can lose its leadership and win it again
+        // between two calls.
+        let led_term = core.is_leader().then(|| core.term());
+        if self.led_term.is_some() && self.led_term != led_term {
             self.observations.clear();
         }
-        if term.is_none() {
+        self.led_term = led_term;
+        if led_term.is_none() {
             return;
         }
+
         let tick = env.config.tick;
+        let now = duration_of_ticks(tick, core.now() - Tick::START);
         let max_silence = 2 * env.config.heartbeat_interval + tick;
-        let observe = |id| observe(core, id, tick);
-        self.observations.update(
-            duration_of_ticks(tick, core.now() - Tick::START),
-            max_silence,
-            core.membership(),
-            observe,
-        );
+        self.observations.update(now, max_silence, core.membership(), |id| observe(core, id, tick));
     }
 
     /// Returns the next change, if the leader should make one. Call this once per tick.
     pub(crate) fn next_change(&mut self, node: &NodeContext) -> Option<Change> {
         self.observe(node);
-        let promotion = self.next_promotion(node);
-        if promotion.is_some() || !node.core.can_serve() {
-            return promotion;
+
+        if let Some(promotion) = self.next_promotion(node) {
+            return Some(promotion);
+        }
+        if !node.core.can_serve() {
+            return None;
         }
         self.observations.next_removal(node.core.membership())
     }
@@ -58,39 +59,66 @@ impl Autopilot {
     /// If some members are to leave at the same time, all learners are promoted in one change.
     /// Otherwise, the settings of autopilot may let a learner wait.
     fn next_promotion(&mut self, node: &NodeContext) -> Option<Change> {
-        let (now, core, max_duration) = (node.now, &node.core, node.env.config.election_timeout);
+        let core = &node.core;
         let membership = core.membership();
+
+        // Only a serving leader tracks the learners that are to become voters ("staging").
         let can_serve = core.can_serve();
         self.rounds.retain(|id| can_serve && membership.is_staging(id));
         if !can_serve {
             self.next_warning = None;
             return None;
         }
-        let has_target = !membership.leaving.is_empty();
-        let staging = membership.staging.iter().copied();
-        let staging = staging.filter(|id| has_target || !membership.is_standby(*id));
-        let (ready, waiting): (Vec<NodeId>, Vec<NodeId>) =
-            staging.partition(|&id| self.rounds.keeps_up(id, now, core, max_duration));
-        self.warn_if_late(&waiting, now);
-        if !has_target {
-            let may_promote = |id: &NodeId| self.observations.may_promote(membership, *id);
-            // The guard may refuse a broken learner, which would then hold up all other changes.
-            let may_promote =
-                |id: &NodeId| may_promote(id) && core.health().of(id.to_raft()).works();
-            return ready.into_iter().find(may_promote).map(Change::Promote);
+
+        // Find out which of these learners keep up with the log.
+        let has_leaving_members = !membership.leaving.is_empty();
+        let mut caught_up = Vec::new();
+        let mut lagging = Vec::new();
+        for &id in &membership.staging {
+            if !has_leaving_members && membership.is_standby(id) {
+                continue;
+            }
+            if self.rounds.keeps_up(id, node.now, core, node.env.config.election_timeout) {
+                caught_up.push(id);
+            } else {
+                lagging.push(id);
+            }
         }
-        if !waiting.is_empty() {
+        self.warn_if_late(&lagging, node.now);
+
+        // Normally, learners are promoted one at a time. An unhealthy one is skipped, because the
+        // core may reject its promotion, which would then hold up all other changes.
+        if !has_leaving_members {
+            let learner = caught_up.into_iter().find(|&id| {
+                self.observations.may_promote(membership, id)
+                    && core.health().of(id.to_raft()).works()
+            })?;
+            return Some(Change::Promote(learner));
+        }
+
+        // Members leave only when all learners have caught up.
+        if !lagging.is_empty() {
             return None;
         }
+        let any_voter_stays =
+            membership.voters().any(|voter| !membership.leaving.contains_key(&voter.id));
+        if any_voter_stays {
+            return Some(Change::ReachTarget);
+        }
+
         // If no voter stays, a new one is promoted first, so that this leader has a successor.
-        let stays = membership.voters().any(|voter| !membership.leaving.contains_key(&voter.id));
-        if stays { Some(Change::ReachTarget) } else { ready.first().copied().map(Change::Promote) }
+        caught_up.first().copied().map(Change::Promote)
     }
 
+    /// Logs a warning after each [`WARNING_INTERVAL`] for which learners have not kept up.
     fn warn_if_late(&mut self, waiting: &[NodeId], now: Instant) {
         if waiting.is_empty() {
             self.next_warning = None;
-        } else if now >= *self.next_warning.get_or_insert(now + WARNING_INTERVAL) {
+            return;
+        }
+
+        let warn_at = *self.next_warning.get_or_insert(now + WARNING_INTERVAL);
+        if now >= warn_at {
             self.next_warning = Some(now + WARNING_INTERVAL);
             tracing::warn!(?waiting, "these servers do not catch up, so they are not promoted yet");
         }
@@ -123,14 +151,16 @@ pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
 fn observe(core: &Core, id: NodeId, tick: Duration) -> Option<Observation> {
     let raft_id = id.to_raft();
     let MemberProgress { matched, receives_snapshot, .. } = core.progress(raft_id)?;
+    let trailing = if receives_snapshot {
+        u64::MAX
+    } else {
+        core.commands_between(matched, core.last().index)
+    };
+
     Some(Observation {
         silent_for: duration_of_ticks(tick, core.health().unheard_ticks(raft_id)),
         unresponsive_for: duration_of_ticks(tick, core.health().unresponsive_ticks(raft_id)),
-        trailing: if receives_snapshot {
-            u64::MAX
-        } else {
-            core.commands_between(matched, core.last().index)
-        },
+        trailing,
         is_usable: core.health().of(raft_id).acknowledges() && !receives_snapshot,
     })
 }

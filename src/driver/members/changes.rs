@@ -21,16 +21,15 @@ pub(crate) struct MembershipChanges {
 struct PendingChange {
     responder: Responder<ChangeResult>,
     deadline: Instant,
-    step: ChangeStage,
+    stage: ChangeStage,
 }
 
 /// What the caller of a change waits for.
 #[derive(Debug)]
 enum ChangeStage {
-    Commit {
-        needs_confirmation: bool,
-    },
-    /// A majority of the voters must confirm the membership. The caller then receives this result.
+    /// The change must be committed.
+    Commit { needs_confirmation: bool },
+    /// A quorum of the voters must confirm the membership. The caller then receives this result.
     Confirmation(Box<ChangeResult>),
 }
 
@@ -42,25 +41,24 @@ impl MembershipChanges {
         deadline: Instant,
         needs_confirmation: bool,
     ) {
-        let step = ChangeStage::Commit { needs_confirmation };
-        self.pending = Some(PendingChange { responder, deadline, step });
+        let stage = ChangeStage::Commit { needs_confirmation };
+        self.pending = Some(PendingChange { responder, deadline, stage });
     }
 
     /// Records the repeated removal of a server. The handle sends it again when the voters have
     /// confirmed the membership.
     pub(crate) fn postpone(&mut self, responder: Responder<ChangeResult>, deadline: Instant) {
-        let step = ChangeStage::Confirmation(Box::new(Err(MembershipError::InProgress)));
-        self.pending = Some(PendingChange { responder, deadline, step });
+        let stage = ChangeStage::Confirmation(Box::new(Err(MembershipError::InProgress)));
+        self.pending = Some(PendingChange { responder, deadline, stage });
     }
 
     /// Logs why a change that the leader itself has decided on was rejected, once for each reason.
-    pub(crate) fn warn_if_rejected(&mut self, intent: &Intent, error: Option<MembershipError>) {
-        let Some(error) = error else { return };
+    pub(crate) fn warn_if_rejected(&mut self, intent: &Intent, error: MembershipError) {
         let is_temporary = matches!(error, MembershipError::InProgress);
         if !is_temporary && self.rejection.as_ref() != Some(&error) {
             let change: &dyn Debug = match intent {
                 Intent::Plain(change) | Intent::RemoveFailed(change) => change,
-                other => other,
+                _ => intent,
             };
             tracing::warn!(?change, %error, "the membership cannot be changed yet");
             self.rejection = Some(error);
@@ -71,45 +69,54 @@ impl MembershipChanges {
     /// confirm it first.
     pub(crate) fn complete(&mut self, outcome: ChangeOutcome) -> Option<Completion> {
         let change = self.pending.as_mut()?;
-        let ChangeStage::Commit { needs_confirmation } = change.step else { return None };
+        let ChangeStage::Commit { needs_confirmation } = change.stage else { return None };
         let result = match outcome {
             ChangeOutcome::Done(membership) => Ok(*membership),
             ChangeOutcome::Superseded => Err(NoLeader::default().into()),
             ChangeOutcome::Unknown => Err(MembershipError::Unknown),
         };
+
         let has_caller = !matches!(change.responder, Responder::None);
         if needs_confirmation && has_caller && result.is_ok() {
-            change.step = ChangeStage::Confirmation(Box::new(result));
+            change.stage = ChangeStage::Confirmation(Box::new(result));
             return None;
         }
-        self.pending.take().map(|change| Completion::change(change.responder, result))
+
+        let change = self.pending.take()?;
+        Some(Completion::change(change.responder, result))
     }
 
     /// Returns the result that waits for the voters, if they have confirmed the membership or the
-    /// time has ended.
+    /// deadline has passed.
     pub(crate) fn take_confirmed(&mut self, node: &NodeContext) -> Option<Completion> {
         let change = self.pending.as_mut()?;
-        let ChangeStage::Confirmation(result) = &change.step else { return None };
+        let ChangeStage::Confirmation(result) = &change.stage else { return None };
+
         if !node.core.is_leader() {
-            // Only the responses to its last messages can still arrive.
+            // A former leader can only receive the responses to its last messages.
             change.deadline = change.deadline.min(node.now + node.env.config.election_timeout);
         }
-        // The error must arrive at another server before its own deadline.
+
+        // A caller on another server must receive the error before its own deadline.
         let is_remote = !change.responder.is_local();
         let margin = if is_remote { node.env.config.election_timeout / 2 } else { Duration::ZERO };
-        let result = match node.core.is_membership_confirmed() {
-            true => (**result).clone(),
-            false if change.deadline <= node.now + margin => Err(MembershipError::Unconfirmed),
-            false => return None,
+        let result = if node.core.is_membership_confirmed() {
+            (**result).clone()
+        } else if change.deadline <= node.now + margin {
+            Err(MembershipError::Unconfirmed)
+        } else {
+            return None;
         };
-        self.pending.take().map(|change| Completion::change(change.responder, result))
+
+        let change = self.pending.take()?;
+        Some(Completion::change(change.responder, result))
     }
 
     /// Fails a change at its deadline. The core still tracks it, and rejects others until it is
     /// committed or lost.
     pub(crate) fn expire(&mut self, now: Instant) -> Option<Completion> {
         let change = self.pending.take_if(|change| change.deadline <= now)?;
-        Some(Completion::change(change.responder, Err(change.step.error())))
+        Some(Completion::change(change.responder, Err(change.stage.error())))
     }
 
     /// Fails the change of a caller in this process, because the node stops.
@@ -118,7 +125,7 @@ impl MembershipChanges {
         if change.responder.is_local() {
             tracing::debug!(%reason, "the node stops before a membership change is complete");
         }
-        change.responder.respond_locally(Err(change.step.error()));
+        change.responder.respond_locally(Err(change.stage.error()));
     }
 
     pub(crate) fn is_pending(&self) -> bool {

@@ -32,16 +32,19 @@ impl Members {
             node.network.respond_to_joiner(id, member.address, Err(rejection));
             return Next::Nothing;
         }
+
         if let Err(error) = check_joiner(node, member.id, save_error) {
             let responder = Responder::joiner(id, member.address);
             return Next::Confirm(Completion::change(responder, Err(error)), deadline);
         }
+
         let is_member = node.core.membership().member(member.id).is_some();
         let joiner = Joiner { id, member, deadline };
         if is_member {
             // The response to an earlier request may have been lost.
             return self.admit(node, joiner);
         }
+
         self.contact(node, joiner);
         Next::Nothing
     }
@@ -52,15 +55,17 @@ impl Members {
     /// Messages may be lost, but the joining server repeats its request, and each one causes
     /// another attempt. The message is a discovery request, which every release understands.
     fn contact(&mut self, node: &mut NodeContext, joiner: Joiner) {
-        let membership = node.core.membership();
-        let address = match (&node.env.config.address, membership.member(node.env.id)) {
-            (address, Some(own)) if address.is_empty() => &own.address,
-            (address, _) => address,
+        let configured_address = &node.env.config.address;
+        let own_address = match node.core.membership().member(node.env.id) {
+            Some(own_entry) if configured_address.is_empty() => &own_entry.address,
+            _ => configured_address,
         };
-        let sender = Member::voter(node.env.id, address);
+
+        let sender = Member::voter(node.env.id, own_address);
         let body = RequestBody::Discover { sender, proof: None };
         let peer = Peer { id: None, address: joiner.member.address.clone() };
         let request = node.new_request(body, joiner.deadline);
+
         self.admission.contact(request.id.number, joiner, &node.env.config.limits);
         node.network.send(&peer, MessageBody::Request(request));
     }
@@ -69,6 +74,8 @@ impl Members {
     pub(crate) fn admit(&mut self, node: &mut NodeContext, joiner: Joiner) -> Next {
         let Joiner { id, member, deadline } = joiner;
         let responder = Responder::joiner(id, member.address.clone());
+
+        // Another member may still have the address or the name of the joining server.
         match self.resolve_conflict(node, &member) {
             Conflict::NoAction => {}
             Conflict::AwaitsReplacement(old, step) => {
@@ -82,16 +89,20 @@ impl Members {
                 return next;
             }
         }
+
         // An operator may have added the server with another role before.
         let membership = node.core.membership();
         let role = match membership.target().member(member.id) {
-            Some(known) => known.role,
+            Some(entry) => entry.role,
             None => member.role,
         };
+
         // Until `Version::WITNESS` is active, the entry omits that version. A server that is
         // configured with a witness announces the version itself after it has joined.
-        let is_active = membership.version().kontiki >= Version::WITNESS;
-        let version = if is_active { member.version } else { member.version.without_witness() };
+        let has_witness_version = membership.version().kontiki >= Version::WITNESS;
+        let version =
+            if has_witness_version { member.version } else { member.version.without_witness() };
+
         let intent = Intent::Plain(Change::Add(Member { role, version, ..member }));
         let options = ChangeOptions::default();
         self.change(node, ChangeRequest { intent, options, responder, deadline })
@@ -101,6 +112,7 @@ impl Members {
     /// member has either moved, or is the old id of the joining server, which has lost its data.
     fn resolve_conflict(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
         let Some((id, role)) = conflicting_member(node, joiner) else { return Conflict::NoAction };
+
         match (locate(node, id), role) {
             // The member may be healthy at another address, and then updates its entry itself.
             (Location::Moved | Location::Unknown, _) => Conflict::Clearing(Next::Nothing),
@@ -110,46 +122,66 @@ impl Members {
         }
     }
 
-    /// Removes a learner at once, because no quorum of this cluster depends on it.
-    fn remove_learner(&mut self, node: &mut NodeContext, id: NodeId, joiner: NodeId) -> Conflict {
-        // On a host, a learner of this cluster can still run voters of groups.
-        let [can_lose, may_lose] = [false, true].map(|without_report| {
-            let works =
-                |one| self.replacements.replicas_work(node, id, one).unwrap_or(without_report);
-            node.env.server.check_groups(|groups| groups.can_lose(id, &works))
+    /// Removes the learner that has the address or the name of a joining server.
+    ///
+    /// No quorum of this cluster depends on a learner, so there is no waiting time. On a `Host`,
+    /// however, the learner's server can run voters of groups, which must be able to do without it.
+    fn remove_learner(
+        &mut self,
+        node: &mut NodeContext,
+        learner: NodeId,
+        joiner: NodeId,
+    ) -> Conflict {
+        // The other servers report whether their replicas work. Check the groups twice: first a
+        // missing report counts as a failure, and then as a success.
+        let reported_health = |server| self.replacements.replicas_work(node, learner, server);
+        let is_safe = node.env.server.check_groups(|groups| {
+            groups.can_lose(learner, &|server| reported_health(server).unwrap_or(false))
         });
-        if !can_lose {
-            self.replacements.wait_for_groups(node, id, joiner);
-            return match may_lose {
-                // Only the responses to the probes are missing.
-                true => Conflict::Clearing(Next::Nothing),
-                false => Conflict::AwaitsReplacement(id, LostDiskStep::GroupsNeedIt),
-            };
+        let may_be_safe = node.env.server.check_groups(|groups| {
+            groups.can_lose(learner, &|server| reported_health(server).unwrap_or(true))
+        });
+        if !is_safe {
+            self.replacements.wait_for_groups(node, learner, joiner);
+            if may_be_safe {
+                // Only reports are missing, so the joining server simply retries.
+                return Conflict::Clearing(Next::Nothing);
+            }
+            return Conflict::AwaitsReplacement(learner, LostDiskStep::GroupsNeedIt);
         }
+
         // On a host, an entry that is not applied yet may assign a replica of a group to the
         // learner.
         let is_applied = node.core.applied().index == node.core.last().index;
         if !node.env.server.check_groups(|_| is_applied) {
             return Conflict::Clearing(Next::Nothing);
         }
+
+        // If the learner was to take over from leaving members, its removal cancels that plan.
         let membership = node.core.membership();
-        let cancels = membership.is_staging(id) && !membership.leaving.is_empty();
+        let cancels_target = membership.is_staging(learner) && !membership.leaving.is_empty();
+
         let was_changing = self.is_changing();
-        let next = self.change_as_leader(node, Change::Remove(id));
-        if cancels && !was_changing && self.is_changing() {
-            node.shared.record(EventKind::TargetCancelled { id });
+        let next = self.change_as_leader(node, Change::Remove(learner));
+        let is_proposed = !was_changing && self.is_changing();
+        if cancels_target && is_proposed {
+            node.shared.record(EventKind::TargetCancelled { id: learner });
         }
         Conflict::Clearing(next)
     }
 
     /// Removes the voter at the address of a joining server, when `replacements.rs` permits it.
     fn replace_voter(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
-        let membership = node.core.membership();
         // A replica of a group is never replaced here. Its host assigns a new replica instead.
-        let old = membership.member_at(&joiner.address).filter(|_| node.env.host.is_none());
-        let Some(old) = old.map(|old| old.id).filter(|old| *old != joiner.id) else {
+        if node.env.host.is_some() {
             return Conflict::NoAction;
+        }
+
+        let old = match node.core.membership().member_at(&joiner.address) {
+            Some(member) if member.id != joiner.id => member.id,
+            _ => return Conflict::NoAction,
         };
+
         if let Verdict::Wait(step) = self.replacements.handle_join(node, old, joiner) {
             return Conflict::AwaitsReplacement(old, step);
         }
@@ -177,6 +209,7 @@ fn check_joiner(
         // A new server needs a snapshot whose membership includes it, and would wait forever.
         return Err(MembershipError::StateNotSaved { reason: reason.to_owned() });
     }
+
     // A removed id can never join, so it must not wait for the member at its address, or evict it.
     let is_used = node.core.membership().removal(id).is_some() || has_acknowledged(node, id);
     if is_used { Err(MembershipError::UsedId { id }) } else { Ok(()) }
@@ -186,10 +219,15 @@ fn check_joiner(
 /// name.
 fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Role)> {
     let membership = node.core.membership();
-    let is_silent = |one: &&Member| !node.core.health().is_heard(one.id.to_raft());
-    let at_address = membership.member_at(&joiner.address).filter(|one| one.id != joiner.id);
-    let mut same_name = membership.members().filter(|one| one.has_name_of(joiner));
-    let holder = at_address.or_else(|| same_name.find(is_silent))?;
+    if let Some(holder) = membership.member_at(&joiner.address)
+        && holder.id != joiner.id
+    {
+        return Some((holder.id, holder.role));
+    }
+
+    let holder = membership.members().find(|member| {
+        member.has_name_of(joiner) && !node.core.health().is_heard(member.id.to_raft())
+    })?;
     Some((holder.id, holder.role))
 }
 
@@ -204,7 +242,8 @@ fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Ro
 /// voters only afterwards. A learner may join again at a new leader. No quorum depends on it,
 /// and it becomes a voter only once it has all entries.
 fn has_acknowledged(node: &NodeContext, id: NodeId) -> bool {
-    let mut all_members = node.core.membership().all_members();
-    all_members.any(|member| member.id == id && member.role == Role::Voter)
-        || node.core.progress(id.to_raft()).is_some_and(|progress| progress.matched > 0)
+    let membership = node.core.membership();
+    let is_voter =
+        membership.all_members().any(|member| member.id == id && member.role == Role::Voter);
+    is_voter || node.core.progress(id.to_raft()).is_some_and(|progress| progress.matched > 0)
 }

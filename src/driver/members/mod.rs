@@ -2,7 +2,7 @@
 //! in each tick also `autopilot.rs` and `own_entry.rs`. The leader plans a change with the rules in
 //! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
 //! receives the result after the commit is durable, when the status contains the new membership.
-//! After a change of the voters, a majority of the new ones must also confirm it. `moved.rs` finds
+//! After a change of the voters, a quorum of the new ones must also confirm it. `moved.rs` finds
 //! members with another address, and `replacements.rs` replaces voters that have lost their data.
 
 mod admission;
@@ -20,9 +20,10 @@ use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
 use self::replacements::PendingReplacements;
 use super::context::NodeContext;
-use super::messages::{ChangeRequest, Completion, Next, Responder};
+use super::messages::{ChangeRequest, ChangeResult, Completion, Next, Responder};
 use super::peers::replies::change_result;
 use super::report::reporter::Source;
+use crate::common::id::NodeId;
 use crate::core::{ChangeOutcome, MemberProgress};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::MembershipError::{AddressTaken, NameTaken};
@@ -31,6 +32,7 @@ use crate::results::event::EventKind;
 use crate::results::status::Progress;
 use crate::transport::RequestBody;
 
+/// The component of the driver that changes the membership.
 pub(super) struct Members {
     pub(super) admission: JoinAdmission,
     pub(super) autopilot: Autopilot,
@@ -38,6 +40,9 @@ pub(super) struct Members {
     changes: MembershipChanges,
     own_entry: OwnEntry,
 }
+
+/// The result of planning a change. `Ok(None)` means that the change has no effect.
+type Plan = Result<Option<ChangeRecord>, MembershipError>;
 
 impl Members {
     pub(super) fn new(node: &NodeContext) -> Self {
@@ -60,15 +65,19 @@ impl Members {
         if node.core.is_leader() {
             return self.change(node, request);
         }
+
         let ChangeRequest { intent, options, responder, deadline } = request;
-        // Only a leader has other intents, and its successor decides for itself.
+        // Only plain changes are forwarded. All other intents are decisions that this server made
+        // as the leader, and the new leader decides for itself.
         let Intent::Plain(change) = intent else { return Next::Nothing };
+
         let body = RequestBody::Change { change, options };
         node.call_leader(body, change_result, responder, deadline);
         Next::Nothing
     }
 
-    /// Changes the membership. A leader that is to be removed transfers its leadership first.
+    /// Begins a membership change on the leader. A leader that is to be removed or demoted
+    /// transfers its leadership first.
     pub(super) fn change(&mut self, node: &mut NodeContext, request: ChangeRequest) -> Next {
         if !node.core.can_serve() {
             return request.reject(NoLeader::default());
@@ -76,33 +85,26 @@ impl Members {
         if self.changes.is_pending() || !node.is_membership_published() {
             return request.reject(MembershipError::InProgress);
         }
+
+        // The caller may delete a server as soon as its removal succeeds. So a repeated removal
+        // must also wait until the voters have confirmed the membership.
         if is_repeated_removal(&request, node.core.membership())
             && !node.core.is_membership_confirmed()
         {
             self.changes.postpone(request.responder, request.deadline);
             return Next::Nothing;
         }
-        let mut planned = node.core.plan_change(&request.intent, request.options);
-        // A leader exchanges its witness by rules of its own.
-        let is_guarded =
-            !request.options.is_forced && !matches!(request.intent, Intent::Witness(_));
-        if is_guarded && let Ok(Some(record)) = &planned {
-            planned = node.core.check_evidence(&record.after).and(planned);
-        }
+
+        let plan = plan_with_health_check(node, &request);
         if request.options.is_preview {
-            let now = node.core.membership();
-            let result = planned.map(|record| match record {
-                Some(record) => record.after.with_index_of(now),
-                None => now.clone(),
-            });
-            let completion = Completion::change(request.responder, result);
-            return Next::Confirm(completion, request.deadline);
+            return preview(request, plan, node.core.membership());
         }
-        match planned {
+
+        match plan {
             Ok(Some(record)) if !record.after.is_voter(node.env.id) => {
                 Next::Leave(request, Box::new(record.after))
             }
-            planned => self.propose_change(node, request, planned),
+            plan => self.propose_change(node, request, plan),
         }
     }
 
@@ -112,56 +114,57 @@ impl Members {
         node: &mut NodeContext,
         request: ChangeRequest,
     ) -> Next {
-        let planned = node.core.plan_change(&request.intent, request.options);
-        self.propose_change(node, request, planned)
+        let plan = node.core.plan_change(&request.intent, request.options);
+        self.propose_change(node, request, plan)
     }
 
-    /// Proposes a change that the core has just planned.
+    /// Appends a change that the core has just planned to the log, and lets its caller wait for the
+    /// commit. A change that is invalid or has no effect ends without an entry.
     fn propose_change(
         &mut self,
         node: &mut NodeContext,
-        request: ChangeRequest,
-        mut planned: Result<Option<ChangeRecord>, MembershipError>,
+        mut request: ChangeRequest,
+        plan: Plan,
     ) -> Next {
-        let ChangeRequest { mut intent, options, responder, deadline } = request;
         if self.changes.is_pending() {
-            planned = Err(MembershipError::InProgress);
+            return self.finish_without_entry(request, Err(MembershipError::InProgress));
         }
-        if let Intent::Plain(Change::Update(member)) = &intent
-            && let Err(AddressTaken { id: holder, .. } | NameTaken { id: holder, .. }) = planned
-        {
-            match locate(node, holder) {
-                Location::Known => {}
-                Location::Moved => {
-                    intent = Intent::Exchange { member: member.clone(), moved: holder };
-                    planned = node.core.plan_change(&intent, options);
-                }
-                Location::Unknown => planned = Err(MembershipError::InProgress),
+
+        let record = match replan_if_holder_moved(node, &mut request, plan) {
+            Ok(Some(record)) => record,
+            Ok(None) => {
+                let unchanged = node.core.membership().clone();
+                return self.finish_without_entry(request, Ok(unchanged));
             }
-        }
-        let now = node.core.membership();
-        let changes_voters =
-            matches!(&planned, Ok(Some(record)) if !now.has_voters_of(&record.after));
-        let proposed = planned
-            .and_then(|record| record.map(|record| node.core.handle_change(&record)).transpose());
-        let result = match proposed {
-            Ok(Some(_)) => {
-                announcement(&intent).into_iter().for_each(|event| node.shared.record(event));
-                // After a forced change, a majority may not respond for a long time.
-                let needs_confirmation = changes_voters && !options.is_forced;
-                self.changes.start(responder, deadline, needs_confirmation);
-                return Next::Nothing;
-            }
-            // The change has no effect.
-            Ok(None) => Ok(node.core.membership().clone()),
-            Err(error) => Err(error),
+            Err(error) => return self.finish_without_entry(request, Err(error)),
         };
-        if matches!(responder, Responder::None) {
-            // This leader itself has made the change, and repeats it.
-            self.changes.warn_if_rejected(&intent, result.err());
+
+        // A quorum must confirm a change of the voters. A forced change is exempt, because a quorum
+        // may not respond for a long time.
+        let changes_voters = !node.core.membership().has_voters_of(&record.after);
+        let needs_confirmation = changes_voters && !request.options.is_forced;
+
+        if let Err(error) = node.core.handle_change(&record) {
+            return self.finish_without_entry(request, Err(error));
+        }
+        if let Some(event) = announcement(&request.intent) {
+            node.shared.record(event);
+        }
+        self.changes.start(request.responder, request.deadline, needs_confirmation);
+        Next::Nothing
+    }
+
+    /// Reports the result of a change that was not appended to the log.
+    fn finish_without_entry(&mut self, request: ChangeRequest, result: ChangeResult) -> Next {
+        if matches!(request.responder, Responder::None) {
+            // This leader itself has decided on the change, and retries it.
+            if let Err(error) = result {
+                self.changes.warn_if_rejected(&request.intent, error);
+            }
             return Next::Nothing;
         }
-        Next::Confirm(Completion::change(responder, result), deadline)
+
+        Next::Confirm(Completion::change(request.responder, result), request.deadline)
     }
 
     /// Responds to the callers whose membership changes were committed or lost.
@@ -170,23 +173,34 @@ impl Members {
             let before = node.shared.with_state(|state| state.membership.clone());
             node.network.peers.remember_former_members(&before, node.core.membership());
         }
+
         if !outcomes.is_empty() {
             // When the callers receive their results, the status contains the new membership.
             node.publish();
         }
-        node.complete_all(
-            outcomes.into_iter().filter_map(|outcome| self.changes.complete(outcome)),
-        );
-        node.complete_all(self.changes.take_confirmed(node));
+        for outcome in outcomes {
+            if let Some(completion) = self.changes.complete(outcome) {
+                node.complete(completion);
+            }
+        }
+
+        if let Some(completion) = self.changes.take_confirmed(node) {
+            node.complete(completion);
+        }
     }
 
+    /// Handles the deadlines of joining servers, of replacements and of the pending change.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
         self.admission.expire(node);
+
         for (old, probe) in self.replacements.tick(node) {
             node.send_probes(probe, |member| member.id != old);
         }
         node.report_lost_disks(Source::Members, self.replacements.lost_disks(node));
-        node.complete_all(self.changes.expire(node.now));
+
+        if let Some(completion) = self.changes.expire(node.now) {
+            node.complete(completion);
+        }
     }
 
     pub(super) fn fail_all(&mut self, reason: &StopReason) {
@@ -217,50 +231,57 @@ impl Members {
 
     /// Raises the active version of the cluster if all members support a newer one.
     pub(super) fn raise_version(&mut self, node: &mut NodeContext) -> Next {
-        match can_raise_version(node) {
-            true => self.change_as_leader(node, Change::RaiseVersion),
-            false => Next::Nothing,
+        if !can_raise_version(node) {
+            return Next::Nothing;
         }
+        self.change_as_leader(node, Change::RaiseVersion)
     }
 
     /// Updates the name, address, metadata and version of this server in the membership.
     pub(super) fn update_own_entry(&mut self, node: &mut NodeContext) -> Next {
-        let next = self.own_entry.next_change(node);
-        let Some((change, responder)) = next else { return Next::Nothing };
-        let deadline = node.now + node.env.config.election_timeout;
-        let (intent, options) = (Intent::Plain(change), ChangeOptions::default());
-        self.request_change(node, ChangeRequest { intent, options, responder, deadline })
+        let Some((change, responder)) = self.own_entry.next_change(node) else {
+            return Next::Nothing;
+        };
+
+        let request = ChangeRequest {
+            intent: Intent::Plain(change),
+            options: ChangeOptions::default(),
+            responder,
+            deadline: node.now + node.env.config.election_timeout,
+        };
+        self.request_change(node, request)
     }
 
-    /// Returns the progress of all members, except that of snapshots. Only the leader knows it.
+    /// Returns the replication progress of all members, without the byte counts of snapshot
+    /// transfers. The list is empty unless this server leads.
     pub(super) fn progress(&mut self, node: &NodeContext) -> Vec<Progress> {
         if !node.core.is_leader() {
             return Vec::new();
         }
+
         self.autopilot.observe(node);
         let members = node.core.membership().all_members();
-        let known = members.filter_map(|member| {
-            let raft_id = member.id.to_raft();
-            let MemberProgress { matched, receives_snapshot: snapshot, .. } =
-                node.core.progress(raft_id)?;
-            let (health, unchanged_for) = self.autopilot.health(member.id);
-            Some(Progress {
-                id: member.id,
-                matched,
-                matched_term: node.core.term_of(matched),
-                recently_active: node.core.health().is_heard(raft_id),
-                silent_for: duration_of_ticks(
-                    node.env.config.tick,
-                    node.core.health().unheard_ticks(raft_id),
-                ),
-                health,
-                unchanged_for,
-                snapshot,
-                sent_bytes: 0,
-                snapshot_bytes: 0,
-            })
-        });
-        known.collect()
+        members.filter_map(|member| self.progress_of(node, member.id)).collect()
+    }
+
+    fn progress_of(&self, node: &NodeContext, id: NodeId) -> Option<Progress> {
+        let raft_id = id.to_raft();
+        let MemberProgress { matched, receives_snapshot, .. } = node.core.progress(raft_id)?;
+        let (health, unchanged_for) = self.autopilot.health(id);
+        let silent_ticks = node.core.health().unheard_ticks(raft_id);
+
+        Some(Progress {
+            id,
+            matched,
+            matched_term: node.core.term_of(matched),
+            recently_active: node.core.health().is_heard(raft_id),
+            silent_for: duration_of_ticks(node.env.config.tick, silent_ticks),
+            health,
+            unchanged_for,
+            snapshot: receives_snapshot,
+            sent_bytes: 0,
+            snapshot_bytes: 0,
+        })
     }
 
     pub(super) fn is_changing(&self) -> bool {
@@ -276,13 +297,57 @@ impl Members {
     /// Returns whether this leader will change the membership without a call.
     pub(super) fn has_duties(node: &NodeContext) -> bool {
         let membership = node.core.membership();
+
         // A change that waits for a failed server continues when the server returns.
         let has_change = !membership.leaving.is_empty()
             || membership.staging.iter().any(|id| !membership.is_standby(*id));
         let is_blocked = membership.staging.iter().any(|id| node.has_failed(*id));
+
         let will_remove = membership.autopilot.cleanup_dead_servers
             && membership.members().any(|member| node.has_failed(member.id));
-        can_raise_version(node) || has_change && !is_blocked || will_remove
+        can_raise_version(node) || (has_change && !is_blocked) || will_remove
+    }
+}
+
+/// Plans a change, and checks that the cluster continues to work afterwards.
+fn plan_with_health_check(node: &mut NodeContext, request: &ChangeRequest) -> Plan {
+    let Some(record) = node.core.plan_change(&request.intent, request.options)? else {
+        return Ok(None);
+    };
+
+    // A leader exchanges its witness by separate rules.
+    let is_exempt = request.options.is_forced || matches!(request.intent, Intent::Witness(_));
+    if !is_exempt {
+        node.core.check_evidence(&record.after)?;
+    }
+    Ok(Some(record))
+}
+
+/// Responds with the membership that a change would produce, without making the change.
+fn preview(request: ChangeRequest, plan: Plan, current: &Membership) -> Next {
+    let result = match plan {
+        Ok(Some(record)) => Ok(record.after.with_index_of(current)),
+        Ok(None) => Ok(current.clone()),
+        Err(error) => Err(error),
+    };
+    Next::Confirm(Completion::change(request.responder, result), request.deadline)
+}
+
+/// Revises the plan for an update that has failed because another member holds the address or the
+/// name. If that holder has moved, the request becomes an [`Intent::Exchange`].
+fn replan_if_holder_moved(node: &NodeContext, request: &mut ChangeRequest, plan: Plan) -> Plan {
+    let Intent::Plain(Change::Update(member)) = &request.intent else { return plan };
+    let Err(AddressTaken { id: holder, .. } | NameTaken { id: holder, .. }) = plan else {
+        return plan;
+    };
+
+    match locate(node, holder) {
+        Location::Known => plan,
+        Location::Moved => {
+            request.intent = Intent::Exchange { member: member.clone(), moved: holder };
+            node.core.plan_change(&request.intent, request.options)
+        }
+        Location::Unknown => Err(MembershipError::InProgress),
     }
 }
 
@@ -306,7 +371,7 @@ fn can_raise_version(node: &NodeContext) -> bool {
     node.core.can_serve() && !is_held && membership.supported_version() != membership.version()
 }
 
-/// Returns whether a caller removes a server again. It may delete the server after the response.
+/// Returns whether a caller requests, without force, to remove a server that is already removed.
 fn is_repeated_removal(request: &ChangeRequest, membership: &Membership) -> bool {
     let Some(id) = request.intent.removed() else { return false };
     let has_caller = !matches!(request.responder, Responder::None);

@@ -6,18 +6,25 @@ use crate::driver::context::NodeContext;
 /// Returns whether a member still runs at the address in the membership.
 pub(super) fn locate(node: &NodeContext, id: NodeId) -> Location {
     let membership = node.core.membership();
-    let address = membership.member(id).map(|member| &member.address);
-    let own = &node.env.config.address;
+
+    // This server knows its own address from its configuration.
     if id == node.env.id {
-        return match address {
-            Some(address) if !own.is_empty() && address != own => Location::Moved,
+        let configured = &node.env.config.address;
+        return match membership.member(id) {
+            Some(entry) if !configured.is_empty() && entry.address != *configured => {
+                Location::Moved
+            }
             _ => Location::Known,
         };
     }
-    match node.core.health().is_heard(id.to_raft()) {
-        true if node.network.peers.has_moved(membership, id) => Location::Moved,
-        false if node.core.is_new_leader() => Location::Unknown,
-        _ => Location::Known,
+
+    let is_heard = node.core.health().is_heard(id.to_raft());
+    if is_heard && node.network.peers.has_moved(membership, id) {
+        Location::Moved
+    } else if !is_heard && node.core.is_new_leader() {
+        Location::Unknown
+    } else {
+        Location::Known
     }
 }
 

@@ -41,25 +41,31 @@ impl OwnEntry {
             return None;
         }
         let wanted = wanted_entry(&node.core, &node.env)?;
+
+        // Wait for the result of the last attempt before making another one.
         if let Some(pending) = &mut self.pending {
+            let received = pending.now_or_never()?;
             // The sender is dropped if the request was dropped.
-            let result = pending.now_or_never()?.unwrap_or(Err(MembershipError::Unknown));
+            let result = received.unwrap_or(Err(MembershipError::Unknown));
             self.pending = None;
             self.handle_result(result, node.now, &node.shared);
         }
         if node.now < self.next_attempt {
             return None;
         }
-        let (responder, result) = Responder::local();
-        self.pending = Some(result);
+
+        let (responder, receiver) = Responder::local();
+        self.pending = Some(receiver);
         Some((Change::Update(wanted), responder))
     }
 
     /// Reports an error that will probably recur, and delays the next attempt.
     fn handle_result(&mut self, result: ChangeResult, now: Instant, shared: &SharedNode) {
-        let Some(error) = result.err().filter(|error| error.retry() == Retry::AfterFix) else {
+        let Err(error) = result else { return };
+        if error.retry() != Retry::AfterFix {
             return;
-        };
+        }
+
         self.next_attempt = now + PAUSE_AFTER_REJECTION;
         if self.rejection.as_ref() != Some(&error) {
             self.rejection = Some(error.clone());
@@ -72,6 +78,8 @@ impl OwnEntry {
 pub(crate) fn wanted_entry(core: &Core, env: &Env) -> Option<Member> {
     let listed = core.membership().member(env.id)?;
     let mut wanted = listed.clone();
+
+    // An empty address, name or metadata in the configuration keeps the listed value.
     let config = &env.config;
     if !config.address.is_empty() {
         wanted.address.clone_from(&config.address);
@@ -84,6 +92,7 @@ pub(crate) fn wanted_entry(core: &Core, env: &Env) -> Option<Member> {
     }
     wanted.priority = config.priority;
     wanted.version = config.announced_version(core.membership().version());
+
     (wanted != *listed).then_some(wanted)
 }
 

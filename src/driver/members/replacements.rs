@@ -18,7 +18,6 @@ use crate::common::tick::Tick;
 use crate::common::version::Version;
 use crate::core::witness::WitnessVote;
 use crate::driver::context::NodeContext;
-use crate::driver::server_env::Groups;
 use crate::membership::{LostDisk, LostDiskStep, Member};
 use crate::transport::probe::ReplacementMessage;
 
@@ -77,32 +76,42 @@ struct SilenceReport {
 
 impl PendingReplacements {
     /// Handles a request to join from a server that this leader has reached at the address of the
-    /// voter `old`.
+    /// voter `old`. Returns whether `old` may be removed now, so that the server can replace it.
     pub(super) fn handle_join(
         &mut self,
         node: &NodeContext,
         old: NodeId,
         joiner: &Member,
     ) -> Verdict {
-        let is_suitable = node.core.membership().can_replace(old, joiner);
-        let obstacle = match node.core.membership().has_witness() {
-            true => LostDiskStep::HasWitness,
-            false => LostDiskStep::Unsuitable,
-        };
-        let joiner = joiner.id;
-        let (now, term) = (node.core.now(), node.core.term());
+        let now = node.core.now();
+        let term = node.core.term();
+
+        // The server repeats its request, so an earlier one may already have started the wait.
         self.requests.retain(|old, request| request.is_valid(node, *old));
-        let request =
-            self.requests.entry(old).or_insert_with(|| ReplacementRequest::new(joiner, term, now));
-        let was_unsuitable =
-            matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
+        let request = self
+            .requests
+            .entry(old)
+            .or_insert_with(|| ReplacementRequest::new(joiner.id, term, now));
+
         // Each server must wait for the whole time itself. Otherwise, a server that has just
         // started, and whose disk is mounted seconds later, would replace its own old id.
-        if request.joiner != joiner || was_unsuitable {
-            *request = ReplacementRequest::new(joiner, term, now);
+        let was_unsuitable =
+            matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
+        if request.joiner != joiner.id || was_unsuitable {
+            *request = ReplacementRequest::new(joiner.id, term, now);
         }
         request.last_join_at = now;
-        let verdict = if is_suitable { request.decide(node, old) } else { Verdict::Wait(obstacle) };
+
+        let membership = node.core.membership();
+        let verdict = if membership.can_replace(old, joiner) {
+            request.decide(node, old)
+        } else if membership.has_witness() {
+            Verdict::Wait(LostDiskStep::HasWitness)
+        } else {
+            Verdict::Wait(LostDiskStep::Unsuitable)
+        };
+
+        // The status and the probes show what the replacement waits for.
         request.step = match verdict {
             Verdict::Replace => LostDiskStep::Waiting { remaining: Duration::ZERO },
             Verdict::Wait(step) => step,
@@ -114,12 +123,14 @@ impl PendingReplacements {
     /// it. The probes inform all hosts. Otherwise, a group that is moving a replica to this server
     /// would wait for the server forever, while the server waits for the group.
     pub(super) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
-        let request = ReplacementRequest::new(joiner, node.core.term(), node.core.now());
-        // Keeps the probes and their responses, so that not each request to join causes new ones.
-        let earlier = self.requests.remove(&old).map(|it| (it.last_probe_at, it.silence_reports));
-        let (last_probe_at, silence_reports) = earlier.unwrap_or_default();
-        let step = LostDiskStep::GroupsNeedIt;
-        let request = ReplacementRequest { step, last_probe_at, silence_reports, ..request };
+        let mut request = ReplacementRequest::new(joiner, node.core.term(), node.core.now());
+        request.step = LostDiskStep::GroupsNeedIt;
+
+        // Keep the probes and their responses, so that not each request to join causes new ones.
+        if let Some(earlier) = self.requests.remove(&old) {
+            request.last_probe_at = earlier.last_probe_at;
+            request.silence_reports = earlier.silence_reports;
+        }
         self.requests.insert(old, request);
     }
 
@@ -135,7 +146,10 @@ impl PendingReplacements {
         if node.core.membership().version().kontiki < Version::VOTER_SLOTS {
             return Some(true);
         }
-        Some(!self.requests.get(&old)?.recent_report(node, server)?.has_failed_replica)
+
+        let request = self.requests.get(&old)?;
+        let report = request.recent_report(node, server)?;
+        Some(!report.has_failed_replica)
     }
 
     /// Handles a request to join while there is no leader. If the lost disk has caused quorum loss,
@@ -143,19 +157,23 @@ impl PendingReplacements {
     pub(crate) fn note_without_leader(&mut self, node: &NodeContext, joiner: &Member) {
         let membership = node.core.membership();
         let Some(old) = membership.voter_replaced_by(joiner) else { return };
+
         let silent: Vec<NodeId> = node.core.health().silent().collect();
         // The witness may refuse its vote, for example if the lost server has committed alone.
         let responds = |raft_id| {
             node.witness_vote != WitnessVote::Unavailable(raft_id)
                 && !silent.iter().any(|id| id.to_raft() == raft_id)
         };
+
         if silent.contains(&old.id) && !membership.has_majority(responds) {
-            let (step, received_at) = (LostDiskStep::NoMajority, node.core.now());
-            self.reported_steps.insert(old.id, ReportedStep { step, received_at });
+            let report =
+                ReportedStep { step: LostDiskStep::NoMajority, received_at: node.core.now() };
+            self.reported_steps.insert(old.id, report);
         }
     }
 
-    /// Handles a probe, and returns the response to it.
+    /// Handles the leader's probe about an old member, or the response to such a probe. Returns the
+    /// message to send back, if any.
     pub(crate) fn handle_message(
         &mut self,
         node: &NodeContext,
@@ -167,8 +185,11 @@ impl PendingReplacements {
             ReplacementMessage::Request { old, asked_at, step }
                 if membership.member(old).is_some() =>
             {
+                // Remember for the status what the replacement waits for.
                 let received_at = node.core.now();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
+
+                // Tell the leader what this server knows about the old member and its groups.
                 let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
                 let has_failed_replica =
                     !node.env.server.check_groups(|groups| groups.replicas_work_beside(old));
@@ -177,17 +198,13 @@ impl PendingReplacements {
             ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica }
                 if membership.member(from).is_some() =>
             {
-                let request = self.requests.get_mut(&old)?;
-                let is_newer =
-                    request.silence_reports.get(&from).is_none_or(|last| last.asked_at <= asked_at);
-                // A delayed response must not replace a newer one. A tick in the future is from
-                // before a restart of this server, and would make an old report look recent.
-                if is_newer && asked_at <= node.core.now() {
+                if let Some(request) = self.requests.get_mut(&old) {
                     let report = SilenceReport { asked_at, silent_for, has_failed_replica };
-                    request.silence_reports.insert(from, report);
+                    request.add_report(from, report, node.core.now());
                 }
                 None
             }
+            // Ignore probes about servers that are not members, and responses from such servers.
             ReplacementMessage::Request { .. } | ReplacementMessage::Response { .. } => None,
         }
     }
@@ -195,15 +212,18 @@ impl PendingReplacements {
     /// Drops outdated requests and reports. Returns the probes that are due, each with the old
     /// voter that it concerns. The caller sends each probe to all other members.
     pub(super) fn tick(&mut self, node: &NodeContext) -> Vec<(NodeId, ReplacementMessage)> {
-        let (now, interval) = (node.core.now(), node.env.ticks.election as u64);
+        let now = node.core.now();
+        let election_ticks = node.env.ticks.election as u64;
+
         self.requests.retain(|old, request| request.is_valid(node, *old));
         self.reported_steps.retain(|old, report| {
-            let is_recent = now - report.received_at <= MAX_REPORT_AGE_TIMEOUTS * interval;
+            let is_recent = now - report.received_at <= MAX_REPORT_AGE_TIMEOUTS * election_ticks;
             is_recent && !node.core.is_leader() && node.core.membership().member(*old).is_some()
         });
+
         let mut probes = Vec::new();
         for (&old, request) in &mut self.requests {
-            if request.last_probe_at.is_none_or(|at| now - at >= interval) {
+            if request.last_probe_at.is_none_or(|sent_at| now - sent_at >= election_ticks) {
                 request.last_probe_at = Some(now);
                 let probe = ReplacementMessage::Request { old, asked_at: now, step: request.step };
                 probes.push((old, probe));
@@ -216,14 +236,21 @@ impl PendingReplacements {
     pub(super) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
         let membership = node.core.membership();
         let requested = self.requests.iter().map(|(old, request)| (old, request.step));
-        let steps =
-            requested.chain(self.reported_steps.iter().map(|(old, report)| (old, report.step)));
-        let lost = |name: &str, step, old_id| LostDisk { server: name.to_owned(), step, old_id };
-        let named = steps.filter_map(|(old, step)| {
-            Some(lost(membership.member(*old)?.label(), step, Some(*old)))
-        });
-        let vacant = membership.vacant_place().map(|name| lost(name, LostDiskStep::Vacant, None));
-        named.chain(vacant).collect()
+        let reported = self.reported_steps.iter().map(|(old, report)| (old, report.step));
+
+        let mut lost_disks = Vec::new();
+        for (&old, step) in requested.chain(reported) {
+            if let Some(member) = membership.member(old) {
+                let server = member.label().to_owned();
+                lost_disks.push(LostDisk { server, step, old_id: Some(old) });
+            }
+        }
+
+        if let Some(name) = membership.vacant_place() {
+            let server = name.to_owned();
+            lost_disks.push(LostDisk { server, step: LostDiskStep::Vacant, old_id: None });
+        }
+        lost_disks
     }
 }
 
@@ -243,82 +270,124 @@ impl ReplacementRequest {
 
     /// Returns `false` if the waiting time must begin again with the next request.
     fn is_valid(&self, node: &NodeContext, old: NodeId) -> bool {
-        let (core, config) = (&node.core, &node.env.config);
-        let paused = core.now() - self.last_join_at;
-        let max_pause = MAX_JOIN_PAUSE.max(config.election_timeout.saturating_mul(10));
+        let core = &node.core;
+        let config = &node.env.config;
+        let paused_ticks = core.now() - self.last_join_at;
+        let max_pause =
+            MAX_JOIN_PAUSE.max(config.election_timeout.saturating_mul(MAX_JOIN_PAUSE_TIMEOUTS));
+
         // Followers do not talk to each other. If time from before its election counted, a new
         // leader would find every other follower silent, and could remove a healthy voter.
         let is_same_leader = core.is_leader() && core.term() == self.term;
+
         // The disk was mounted after all: the old voter responds again, and the requests to join
         // have ended.
         let has_returned = core.health().is_heard(old.to_raft())
-            && paused > MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
+            && paused_ticks > MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
+
         is_same_leader
             && core.membership().member(old).is_some()
             && !has_returned
-            && duration_of_ticks(config.tick, paused) <= max_pause
+            && duration_of_ticks(config.tick, paused_ticks) <= max_pause
     }
 
+    /// Records the response of another member to a probe.
+    fn add_report(&mut self, from: NodeId, report: SilenceReport, now: Tick) {
+        // A delayed response must not replace a newer one. A tick in the future is from before a
+        // restart of this server, and would make an old report look recent.
+        let is_newer =
+            self.silence_reports.get(&from).is_none_or(|last| last.asked_at <= report.asked_at);
+        if is_newer && report.asked_at <= now {
+            self.silence_reports.insert(from, report);
+        }
+    }
+
+    /// Decides whether the voter `old`, which seems to have lost its disk, may be removed now. If
+    /// not, returns the first reason to wait.
     fn decide(&mut self, node: &NodeContext, old: NodeId) -> Verdict {
-        let (core, wait) = (&node.core, node.env.config.replace_lost_after);
+        let core = &node.core;
+        let config = &node.env.config;
+
+        // Each message of the old voter proves that its data exists, and restarts the waiting time.
+        let last_heard_at = core.now().saturating_sub(silent_ticks(node, old));
+        self.waiting_since = self.waiting_since.max(last_heard_at);
+
+        // Both the configuration and an old version of the cluster can switch replacements off.
         let responds = |id| id != old.to_raft() && core.responds(id);
         let obstacle = core.membership().replacement_obstacle(responds);
-        // Each message of the old voter proves that its data exists, and restarts the waiting time.
-        self.waiting_since =
-            self.waiting_since.max(core.now().saturating_sub(silent_ticks(node, old)));
-        let waited = duration_of_ticks(node.env.config.tick, core.now() - self.waiting_since);
-        let remaining = wait.saturating_sub(waited);
-        if wait.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
+        if config.replace_lost_after.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
             return Verdict::Wait(LostDiskStep::SwitchedOff);
         }
+
         // The old voter has sent a message after the first request to join, so two servers use its
         // address. An earlier message is normal, because the restart may have been quick.
-        if core.health().is_heard(old.to_raft()) && self.waiting_since > self.first_join_at {
+        let is_heard = core.health().is_heard(old.to_raft());
+        if is_heard && self.waiting_since > self.first_join_at {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
+
         // The disk may just not be mounted yet. Without this wait, the server would lose its id,
         // and would have to receive the whole state.
+        let waited = duration_of_ticks(config.tick, core.now() - self.waiting_since);
+        let remaining = config.replace_lost_after.saturating_sub(waited);
         if !remaining.is_zero() {
-            let seconds = remaining.as_secs().saturating_add((remaining.subsec_nanos() > 0).into());
-            return Verdict::Wait(LostDiskStep::Waiting {
-                remaining: Duration::from_secs(seconds),
-            });
+            let remaining = round_up_to_seconds(remaining);
+            return Verdict::Wait(LostDiskStep::Waiting { remaining });
         }
+
         if let Some(obstacle) = obstacle {
             return Verdict::Wait(obstacle);
         }
-        // If only the link between this leader and a healthy voter were broken, a misconfigured
-        // server at its address would replace it.
-        if core.health().is_heard(old.to_raft()) || !self.is_silence_confirmed(node, old) {
+
+        // The other voters must confirm the silence. Otherwise, a misconfigured server could
+        // replace a healthy voter that has only lost its link to this leader.
+        if is_heard || !self.is_silence_confirmed(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
-        // On a host, this node replicates the list of all groups. A group that needs the old server
-        // for its quorum would never recover, even if the disk returned. An entry that is not
-        // applied yet may create such a group.
-        let is_applied = core.applied().index == core.last().index;
-        let works = |id| self.recent_report(node, id).is_some_and(|it| !it.has_failed_replica);
-        let can_lose =
-            |all: &dyn Groups| is_applied && all.are_settled() && all.can_lose(old, &works);
-        if !node.env.server.check_groups(can_lose) {
+
+        if !self.groups_can_lose(node, old) {
             return Verdict::Wait(LostDiskStep::GroupsNeedIt);
         }
         Verdict::Replace
+    }
+
+    /// Returns whether all groups of the host, if there is one, can do without the server `old`. A
+    /// group that needs it for its quorum would never recover, even if the disk returned.
+    fn groups_can_lose(&self, node: &NodeContext, old: NodeId) -> bool {
+        // On a host, this node replicates the list of all groups. An entry that is not applied yet
+        // may create a group that needs the server.
+        let is_applied = node.core.applied().index == node.core.last().index;
+        let replicas_work = |server| {
+            self.recent_report(node, server).is_some_and(|report| !report.has_failed_replica)
+        };
+
+        node.env.server.check_groups(|groups| {
+            is_applied && groups.are_settled() && groups.can_lose(old, &replicas_work)
+        })
     }
 
     /// Returns whether all other reachable voters have recently reported that `old` was silent for
     /// the whole waiting time.
     fn is_silence_confirmed(&self, node: &NodeContext, old: NodeId) -> bool {
         let core = &node.core;
-        let confirms = |it: &SilenceReport| it.silent_for >= node.env.config.replace_lost_after;
-        let others = core.membership().voters().map(|voter| voter.id);
-        let others = others.filter(|id| *id != old && *id != node.env.id);
-        let mut responding = others.filter(|id| core.health().is_heard(id.to_raft()));
-        responding.all(|id| self.recent_report(node, id).is_some_and(confirms))
+        let mut reachable_voters = core
+            .membership()
+            .voters()
+            .map(|voter| voter.id)
+            .filter(|id| *id != old && *id != node.env.id)
+            .filter(|id| core.health().is_heard(id.to_raft()));
+
+        reachable_voters.all(|id| {
+            let report = self.recent_report(node, id);
+            report.is_some_and(|report| report.silent_for >= node.env.config.replace_lost_after)
+        })
     }
 
     fn recent_report(&self, node: &NodeContext, from: NodeId) -> Option<&SilenceReport> {
         let max_age = MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
-        self.silence_reports.get(&from).filter(|it| node.core.now() - it.asked_at <= max_age)
+        self.silence_reports
+            .get(&from)
+            .filter(|report| node.core.now() - report.asked_at <= max_age)
     }
 }
 
@@ -327,7 +396,16 @@ fn silent_ticks(node: &NodeContext, id: NodeId) -> u64 {
     node.core.health().unheard_ticks(id.to_raft())
 }
 
+fn round_up_to_seconds(duration: Duration) -> Duration {
+    if duration.subsec_nanos() == 0 {
+        return duration;
+    }
+    Duration::from_secs(duration.as_secs().saturating_add(1))
+}
+
 /// A longer pause between two requests to join restarts the waiting time.
 const MAX_JOIN_PAUSE: Duration = Duration::from_secs(30);
+/// The same limit in election timeouts. The longer of the two limits applies.
+const MAX_JOIN_PAUSE_TIMEOUTS: u32 = 10;
 /// The number of election timeouts after which the content of a probe is outdated.
 const MAX_REPORT_AGE_TIMEOUTS: u64 = 3;
