@@ -6,6 +6,7 @@ use crate::driver::context::NodeContext;
 use crate::driver::messages::RequestKind;
 use crate::transport::{Peer, RequestBody};
 
+/// Sends a discovery request. Its result is later handled together with `round` and `address`.
 pub(super) fn request_introduction(
     node: &mut NodeContext,
     round: u64,
@@ -17,3 +18,6 @@ pub(super) fn request_introduction(
     // A server that cannot be reached now receives another request later.
     let _ = node.send_request(&peer, body, RequestKind::Discover { round, address }, deadline);
 }
+
+/// The round of the requests of a member, which belong to no search for a cluster.
+pub(super) const NO_ROUND: u64 = 0;

@@ -6,19 +6,23 @@ use sha2::{Digest as _, Sha256};
 use crate::common::id::{ClusterId, NodeId};
 use crate::membership::{Member, Membership, Role};
 
-/// Returns an error if `members` cannot form a cluster. `me` is the id of this server.
-pub(crate) fn check_first_members(members: &[Member], me: NodeId) -> Result<(), &'static str> {
-    let voter = |member: &Member| member.role == Role::Voter;
-    if !members.iter().any(|member| member.id == me && voter(member)) {
+/// Returns an error if `members` cannot form a cluster. `own_id` is the id of this server.
+pub(crate) fn check_first_members(members: &[Member], own_id: NodeId) -> Result<(), &'static str> {
+    if !members.iter().any(|member| member.id == own_id && member.role == Role::Voter) {
         return Err("this server must be one of the first voters");
     }
-    let are_distinct = |a: &Member, b: &Member| {
-        a.id.to_raft() != b.id.to_raft() && a.address != b.address && !a.has_name_of(b)
-    };
-    let mut numbered = members.iter().enumerate();
-    if !numbered.all(|(n, a)| members[..n].iter().all(|b| are_distinct(a, b))) {
-        return Err("two of the first members share an id, an address or a name");
+
+    for (position, member) in members.iter().enumerate() {
+        let has_duplicate = members[..position].iter().any(|earlier| {
+            member.id.to_raft() == earlier.id.to_raft()
+                || member.address == earlier.address
+                || member.has_name_of(earlier)
+        });
+        if has_duplicate {
+            return Err("two of the first members share an id, an address or a name");
+        }
     }
+
     if !members.iter().all(Member::is_valid) {
         return Err(
             "every member needs an address; names and addresses may have 1 KiB, metadata 4 KiB",
@@ -41,6 +45,9 @@ pub(crate) fn cluster_of(membership: &Membership, token: impl AsRef<[u8]>) -> Cl
         .chain_update(&membership)
         .chain_update(token)
         .finalize();
-    let mut hash = &hash[..];
-    ClusterId::from_random(hash.get_u64(), hash.get_u64())
+
+    let mut bytes = &hash[..];
+    let high = bytes.get_u64();
+    let low = bytes.get_u64();
+    ClusterId::from_random(high, low)
 }

@@ -32,9 +32,9 @@ mod fixed_id;
 mod only_voter;
 pub(super) mod state;
 
-use self::discovery::request_introduction;
+use self::discovery::{NO_ROUND, request_introduction};
 use self::first_members::{check_first_members, cluster_of};
-use self::state::{CatchingUp, Forming, Founding, Joining, Phase, no_response};
+use self::state::{CatchingUp, Forming, Founding, Joining, LogWrite, Phase};
 use super::context::NodeContext;
 use super::existing_data::{ExistingData, MAX_EMPTY_BYTES, warn_of_unprotected};
 use super::messages::{
@@ -62,13 +62,21 @@ pub(super) enum FirstWrite {
 }
 
 impl Forming {
-    /// Takes the next step into a cluster. `is_applying` states whether the state machine works.
+    /// Takes the next step into a cluster. `is_applying` states whether the state machine is busy.
     pub(super) fn tick(&mut self, node: &mut NodeContext, is_applying: bool) -> Option<FirstWrite> {
+        // The status shows a pending replacement only while the leader keeps reporting it.
         let max_age = node.env.config.request_timeout + node.env.config.election_timeout;
-        if self.replacement_pending_at.is_some_and(|at| node.now > at + max_age) {
+        if self.replacement_pending_at.is_some_and(|reported_at| node.now > reported_at + max_age) {
             self.report_replacement(node, None);
         }
-        self.only_voter.take_if(|check| !check.tick(node));
+
+        if let Some(check) = &mut self.only_voter {
+            let is_still_needed = check.tick(node);
+            if !is_still_needed {
+                self.only_voter = None;
+            }
+        }
+
         match self.state {
             Phase::Searching => return self.search(node),
             Phase::Checking(_) => return self.continue_checking(node),
@@ -82,20 +90,14 @@ impl Forming {
 
     /// Finds or forms the cluster of the servers listed in
     /// [`Config::cluster`](crate::Config::cluster).
+    ///
+    /// The search sends rounds of discovery requests, and this acts on the result of each round.
+    /// Returns the write to start if this server enters a cluster.
     fn search(&mut self, node: &mut NodeContext) -> Option<FirstWrite> {
         let search = self.search.as_mut()?;
-        let decision = match (search.next_step(node.now)?, self.orphan) {
-            // Such a server reports no list, so the lists also differ if all servers are like it.
-            (Decision::Create(_) | Decision::Wait(FormationProblem::DifferentLists { .. }), _)
-                if joins_only(node) =>
-            {
-                Decision::Wait(FormationProblem::JoinsOnly)
-            }
-            (Decision::Create(_), Some(applied)) => {
-                Decision::Wait(FormationProblem::StateWithoutLog { applied })
-            }
-            (decision, _) => decision,
-        };
+        let decision = search.next_step(node.now)?;
+        let decision = restrict_founding(node, decision, self.orphan);
+
         let config = &node.env.config;
         let request_deadline = node.now + config.request_timeout;
         match decision {
@@ -110,24 +112,12 @@ impl Forming {
                 // Unknown hosts can learn the ids of the servers, but not the secret. They must
                 // not be able to compute the id of the cluster.
                 let id = cluster_of(&membership, config.join_policy.secret());
-                return Some(self.found(Cluster { id, membership }, Responder::None));
+                return Some(self.start_founding(Cluster { id, membership }, Responder::None));
             }
             Decision::Join(addresses) => {
-                self.join(node, addresses, Responder::None, request_deadline)
+                self.join(node, addresses, Responder::None, request_deadline);
             }
-            // With the first state, this server can vote immediately, even if all others have
-            // crashed.
-            Decision::JoinAsFounder(cluster)
-                if cluster.membership.is_first()
-                    && self.orphan.is_none()
-                    && node.env.existing_data.may_found(cluster.membership.members().count()) =>
-            {
-                return Some(self.found(cluster, Responder::None));
-            }
-            // The leader sends all entries.
-            Decision::JoinAsFounder(cluster) => {
-                return Some(self.adopt(node, cluster.id, Responder::None, node.now));
-            }
+            Decision::JoinAsFounder(cluster) => return Some(self.join_as_founder(node, cluster)),
             Decision::Wait(problem) => {
                 let transport = &**node.network.transport();
                 let error = search.explain(problem, request_deadline, &config.address, transport);
@@ -137,17 +127,38 @@ impl Forming {
         None
     }
 
+    /// Takes the place of a founding member in a cluster that the other founders have formed.
+    fn join_as_founder(&mut self, node: &NodeContext, cluster: Cluster) -> FirstWrite {
+        let can_write_first_state = cluster.membership.is_first()
+            && self.orphan.is_none()
+            && node.env.existing_data.may_found(cluster.membership.members().count());
+
+        if can_write_first_state {
+            // With the first state, this server can vote immediately, even if all others have
+            // crashed.
+            self.start_founding(cluster, Responder::None)
+        } else {
+            // The leader sends all entries.
+            self.adopt(node, cluster.id, Responder::None, node.now)
+        }
+    }
+
     /// Sends requests to the listed addresses. They may be new addresses of members, even if the
     /// membership contains them, because members may have exchanged their addresses. If several
     /// members move at the same time, they cannot reach each other otherwise.
     pub(super) fn locate_moved_members(node: &mut NodeContext) {
-        let (deadline, config) = (node.now + node.env.config.election_timeout, &node.env.config);
-        let others = config.cluster.iter().filter(|address| **address != config.address);
-        for address in others.cloned().collect::<Vec<_>>() {
-            request_introduction(node, 0, address, deadline);
+        let config = &node.env.config;
+        let deadline = node.now + config.election_timeout;
+        let other_addresses: Vec<String> =
+            config.cluster.iter().filter(|address| **address != config.address).cloned().collect();
+
+        for address in other_addresses {
+            request_introduction(node, NO_ROUND, address, deadline);
         }
     }
 
+    /// Handles the result of a discovery request, whose purpose depends on the phase. Returns the
+    /// write to start if this server now forms a cluster.
     pub(super) fn handle_introduction(
         &mut self,
         node: &mut NodeContext,
@@ -155,35 +166,30 @@ impl Forming {
         address: &str,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
+        // A founder with a fixed id checks whether it was part of the cluster before.
         if matches!(self.state, Phase::Checking(_)) {
             return self.handle_founder(node, round, address, result);
         }
+
+        // A server without a cluster searches for one.
         let is_accepted = matches!(self.state, Phase::CatchingUp(_));
-        let Some(search) = self.search.as_mut().filter(|_| !is_accepted) else {
-            // `Unknown` means that no response has arrived.
-            let has_response = result != Err(Rejection::Unknown);
-            let found = handle_located(node, address, result);
-            if let Some(check) = self.only_voter.as_mut().filter(|_| has_response) {
-                check.handle_response(&node.core, address, found);
-            }
+        if !is_accepted && let Some(search) = &mut self.search {
+            search.handle_response(round, address, result);
             return None;
-        };
-        // `Unknown` means that no response has arrived.
-        search.has_response |= !matches!(result, Err(Rejection::Unknown));
-        match result {
-            Ok(Reply::Introduced { introduction }) => {
-                // A malformed response is ignored.
-                if let Ok(introduction) = Introduction::decode(introduction) {
-                    search.formation.handle_response(round, address, introduction);
-                }
-            }
-            Err(Rejection::NotApproved) => search.rejection = Some(JoinError::NotApproved),
-            Err(Rejection::WrongSecret) => search.rejection = Some(JoinError::WrongSecret),
-            _ => {}
+        }
+
+        // A member looks for members that have moved, or for a newer membership. `Unknown` means
+        // that no response has arrived.
+        let has_response = result != Err(Rejection::Unknown);
+        let membership = handle_located(node, address, result);
+        if has_response && let Some(check) = &mut self.only_voter {
+            check.handle_response(&node.core, address, membership);
         }
         None
     }
 
+    /// Starts to form a cluster of `members`. Returns the write to start, unless the call is
+    /// rejected or the other founders must be asked first.
     pub(super) fn bootstrap(
         &mut self,
         node: &mut NodeContext,
@@ -191,80 +197,117 @@ impl Forming {
         token: &str,
         responder: Responder<BootstrapResult>,
     ) -> Option<FirstWrite> {
-        let error = if !matches!(self.state, Phase::Searching)
-            || node.env.server.old_cluster.is_some()
-        {
-            BootstrapError::AlreadyInitialized
-        } else if let Some(applied) = self.orphan {
-            BootstrapError::StateWithoutLog { applied }
-        } else if node.env.server.joins_only {
-            BootstrapError::Membership("this server has no data, and must never form a cluster")
-        } else if self.search.is_some() {
+        if let Err(error) = self.check_bootstrap(node, &members, token) {
+            responder.fail(error);
+            return None;
+        }
+
+        let membership = Membership::first(members);
+        let cluster = Cluster { id: cluster_of(&membership, token), membership };
+
+        // A server with a fixed id may have been part of this cluster before it lost its disk. This
+        // cannot happen on a host, whose catalog gives each replica an id that is never used again.
+        if node.env.config.id.is_some() && node.env.host.is_none() {
+            return self.check_founders(node, cluster, responder);
+        }
+        Some(self.start_founding(cluster, responder))
+    }
+
+    /// Returns an error if this server must not form a cluster with these members and this token.
+    fn check_bootstrap(
+        &self,
+        node: &NodeContext,
+        members: &[Member],
+        token: &str,
+    ) -> Result<(), BootstrapError> {
+        // This server must have neither a cluster nor the data of an earlier one.
+        if !matches!(self.state, Phase::Searching) || node.env.server.old_cluster.is_some() {
+            return Err(BootstrapError::AlreadyInitialized);
+        }
+        if let Some(applied) = self.orphan {
+            return Err(BootstrapError::StateWithoutLog { applied });
+        }
+
+        // The server must not be set up to enter a cluster in another way.
+        if node.env.server.joins_only {
+            return Err(BootstrapError::Membership(
+                "this server has no data, and must never form a cluster",
+            ));
+        }
+        if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
-            BootstrapError::Membership("the servers in Config::cluster form the cluster themselves")
-        } else if let Err(reason) = check_first_members(&members, node.env.id) {
-            BootstrapError::Membership(reason)
-        } else if !node.env.existing_data.may_found(members.len()) {
-            BootstrapError::Membership("only a single server can begin with a non-empty database")
-        } else if token.is_empty() && node.env.config.id.is_some() {
-            BootstrapError::MissingToken
-        } else {
-            let membership = Membership::first(members);
-            let id = cluster_of(&membership, token);
-            // The catalog of a host gives each replica an id that is never used again.
-            if node.env.config.id.is_some() && node.env.host.is_none() {
-                return self.check_founders(node, Cluster { id, membership }, responder);
-            }
-            return Some(self.found(Cluster { id, membership }, responder));
-        };
-        responder.fail(error);
-        None
+            return Err(BootstrapError::Membership(
+                "the servers in Config::cluster form the cluster themselves",
+            ));
+        }
+
+        // The arguments must be valid for this server.
+        check_first_members(members, node.env.id).map_err(BootstrapError::Membership)?;
+        if !node.env.existing_data.may_found(members.len()) {
+            return Err(BootstrapError::Membership(
+                "only a single server can begin with a non-empty database",
+            ));
+        }
+        if token.is_empty() && node.env.config.id.is_some() {
+            return Err(BootstrapError::MissingToken);
+        }
+        Ok(())
     }
 
     /// Starts to form a cluster. First a snapshot of the empty state is written, then a log that
     /// begins there.
-    fn found(&mut self, cluster: Cluster, responder: Responder<BootstrapResult>) -> FirstWrite {
+    fn start_founding(
+        &mut self,
+        cluster: Cluster,
+        responder: Responder<BootstrapResult>,
+    ) -> FirstWrite {
         let system = cluster.membership.encode();
         let founding = Founding { cluster, responder, log_write: None };
         self.state = Phase::Founding(Box::new(founding));
-        FirstWrite::Snapshot(SnapshotMeta { log_id: FIRST, system, size_bytes: 0 })
+        FirstWrite::Snapshot(SnapshotMeta { log_id: FIRST_LOG_ID, system, size_bytes: 0 })
     }
 
-    /// Handles the snapshot of the empty state.
+    /// Continues to form a cluster after the snapshot of the empty state was written. Returns the
+    /// write that creates the log, or `None` if the snapshot has failed.
     pub(super) fn first_snapshot_taken(
         &mut self,
         node: &NodeContext,
         result: Result<TakenSnapshot, SaveError>,
     ) -> Option<FirstWrite> {
         let Phase::Founding(founding) = &mut self.state else { return None };
-        let meta = match result {
-            Ok(taken) => {
-                if node.env.existing_data == ExistingData::Unknown
-                    && founding.cluster.membership.members().count() > 1
-                    && taken.cost.bytes > MAX_EMPTY_BYTES as u64
-                {
-                    warn_of_unprotected("and the other founders do not receive it");
-                }
-                taken.meta
-            }
+
+        let snapshot = match result {
+            Ok(snapshot) => snapshot,
             Err(error) => {
                 // The log was not written, so this server may form a cluster later.
-                let (responder, reason) = (founding.responder.take(), error.to_string());
+                let responder = founding.responder.take();
                 self.state = Phase::Searching;
+
+                let reason = error.to_string();
                 node.shared.count_snapshot_failure();
                 self.report_join_error(node, Some(JoinError::Snapshot { reason: reason.clone() }));
                 responder.fail(BootstrapError::Snapshot { reason });
                 return None;
             }
         };
+
+        // Each founder writes the first state itself, so data in it is not replicated. If it is
+        // unknown whether the state machine has data, the size of the snapshot is a hint.
+        let seems_to_have_data = node.env.existing_data == ExistingData::Unknown
+            && snapshot.cost.bytes > MAX_EMPTY_BYTES as u64;
+        if seems_to_have_data && founding.cluster.membership.members().count() > 1 {
+            warn_of_unprotected("and the other founders do not receive it");
+        }
+
+        // Create a log that begins at the snapshot.
         let batch = WriteBatch {
             identity: Some(node.env.identity(founding.cluster.id)),
-            reset_to: Some(Base { log_id: FIRST, system: meta.system.clone() }),
-            hard_state: Some(FIRST_STATE),
+            reset_to: Some(Base { log_id: FIRST_LOG_ID, system: snapshot.meta.system.clone() }),
+            hard_state: Some(FIRST_HARD_STATE),
             sync: true,
             ..WriteBatch::default()
         };
-        founding.log_write = Some((meta, node.now));
+        founding.log_write = Some(LogWrite { snapshot: snapshot.meta, began_at: node.now });
         Some(FirstWrite::Log(Box::new(batch)))
     }
 
@@ -274,9 +317,12 @@ impl Forming {
     /// The state machine has no time limit, because its first state may be large.
     fn expire_founding(&mut self, node: &NodeContext) {
         let Phase::Founding(founding) = &mut self.state else { return };
-        let log_write = founding.log_write.as_ref().map(|(_, began)| *began);
-        let began = log_write.or_else(|| node.shared.store_call());
-        if began.is_some_and(|began| node.now >= began + node.env.config.request_timeout) {
+
+        let waiting_since = match &founding.log_write {
+            Some(write) => Some(write.began_at),
+            None => node.shared.store_call(),
+        };
+        if waiting_since.is_some_and(|since| node.now >= since + node.env.config.request_timeout) {
             founding.responder.take().fail(BootstrapError::Unknown);
         }
     }
@@ -289,15 +335,19 @@ impl Forming {
         responder: Responder<JoinResult>,
         deadline: Instant,
     ) {
-        // The addresses of a caller replace those that the search has found.
+        // Only a server without a cluster can join. If the search has already begun to join
+        // automatically, the addresses of the caller replace those that the search has found.
         let is_automatic =
             matches!(self.state, Phase::Joining(Joining { responder: Responder::None, .. }));
         if !matches!(self.state, Phase::Searching) && !is_automatic {
-            return responder.fail(JoinError::AlreadyInitialized);
+            responder.fail(JoinError::AlreadyInitialized);
+            return;
         }
         if node.env.existing_data == ExistingData::Protected {
-            return responder.fail(JoinError::ExistingData);
+            responder.fail(JoinError::ExistingData);
+            return;
         }
+
         self.state = Phase::Joining(Joining {
             addresses,
             requests: 0,
@@ -306,9 +356,11 @@ impl Forming {
             responder,
             last_error: None,
         });
+
         if !node.env.member().is_valid() {
-            let (id, source) = (node.env.id, MembershipError::BadMember);
-            return self.fail_joining(node, JoinError::Rejected { id, source });
+            let error = JoinError::Rejected { id: node.env.id, source: MembershipError::BadMember };
+            self.fail_joining(node, error);
+            return;
         }
         self.request_join(node);
     }
@@ -317,20 +369,23 @@ impl Forming {
     fn request_join(&mut self, node: &mut NodeContext) {
         let Phase::Joining(joining) = &mut self.state else { return };
         let config = &node.env.config;
+
         if joining.deadline <= node.now || joining.addresses.is_empty() {
-            let (addresses, transport) = (joining.addresses.clone(), &**node.network.transport());
-            let error = joining.last_error.take();
-            let error = error.or_else(|| no_response(&addresses, &config.address, transport));
-            return self.fail_joining(node, error.unwrap_or(JoinError::NoResponse { addresses }));
+            let error = joining.take_error(&config.address, &**node.network.transport());
+            self.fail_joining(node, error);
+            return;
         }
+
         let deadline = joining.deadline;
         let Some(address) = joining.next_address(node.now, config) else { return };
-        let (peer, member) = (Peer { id: None, address }, node.env.member());
-        let body = RequestBody::Join { member, proof: None };
+        let peer = Peer { id: None, address };
+        let body = RequestBody::Join { member: node.env.member(), proof: None };
         // If the request was not sent, the next one goes to another address.
         let _ = node.send_request(&peer, body, RequestKind::Join, deadline);
     }
 
+    /// Handles the response to a request to join. Returns the write to start, if this server must
+    /// store the id of its new cluster or a new id for itself.
     pub(super) fn handle_join_response(
         &mut self,
         node: &mut NodeContext,
@@ -338,36 +393,39 @@ impl Forming {
     ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
         let Phase::Joining(joining) = &mut self.state else { return None };
-        let pending = result.as_ref().err().and_then(ReplacementPending::from_rejection);
-        let error = match result {
+
+        let rejection = match result {
             Ok(Reply::Joined { cluster }) => {
-                let (responder, deadline) = (joining.responder.take(), joining.deadline);
+                let responder = joining.responder.take();
+                let deadline = joining.deadline;
                 self.report_replacement(node, None);
                 return Some(self.adopt(node, cluster, responder, deadline));
             }
+            // Without a usable response, the requests continue.
             Ok(_) | Err(Rejection::Unknown) => return None,
-            Err(Rejection::NotApproved) => JoinError::NotApproved,
-            Err(Rejection::WrongSecret) => JoinError::WrongSecret,
-            Err(rejection) => {
-                let source = MembershipError::from_rejection(&rejection);
-                let may_retry = source.retry() == Retry::Automatic;
-                let error = match source {
-                    MembershipError::NoLeader(error) => error.into(),
-                    source => JoinError::Rejected { id: node.env.id, source },
-                };
-                if may_retry {
-                    joining.last_error = Some(error);
-                    return None;
-                }
-                error
+            Err(rejection) => rejection,
+        };
+
+        // The requests also continue after a temporary error, which is reported at the deadline.
+        let error = match JoinFailure::new(&rejection, node.env.id) {
+            JoinFailure::Final(error) => error,
+            JoinFailure::Temporary(error) => {
+                joining.last_error = Some(error);
+                return None;
             }
         };
-        // The caller finds the step in the status.
-        self.report_replacement(node, pending);
-        let is_used =
+
+        // If this server must wait to replace a member, the caller finds the reason in the status.
+        self.report_replacement(node, ReplacementPending::from_rejection(&rejection));
+        let is_id_used =
             matches!(error, JoinError::Rejected { source: MembershipError::UsedId { .. }, .. });
         self.fail_joining(node, error);
-        (is_used && node.env.config.id.is_none()).then(|| self.replace_id(node))
+
+        // An id that was used before can never join. Unless it is configured, draw a new one.
+        if is_id_used && node.env.config.id.is_none() {
+            return Some(self.replace_id(node));
+        }
+        None
     }
 
     /// Stores another random id, and stops the node, because its transport and its application
@@ -376,18 +434,24 @@ impl Forming {
         // A tick in this turn must not begin another write. The shutdown waits for this one.
         self.search = None;
         node.shutdown.fail(StopReason::UsedId);
-        let runtime = &node.env.runtime;
-        let id = NodeId::from_random(runtime.random() | 1 << 63, runtime.random());
+
+        let high = node.env.runtime.random() | (1 << 63);
+        let low = node.env.runtime.random();
+        let id = NodeId::from_random(high, low);
         let identity = Some(Identity { node: id, ..node.env.identity(ClusterId::NIL) });
         FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
     }
 
     /// Publishes what this server waits for before it gets the place of a voter.
     fn report_replacement(&mut self, node: &mut NodeContext, pending: Option<ReplacementPending>) {
-        self.replacement_pending_at = pending.as_ref().map(|_| node.now);
-        let server = node.env.member().label().to_owned();
-        let lost = pending.map(|it| LostDisk { server, step: it.step, old_id: Some(it.old) });
-        node.report_lost_disks(Source::Forming, lost.into_iter().collect());
+        self.replacement_pending_at = pending.is_some().then_some(node.now);
+
+        let mut lost_disks = Vec::new();
+        if let Some(pending) = pending {
+            let server = node.env.member().label().to_owned();
+            lost_disks.push(LostDisk { server, step: pending.step, old_id: Some(pending.old) });
+        }
+        node.report_lost_disks(Source::Forming, lost_disks);
     }
 
     /// Returns to the search. Reports the error to the caller, or in the status if a listed server
@@ -419,7 +483,7 @@ impl Forming {
     /// position of the first state if it has formed one.
     pub(super) fn initialized(&mut self, node: &mut NodeContext) -> Option<LogId> {
         match self.state {
-            Phase::Founding(_) => return self.founded(node),
+            Phase::Founding(_) => return self.finish_founding(node),
             Phase::CatchingUp(CatchingUp { cluster, .. }) => {
                 node.shared.set_cluster(cluster);
                 warn_if_open(node);
@@ -429,15 +493,18 @@ impl Forming {
         None
     }
 
-    /// Starts the core on the first state of a cluster, which is durable now.
-    fn founded(&mut self, node: &mut NodeContext) -> Option<LogId> {
+    /// Starts the core on the first state of a cluster, which is durable now. Returns the position
+    /// of that state, or `None` if the core cannot start, which stops the node.
+    fn finish_founding(&mut self, node: &mut NodeContext) -> Option<LogId> {
         let Phase::Founding(founding) = self.take_state() else { return None };
         let Founding { cluster: Cluster { id, membership }, responder, log_write } = *founding;
+
+        // Start a new core as if the log that was just written had been recovered from disk.
         let recovered = Recovered {
             identity: Some(node.env.identity(id)),
-            base: Base { log_id: FIRST, system: membership.encode() },
-            hard_state: FIRST_STATE,
-            last: FIRST,
+            base: Base { log_id: FIRST_LOG_ID, system: membership.encode() },
+            hard_state: FIRST_HARD_STATE,
+            last: FIRST_LOG_ID,
             ..Recovered::default()
         };
         let core = Core::start(Start {
@@ -446,8 +513,8 @@ impl Forming {
             ticks: node.env.ticks,
             seed: node.env.seed,
             recovered,
-            snapshot: log_write.map(|(snapshot, _)| snapshot),
-            applied: FIRST,
+            snapshot: log_write.map(|write| write.snapshot),
+            applied: FIRST_LOG_ID,
         });
         match core {
             Ok(core) => node.core = core,
@@ -458,19 +525,20 @@ impl Forming {
                 return None;
             }
         }
-        // A host gives one replica of each group a priority.
+
+        // Let this server campaign early if it is the only voter, or the preferred leader. A host
+        // gives one replica of each group a priority.
         let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
-        node.core.give_head_start(if is_preferred {
-            HeadStart::Preferred
-        } else {
-            HeadStart::AtOnce
-        });
+        let head_start = if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce };
+        node.core.give_head_start(head_start);
+
+        // Publish the cluster before the caller of `bootstrap` receives its id.
         node.shared.set_cluster(id);
         node.publish();
         warn_if_open(node);
         self.become_member(node);
         responder.respond_locally(Ok(id));
-        Some(FIRST)
+        Some(FIRST_LOG_ID)
     }
 
     /// Gives an accepted server more time while the cluster sends its state, which may be large.
@@ -478,20 +546,28 @@ impl Forming {
     /// The leader may need long to write its state, and this server sees only heartbeats until
     /// then. But the leader may also be unable to write it, so this time is limited.
     fn catch_up(&mut self, node: &mut NodeContext, is_applying: bool) {
-        let received = node.shared.reception.bytes.load(Ordering::Relaxed)
+        let now = node.now;
+        let timeout = node.env.config.request_timeout;
+        let is_in_contact = node.network.take_contact();
+        let Phase::CatchingUp(state) = &mut self.state else { return };
+
+        // This sum only serves to detect that something was received or applied.
+        let progress = node.shared.reception.bytes.load(Ordering::Relaxed)
             + node.core.last().index
             + node.core.applied().index;
         let is_restoring = node.core.is_installing() || is_applying;
-        let is_in_contact = node.network.take_contact();
-        let (now, timeout) = (node.now, node.env.config.request_timeout);
-        let Phase::CatchingUp(state) = &mut self.state else { return };
-        if is_restoring || received != state.received.0 {
-            state.received = (received, now);
+        if is_restoring || progress != state.progress {
+            state.progress = progress;
+            state.progressed_at = now;
         }
-        let waits_for_state = now < state.received.1 + MAX_TIMEOUTS_WITHOUT_STATE * timeout;
-        if is_restoring || is_in_contact && waits_for_state {
+
+        // Extend the deadline while the state is being restored, or can still be expected.
+        let expects_state = now < state.progressed_at + MAX_TIMEOUTS_WITHOUT_STATE * timeout;
+        if is_restoring || (is_in_contact && expects_state) {
             state.deadline = state.deadline.max(now + timeout);
         }
+
+        // A timeout only informs the caller and the status. The server continues to catch up.
         if state.deadline <= now {
             state.responder.take().fail(JoinError::CatchingUp);
         }
@@ -507,13 +583,18 @@ impl Forming {
         if !matches!(self.state, Phase::CatchingUp(_)) {
             return;
         }
+
         let membership = node.core.membership();
         let is_ready = membership.member(node.env.id).is_some()
             && node.core.applied().index >= membership.index()
             && !node.core.is_installing()
             && !has_restore
             && node.is_membership_published();
-        if is_ready && let Phase::CatchingUp(joined) = self.take_state() {
+        if !is_ready {
+            return;
+        }
+
+        if let Phase::CatchingUp(joined) = self.take_state() {
             self.become_member(node);
             joined.responder.respond_locally(Ok(()));
         }
@@ -522,15 +603,18 @@ impl Forming {
     /// Ends the search for a cluster.
     fn become_member(&mut self, node: &NodeContext) {
         self.report_join_error(node, None);
-        (self.state, self.search) = (Phase::Member, None);
+        self.state = Phase::Member;
+        self.search = None;
     }
 
     /// Publishes and logs why a server that is started with a list is not part of a cluster yet,
     /// unless the reason has not changed.
     fn report_join_error(&mut self, node: &NodeContext, error: Option<JoinError>) {
-        let Some(search) = self.search.as_mut().filter(|it| it.reported_error != error) else {
+        let Some(search) = &mut self.search else { return };
+        if search.reported_error == error {
             return;
-        };
+        }
+
         search.reported_error.clone_from(&error);
         node.shared.show(|status| status.join_error.clone_from(&error));
         if let Some(error) = error {
@@ -544,7 +628,8 @@ impl Forming {
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
     /// Only members and servers that may join receive it.
     pub(super) fn introduce(&self, node: &NodeContext, sender: &Member) -> (Reply, bool) {
-        let (mut cluster, mut needs_approval) = (self.known_cluster(node), false);
+        let mut cluster = self.known_cluster(node);
+        let mut needs_approval = false;
         if let Some(Cluster { membership, .. }) = &mut cluster {
             // Only a first membership is needed completely. An unknown host must not cause large
             // responses to any address.
@@ -554,14 +639,21 @@ impl Forming {
             if node.shared.with_state(|state| state.withholds_removal(sender.id)) {
                 membership.tombstones.clear();
             }
-            // A member must learn that it has lost its disk, also if no new server may join.
-            let known = membership.member(sender.id);
-            needs_approval = known.is_none_or(|member| member.address != sender.address);
+
+            // A member at its known address needs no approval. It must learn that it has lost its
+            // disk, even if no new server may join.
+            let entry = membership.member(sender.id);
+            needs_approval = entry.is_none_or(|member| member.address != sender.address);
         }
-        let listed = self.search.as_ref().map(|search| search.formation.addresses());
-        // With another list, the others do not form a cluster with this server.
+
+        // Servers form a cluster only if their lists are equal. So a server that must not form one
+        // reports an empty list.
         let may_form = self.orphan.is_none() && !joins_only(node);
-        let addresses = listed.filter(|_| may_form).unwrap_or_default().to_vec();
+        let addresses = match &self.search {
+            Some(search) if may_form => search.formation.addresses().to_vec(),
+            _ => Vec::new(),
+        };
+
         let introduction = Introduction { id: node.env.id, addresses, cluster };
         (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
     }
@@ -581,6 +673,49 @@ impl Forming {
     }
 }
 
+/// Why a cluster has rejected a request to join.
+enum JoinFailure {
+    /// The attempt to join ends with this error.
+    Final(JoinError),
+    /// The server retries until its deadline.
+    Temporary(JoinError),
+}
+
+impl JoinFailure {
+    fn new(rejection: &Rejection, own_id: NodeId) -> Self {
+        let source = match rejection {
+            Rejection::NotApproved => return Self::Final(JoinError::NotApproved),
+            Rejection::WrongSecret => return Self::Final(JoinError::WrongSecret),
+            _ => MembershipError::from_rejection(rejection),
+        };
+
+        let may_retry = source.retry() == Retry::Automatic;
+        let error = match source {
+            MembershipError::NoLeader(error) => error.into(),
+            source => JoinError::Rejected { id: own_id, source },
+        };
+        if may_retry { Self::Temporary(error) } else { Self::Final(error) }
+    }
+}
+
+/// Replaces the decision to form a cluster with a reason to wait, if this server must not form one.
+/// `orphan` is the position of a database whose log is lost.
+fn restrict_founding(node: &NodeContext, decision: Decision, orphan: Option<LogId>) -> Decision {
+    let creates = matches!(decision, Decision::Create(_));
+
+    // A server that only joins reports no list of addresses. So the lists also differ if all
+    // servers only join.
+    let lists_differ = matches!(decision, Decision::Wait(FormationProblem::DifferentLists { .. }));
+    if (creates || lists_differ) && joins_only(node) {
+        return Decision::Wait(FormationProblem::JoinsOnly);
+    }
+
+    if creates && let Some(applied) = orphan {
+        return Decision::Wait(FormationProblem::StateWithoutLog { applied });
+    }
+    decision
+}
+
 /// Returns whether this server must not form a cluster with the listed servers.
 fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
     env.server.joins_only || !env.existing_data.may_found(env.config.cluster.len())
@@ -596,7 +731,7 @@ fn warn_if_open(node: &NodeContext) {
 
 /// Remembers the address of a member that has responded to a request of this member. The response
 /// also reports a removal, which this server cannot learn otherwise if all others have new ids.
-/// Returns the membership in the response, if it is that of this server's cluster.
+/// Returns the membership in the response, if the sender belongs to this server's cluster.
 fn handle_located(
     node: &mut NodeContext,
     address: &str,
@@ -604,8 +739,9 @@ fn handle_located(
 ) -> Option<Membership> {
     let Ok(Reply::Introduced { introduction }) = result else { return None };
     let introduction = Introduction::decode(introduction).ok()?;
-    let own = node.shared.local().cluster;
-    let cluster = introduction.cluster.filter(|cluster| cluster.id == own)?;
+    let own_cluster = node.shared.local().cluster;
+    let cluster = introduction.cluster.filter(|cluster| cluster.id == own_cluster)?;
+
     node.network.peers.note_sender(node.core.membership(), introduction.id, &address.into());
     if let Some(removed) = cluster.membership.removal(node.env.id) {
         node.shared.record_removal(removed);
@@ -614,8 +750,8 @@ fn handle_located(
 }
 
 /// The first position in the log of every cluster.
-const FIRST: LogId = LogId { term: 1, index: 1 };
-const FIRST_STATE: HardState = HardState { term: 1, vote: 0, commit: 1 };
+const FIRST_LOG_ID: LogId = LogId { term: 1, index: 1 };
+const FIRST_HARD_STATE: HardState = HardState { term: 1, vote: 0, commit: 1 };
 /// The number of timeouts for which an accepted server waits for the first part of the state, if
 /// the cluster sends heartbeats.
 const MAX_TIMEOUTS_WITHOUT_STATE: u32 = 30;

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use super::discovery::request_introduction;
+use super::discovery::{NO_ROUND, request_introduction};
 use crate::common::tree::CollectTree as _;
 use crate::core::Core;
 use crate::driver::context::NodeContext;
@@ -35,44 +35,65 @@ impl OnlyVoter {
         let others = env.config.cluster.iter().filter(|address| **address != env.config.address);
         let pending: BTreeSet<String> = others.cloned().collect_tree();
         let is_needed = core.membership().is_voter(env.id) && core.is_only_voter();
+        if !is_needed || pending.is_empty() {
+            return None;
+        }
+
         let deadline = now + MAX_TIMEOUTS * env.config.election_timeout;
-        let check = Self { pending, deadline, next_request: now, newer: None };
-        (is_needed && !check.pending.is_empty()).then_some(check)
+        Some(Self { pending, deadline, next_request: now, newer: None })
     }
 
     /// Holds or releases the campaign, and repeats the requests. Returns whether the check is still
     /// needed. The first tick is before the earliest campaign of a server with a disk.
     pub(super) fn tick(&mut self, node: &mut NodeContext) -> bool {
         let is_needed = node.core.is_only_voter() && !node.core.is_leader();
+
+        // A silent server holds the campaign until the deadline, and a newer membership until this
+        // server's log has reached it.
         if node.now >= self.deadline {
             self.pending.clear();
         }
-        self.newer.take_if(|newer| node.core.has_reached(newer));
-        node.core.hold_campaign(is_needed && (self.newer.is_some() || !self.pending.is_empty()));
+        if let Some(newer) = &self.newer
+            && node.core.has_reached(newer)
+        {
+            self.newer = None;
+        }
+        let may_be_outdated = self.newer.is_some() || !self.pending.is_empty();
+        node.core.hold_campaign(is_needed && may_be_outdated);
+
         if is_needed && node.now >= self.next_request {
             self.next_request = node.now + node.env.config.election_timeout / 4;
             for address in &self.pending {
-                request_introduction(node, 0, address.clone(), self.deadline);
+                request_introduction(node, NO_ROUND, address.clone(), self.deadline);
             }
         }
         is_needed
     }
 
     /// Handles a response, which has a membership if its sender belongs to this server's cluster.
-    pub(super) fn handle_response(&mut self, core: &Core, from: &str, found: Option<Membership>) {
+    pub(super) fn handle_response(
+        &mut self,
+        core: &Core,
+        from: &str,
+        reported: Option<Membership>,
+    ) {
         self.pending.remove(from);
-        let Some(found) = found.filter(|found| !core.has_reached(found)) else { return };
-        if self.newer.as_ref().is_none_or(|known| known.index < found.index) {
+        let Some(reported) = reported else { return };
+        if core.has_reached(&reported) {
+            return;
+        }
+
+        if self.newer.as_ref().is_none_or(|known| known.index < reported.index) {
             tracing::warn!(
                 server = from,
                 "another server has a newer membership, so this data is an old copy, and this \
                  server does not elect itself; if the others have no leader, run \
                  `kontiki data recover` on the server with the newest data"
             );
-            self.newer = Some(Box::new(found));
+            self.newer = Some(Box::new(reported));
         }
     }
 }
 
-/// The election timeouts for which silent servers delay the campaign. The guide contains it.
+/// The election timeouts for which silent servers delay the campaign. The guide states this number.
 const MAX_TIMEOUTS: u32 = 3;

@@ -9,10 +9,10 @@ use crate::config::Config;
 use crate::core::Core;
 use crate::driver::env::Env;
 use crate::driver::messages::{BootstrapResult, JoinResult, Responder};
-use crate::membership::{Cluster, Decision, Formation, FormationProblem};
+use crate::membership::{Cluster, Decision, Formation, FormationProblem, Introduction};
 use crate::results::operations::JoinError;
 use crate::storage::SnapshotMeta;
-use crate::transport::Transport;
+use crate::transport::{Rejection, Reply, Transport};
 
 /// How far this server is on its way into a cluster.
 #[derive(Debug)]
@@ -65,9 +65,16 @@ pub(super) struct Founding {
     /// `Responder::None` if the listed servers form the cluster, or after the caller has received
     /// an unknown outcome.
     pub(super) responder: Responder<BootstrapResult>,
-    /// The durable snapshot of the empty state, and the beginning of the write that creates the
-    /// log.
-    pub(super) log_write: Option<(SnapshotMeta, Instant)>,
+    /// `None` until the snapshot of the empty state is durable.
+    pub(super) log_write: Option<LogWrite>,
+}
+
+/// The write that creates the log of a founder.
+#[derive(Debug)]
+pub(super) struct LogWrite {
+    /// The durable snapshot at which the log begins.
+    pub(super) snapshot: SnapshotMeta,
+    pub(super) began_at: Instant,
 }
 
 /// Requests to join, which go to one address after another.
@@ -92,9 +99,10 @@ pub(super) struct CatchingUp {
     pub(super) deadline: Instant,
     /// From this time on, the status reports that the server is still catching up.
     pub(super) report_at: Instant,
-    /// A number that increases with everything that the server receives and applies, and the time
-    /// at which it last changed.
-    pub(super) received: (u64, Instant),
+    /// A number that increases with everything that the server receives and applies.
+    pub(super) progress: u64,
+    /// The time at which `progress` last changed, or the state was last being restored.
+    pub(super) progressed_at: Instant,
 }
 
 /// Rounds of requests to the listed servers.
@@ -106,9 +114,9 @@ pub(super) struct Search {
     /// The current round or pause ends at this time.
     ends_at: Instant,
     /// The error of a server that rejected a request of this round.
-    pub(super) rejection: Option<JoinError>,
+    rejection: Option<JoinError>,
     /// Whether any server has ever responded.
-    pub(super) has_response: bool,
+    has_response: bool,
     /// The error that the status shows.
     pub(super) reported_error: Option<JoinError>,
 }
@@ -129,20 +137,16 @@ impl Forming {
         } else {
             Phase::CatchingUp(CatchingUp::new(cluster, Responder::None, now, now))
         };
-        let (address, listed) = (&env.config.address, &env.config.cluster);
-        let mut formation = Formation::new(env.id, address, listed);
+
+        // Until it is a member, the server searches at the addresses in its configuration, and in
+        // its old data.
+        let mut formation = Formation::new(env.id, &env.config.address, &env.config.cluster);
         if let Some(former) = &env.server.old_cluster {
             formation = formation.with_former(former);
         }
         let is_searching = !formation.addresses().is_empty() && !matches!(state, Phase::Member);
-        let search = is_searching.then(|| Search {
-            formation,
-            is_requesting: false,
-            ends_at: now,
-            rejection: None,
-            has_response: false,
-            reported_error: None,
-        });
+        let search = is_searching.then(|| Search::new(formation, now));
+
         let only_voter = OnlyVoter::new(core, env, now);
         Self { state, search, checks: 0, orphan, replacement_pending_at: None, only_voter }
     }
@@ -152,7 +156,7 @@ impl Forming {
         matches!(self.state, Phase::Member)
     }
 
-    /// Returns the state, and continues the search.
+    /// Returns the current phase, and resets it to [`Phase::Searching`].
     pub(super) fn take_state(&mut self) -> Phase {
         std::mem::replace(&mut self.state, Phase::Searching)
     }
@@ -175,12 +179,23 @@ impl Joining {
         if now < self.next_request {
             return None;
         }
+
         let next = self.requests.checked_rem(self.addresses.len())?;
         self.requests += 1;
+
         // Every address receives a request before the deadline.
         let turns = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX).saturating_add(1);
         self.next_request = now + config.election_timeout.min(config.request_timeout / turns);
         Some(self.addresses[next].clone())
+    }
+
+    /// Returns the most specific reason why no cluster has accepted this server in time.
+    pub(super) fn take_error(&mut self, own_address: &str, transport: &dyn Transport) -> JoinError {
+        if let Some(error) = self.last_error.take() {
+            return error;
+        }
+        unreachable_error(&self.addresses, own_address, transport)
+            .unwrap_or_else(|| JoinError::NoResponse { addresses: self.addresses.clone() })
     }
 }
 
@@ -191,17 +206,56 @@ impl CatchingUp {
         deadline: Instant,
         now: Instant,
     ) -> Self {
-        Self { cluster, responder, deadline, report_at: deadline, received: (0, now) }
+        Self { cluster, responder, deadline, report_at: deadline, progress: 0, progressed_at: now }
     }
 }
 
 impl Search {
+    fn new(formation: Formation, now: Instant) -> Self {
+        Self {
+            formation,
+            is_requesting: false,
+            ends_at: now,
+            rejection: None,
+            has_response: false,
+            reported_error: None,
+        }
+    }
+
+    /// Records the result of the discovery request to `address`.
+    pub(super) fn handle_response(
+        &mut self,
+        round: u64,
+        address: &str,
+        result: Result<Reply, Rejection>,
+    ) {
+        // `Unknown` means that no response has arrived.
+        if matches!(result, Err(Rejection::Unknown)) {
+            return;
+        }
+        self.has_response = true;
+
+        match result {
+            Ok(Reply::Introduced { introduction }) => {
+                // A malformed response is ignored.
+                if let Ok(introduction) = Introduction::decode(introduction) {
+                    self.formation.handle_response(round, address, introduction);
+                }
+            }
+            Err(Rejection::NotApproved) => self.rejection = Some(JoinError::NotApproved),
+            Err(Rejection::WrongSecret) => self.rejection = Some(JoinError::WrongSecret),
+            _ => {}
+        }
+    }
+
     /// Returns what to do next, if anything.
     pub(super) fn next_step(&mut self, now: Instant) -> Option<Decision> {
         let has_ended = now >= self.ends_at;
         if !self.is_requesting {
             return has_ended.then_some(Decision::RepeatRound);
         }
+
+        // A round ends early when it has all responses.
         if !has_ended && !self.formation.is_complete() {
             return None;
         }
@@ -211,7 +265,9 @@ impl Search {
 
     /// Starts a round, which ends at `deadline`. Returns its number and the addresses to contact.
     pub(super) fn start_round(&mut self, deadline: Instant) -> (u64, Vec<String>) {
-        (self.is_requesting, self.ends_at, self.rejection) = (true, deadline, None);
+        self.is_requesting = true;
+        self.ends_at = deadline;
+        self.rejection = None;
         self.formation.start_round()
     }
 
@@ -229,38 +285,44 @@ impl Search {
             self.ends_at = retry_at;
             return rejection;
         }
+        let FormationProblem::NoResponse { addresses } = &problem else { return problem.into() };
+
+        // A transport rejects the connections of its own node. If that has happened, the list
+        // probably has the address of this server in another spelling.
         let is_listed = self.formation.addresses().iter().any(|listed| listed == own_address);
-        let unreachable = match &problem {
-            // A transport rejects the connections of its own node.
-            FormationProblem::NoResponse { addresses }
-                if !is_listed && transport.stats().counters.wrong_node > 0 =>
-            {
-                let (address, listed) = (own_address.to_owned(), addresses.clone());
-                Some(FormationProblem::OtherSpelling { address, listed }.into())
-            }
-            FormationProblem::NoResponse { addresses } if !self.has_response => {
-                no_response(addresses, own_address, transport)
-            }
-            _ => None,
-        };
-        unreachable.unwrap_or_else(|| problem.into())
+        if !is_listed && transport.stats().counters.wrong_node > 0 {
+            let address = own_address.to_owned();
+            return FormationProblem::OtherSpelling { address, listed: addresses.clone() }.into();
+        }
+
+        // If no server has ever responded, the others may be unable to connect to this one.
+        if !self.has_response
+            && let Some(error) = unreachable_error(addresses, own_address, transport)
+        {
+            return error;
+        }
+        problem.into()
     }
 }
 
 /// Returns the error if servers have received requests, but no response has arrived: they cannot
 /// connect to `own_address`. Returns `None` if no server was reached, or if the transport does not
 /// report it.
-pub(super) fn no_response(
+fn unreachable_error(
     addresses: &[String],
     own_address: &str,
     transport: &dyn Transport,
 ) -> Option<JoinError> {
     let peers = transport.stats().peers;
     let was_reached = |address: &&String| {
-        let mut peers = peers.iter().filter(|peer| peer.id.is_none() && peer.address == **address);
-        peers.any(|peer| peer.sent.messages > 0)
+        peers
+            .iter()
+            .any(|peer| peer.id.is_none() && peer.address == **address && peer.sent.messages > 0)
     };
     let reached: Vec<String> = addresses.iter().filter(was_reached).cloned().collect();
-    let address = own_address.to_owned();
-    (!reached.is_empty()).then_some(JoinError::Unreachable { address, reached })
+    if reached.is_empty() {
+        return None;
+    }
+
+    Some(JoinError::Unreachable { address: own_address.to_owned(), reached })
 }
