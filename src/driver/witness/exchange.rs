@@ -13,7 +13,7 @@ use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::context::NodeContext;
 use crate::driver::messages::{ChangeRequest, Next};
-use crate::membership::{Change, Intent, Member};
+use crate::membership::{Change, Intent};
 
 #[derive(Default)]
 pub(super) struct Exchange {
@@ -43,8 +43,10 @@ struct Retirement {
 }
 
 impl Exchange {
-    /// Begins or ends the preparation of a new witness. Both servers must be reachable, because the
-    /// change must commit without a witness.
+    /// Begins or ends the preparation of a new witness, the successor.
+    ///
+    /// `problem` is the reason why the current witness cannot be used, and `is_tested` states
+    /// whether the store has passed its test.
     pub(super) fn select_successor(
         &mut self,
         node: &NodeContext,
@@ -52,29 +54,45 @@ impl Exchange {
         is_tested: bool,
         nonces: &mut Nonces,
     ) {
-        let (core, members) = (&node.core, node.core.membership());
-        // A new witness would let the outdated voters of a retired one continue.
-        let problem = problem.filter(|problem| **problem != Problem::Retired);
-        let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
-        // An id that the membership has had is never used again. A new object under an old id would
-        // forget that a server has committed alone, and elect the server that lacks these entries.
-        self.successor = self.successor.filter(|new| {
-            new.term == core.term()
-                && members.newest_witness() != Some(new.id)
-                && (members.wants_witness() || members.has_witness() && problem.is_some())
-        });
-        let works = |voter: &Member| core.responds(voter.id.to_raft());
-        if !(core.can_serve() && members.permits_witness() && members.voters().all(works)) {
+        let core = &node.core;
+        let members = core.membership();
+
+        // Both servers must be reachable, because the change must commit without a witness.
+        let can_add_witness = core.can_serve()
+            && members.permits_witness()
+            && members.voters().all(|voter| core.responds(voter.id.to_raft()));
+        if !can_add_witness {
             self.successor = None;
-        } else if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
-            let (id, nonce) = (RaftId(node.env.runtime.random() | 1 << 63), nonces.draw(node));
-            let term = core.term();
-            self.successor = Some(Successor { id, nonce, term, seen_at: None, is_found: false });
+            return;
+        }
+
+        // A retired witness is not replaced, because that would let its outdated voters continue.
+        let problem = problem.filter(|problem| **problem != Problem::Retired);
+        let has_failed = members.has_witness() && problem.is_some();
+        let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
+
+        // Drop a successor that is obsolete. An id that the membership has had is never used again:
+        // a new object under an old id would forget that a server has committed alone, and elect
+        // the server that lacks these entries.
+        if let Some(successor) = self.successor {
+            let is_id_used = members.newest_witness() == Some(successor.id);
+            let is_needed = members.wants_witness() || has_failed;
+            if successor.term != core.term() || is_id_used || !is_needed {
+                self.successor = None;
+            }
+        }
+
+        // Select a new successor with a random id. Its highest bit is set, so it is never 0.
+        if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
+            let id = RaftId(node.env.runtime.random() | (1 << 63));
+            let nonce = nonces.draw(node);
+            self.successor =
+                Some(Successor { id, nonce, term: core.term(), seen_at: None, is_found: false });
         }
     }
 
     pub(super) fn successor(&self) -> Option<RaftId> {
-        self.successor.map(|new| new.id)
+        self.successor.map(|successor| successor.id)
     }
 
     /// Creates the object of the successor, or reads it again if the other server has not found it
@@ -83,23 +101,39 @@ impl Exchange {
         // The reads of a lost object fail and repeat without end. Its successor is prepared after
         // every second failure, so that neither operation starves the other one.
         let may_run = node.core.membership().witness().is_none() || failures % 2 == 1;
-        let new = self.successor.filter(|new| may_run && !new.is_found)?;
-        let (store, id) = open(node, new.id)?;
-        let Some(seen_at) = new.seen_at else {
+        let successor = self.successor?;
+        if !may_run || successor.is_found {
+            return None;
+        }
+
+        let (store, id) = open(node, successor.id)?;
+        let Some(seen_at) = successor.seen_at else {
             let create =
-                async move { store.create(id, new.nonce).await.map(|()| Outcome::Replaced) };
-            return Some((Purpose::Create(new.id), create.boxed()));
+                async move { store.create(id, successor.nonce).await.map(|()| Outcome::Replaced) };
+            return Some(Pending {
+                purpose: Purpose::Create(successor.id),
+                future: create.boxed(),
+            });
         };
+
         // A later mount may hide the object that this leader has created.
         let is_due = node.core.now() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
-        let read = async move { store.execute(id, Operation::Read, 0).await };
-        is_due.then(|| (Purpose::RereadSuccessor(new.id), read.boxed()))
+        if !is_due {
+            return None;
+        }
+        let highest_number = 0;
+        let read = async move { store.execute(id, Operation::Read, highest_number).await };
+        Some(Pending { purpose: Purpose::RereadSuccessor(successor.id), future: read.boxed() })
     }
 
     /// Handles the result of [`prepare_successor`](Self::prepare_successor).
     pub(super) fn successor_prepared(&mut self, node: &NodeContext, id: RaftId, exists: bool) {
-        let Some(new) = self.successor.as_mut().filter(|new| new.id == id) else { return };
-        new.seen_at = Some(node.core.now());
+        let Some(successor) = &mut self.successor else { return };
+        if successor.id != id {
+            return;
+        }
+
+        successor.seen_at = Some(node.core.now());
         if !exists {
             // The next attempt gets a new id, because this object may exist in a directory that a
             // mount now hides. If the id were created again, the hidden copy would grant every vote
@@ -115,21 +149,30 @@ impl Exchange {
         node: &mut NodeContext,
         sharing: &mut Sharing,
     ) -> Option<Next> {
-        let new = self.successor.as_mut().filter(|new| new.seen_at.is_some())?;
-        sharing.report(node, new.id, Some(new.nonce), false);
-        new.is_found |= sharing.is_shared(node, new.id) == Some(true);
+        let successor = self.successor.as_mut().filter(|successor| successor.seen_at.is_some())?;
+
+        // Ask the other server to look for the nonce in the new object.
+        let is_ready = false;
+        sharing.report(node, successor.id, Some(successor.nonce), is_ready);
+        if sharing.is_shared(node, successor.id) == Some(true) {
+            successor.is_found = true;
+        }
+
         // The change waits until the other server keeps up. A solo leader could commit the removal
         // of a lost witness by itself, but each later commit would stall without the other server.
-        if !new.is_found || !node.core.partner_keeps_up() {
+        if !successor.is_found || !node.core.partner_keeps_up() {
             return Some(Next::Nothing);
         }
-        Some(change(node, Intent::Witness(node.core.membership().next_witness_step(new.id))))
+
+        let step = node.core.membership().next_witness_step(successor.id);
+        Some(change(node, Intent::Witness(step)))
     }
 
     /// Remembers a removed witness. The membership forgets it when the next one is added.
     pub(super) fn note_removal(&mut self, node: &NodeContext) {
         let members = node.core.membership();
-        if let Some(id) = members.newest_witness().filter(|_| members.witness().is_none())
+        if members.witness().is_none()
+            && let Some(id) = members.newest_witness()
             && self.retirement.is_none_or(|known| known.id != id)
         {
             self.retirement = Some(Retirement { id, due_at: Some(Tick::START), failures: 0 });
@@ -139,28 +182,38 @@ impl Exchange {
     /// Writes the final record of a removed witness. Otherwise, its object would elect a server
     /// that is restored from an old disk image at any later time, which causes split brain.
     pub(super) fn retire(&self, node: &NodeContext) -> Option<Pending> {
-        let old =
-            self.retirement.filter(|old| old.due_at.is_some_and(|at| node.core.now() >= at))?;
+        let retirement = self.retirement?;
+        let due_at = retirement.due_at?;
+        if node.core.now() < due_at {
+            return None;
+        }
+
         // Waits until all voters know of the removal. A voter that does not could campaign, read
         // the final record, and shut down with an error.
         if !node.core.is_leader() || !node.core.is_membership_confirmed_by_all() {
             return None;
         }
-        let (store, id) = open(node, old.id)?;
-        let outcome = |is_done| if is_done { Outcome::Replaced } else { Outcome::Unknown };
+
+        let (store, id) = open(node, retirement.id)?;
         let voters = node.core.membership().voters().map(|voter| voter.id.to_raft()).collect();
-        let retire = async move { store.retire(id, voters).await.map(outcome) };
-        Some((Purpose::Retire(old.id), retire.boxed()))
+        let retire = async move {
+            let is_done = store.retire(id, voters).await?;
+            Ok(if is_done { Outcome::Replaced } else { Outcome::Unknown })
+        };
+        Some(Pending { purpose: Purpose::Retire(retirement.id), future: retire.boxed() })
     }
 
     /// Handles the result of [`retire`](Self::retire).
     pub(super) fn retired(&mut self, node: &NodeContext, id: RaftId, is_done: bool) {
-        if let Some(old) = self.retirement.as_mut().filter(|old| old.id == id) {
-            // An object that is really lost never returns, so the attempts become rare.
-            let pause = health_read_ticks(node) << old.failures.min(MAX_DOUBLINGS);
-            old.due_at = (!is_done).then(|| node.core.now() + pause);
-            old.failures = old.failures.saturating_add(1);
+        let Some(retirement) = &mut self.retirement else { return };
+        if retirement.id != id {
+            return;
         }
+
+        // An object that is really lost never returns, so the attempts become rare.
+        let pause = health_read_ticks(node) << retirement.failures.min(MAX_DOUBLINGS);
+        retirement.due_at = if is_done { None } else { Some(node.core.now() + pause) };
+        retirement.failures = retirement.failures.saturating_add(1);
     }
 }
 
@@ -169,9 +222,10 @@ impl Exchange {
 pub(super) fn cancel_without_store(node: &NodeContext) -> Next {
     let members = node.core.membership();
     let is_waiting = members.wants_witness() && !members.staging.is_empty() && members.keeps_pair();
-    match is_waiting && node.core.can_serve() {
-        true => change(node, Intent::Plain(Change::RemoveWitness)),
-        false => Next::Nothing,
+    if is_waiting && node.core.can_serve() {
+        change(node, Intent::Plain(Change::RemoveWitness))
+    } else {
+        Next::Nothing
     }
 }
 

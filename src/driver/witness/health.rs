@@ -25,52 +25,59 @@ impl Health {
     pub(super) fn update_problem(&mut self, result: &Result<Outcome, Problem>, is_write: bool) {
         match result {
             Err(problem) if problem.needs_new_object() => self.failed_writes = 0,
-            Err(_) => self.failed_writes = self.failed_writes.saturating_add(is_write.into()),
+            Err(_) if is_write => self.failed_writes = self.failed_writes.saturating_add(1),
             Ok(_) if is_write => self.failed_writes = 0,
             // A store that is full or read-only still serves reads.
             Ok(_) if self.cannot_write() => return,
-            Ok(_) => {}
+            Ok(_) | Err(_) => {}
         }
         self.problem = result.as_ref().err().cloned();
     }
 
-    /// Pauses after repeated failures, for at most one election `timeout` unless a test has failed.
+    /// Delays the next operation on the store after a failure, with exponential backoff. The pause
+    /// is at most one election timeout, unless the store has failed the test of compare-and-swap.
     pub(super) fn update_backoff(
         &mut self,
         result: &Result<Outcome, Problem>,
         now: Tick,
-        timeout: u64,
+        election_ticks: u64,
     ) {
         match result {
             Ok(Outcome::Read(..)) => {}
-            Ok(Outcome::Replaced) => (self.failures, self.failed_tests) = (0, 0),
+            Ok(Outcome::Replaced) => {
+                self.failures = 0;
+                self.failed_tests = 0;
+            }
             Err(Problem::IgnoresConditions) => {
                 self.problem = Some(Problem::IgnoresConditions);
-                // A correct share also fails if it is unmounted during the test. There is no
-                // failover during the pause, so the first one is short.
+
+                // A correct network share also fails if it is unmounted during the test. There is
+                // no failover during a pause, so the first pause is short.
                 let timeouts = 2_u64.saturating_pow(self.failed_tests).min(QUIET_TIMEOUTS);
-                self.resume_at = now + timeouts * timeout;
+                self.resume_at = now + timeouts * election_ticks;
                 self.failed_tests = self.failed_tests.saturating_add(1);
             }
             Ok(Outcome::Unknown) | Err(_) => {
                 // The first failure causes no pause. A compare-and-swap normally fails once after
                 // the other server has written the record.
-                let pause = (1_u64 << self.failures.min(16)) - 1;
-                self.resume_at = now + pause.min(timeout);
+                let pause = (1_u64 << self.failures.min(MAX_DOUBLINGS)) - 1;
+                self.resume_at = now + pause.min(election_ticks);
                 self.failures = self.failures.wrapping_add(1);
             }
         }
     }
 
-    pub(super) fn tick(&mut self, now: Tick, timeout: u64) {
-        if now > self.resume_at + QUIET_TIMEOUTS * timeout {
+    /// Resets the backoff after a long time without a failure.
+    pub(super) fn tick(&mut self, now: Tick, election_ticks: u64) {
+        if now > self.resume_at + QUIET_TIMEOUTS * election_ticks {
             self.failures = 0;
         }
     }
 
     /// Forgets the problem, because it concerns the object of an earlier witness.
     pub(super) fn clear_problem(&mut self) {
-        (self.problem, self.failed_writes) = (None, 0);
+        self.problem = None;
+        self.failed_writes = 0;
     }
 
     /// Returns whether writes have failed repeatedly. A successful read then does not end the
@@ -82,3 +89,5 @@ impl Health {
 
 /// The election timeouts after which failures are forgotten, and the longest pause between tests.
 const QUIET_TIMEOUTS: u64 = 60;
+/// How often the pause after a failed operation doubles.
+const MAX_DOUBLINGS: u32 = 16;

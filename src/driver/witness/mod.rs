@@ -25,7 +25,7 @@ use self::health::Health;
 use self::numbers::RecordNumbers;
 use self::object::{Problem, is_retired_without};
 use self::operation::{
-    Nonces, Pending, Purpose, check_ticks, health_read_ticks, is_voter, open, test,
+    Nonces, Pending, Purpose, check_ticks, health_read_ticks, is_voter, open, test_store,
 };
 use self::peer_test::PeerTest;
 use self::sharing::Sharing;
@@ -37,11 +37,13 @@ use crate::core::witness::{Operation, Outcome, State};
 use crate::membership::WitnessStatus;
 use crate::transport::probe::WitnessMessage;
 
+/// The component of the driver that uses the store of the witness.
 #[derive(Default)]
 pub(super) struct Witnessing {
     /// The pending operation. The event loop polls it, because the shutdown waits for jobs, and the
     /// store may hang.
     operation: Option<Pending>,
+    /// Whether the store has passed the test of compare-and-swap.
     is_tested: bool,
     health: Health,
     numbers: RecordNumbers,
@@ -69,11 +71,12 @@ impl Witnessing {
         if node.env.config.witness.is_none() || node.core.now() < self.health.resume_at {
             return;
         }
-        let next = match self.operation {
+
+        let next = match self.pending_purpose() {
             None => self.next_operation(node),
             // An operation of the proxy cancels these two, which can be repeated at any time.
             // Otherwise, they could delay a failover.
-            Some((Purpose::Retire(_) | Purpose::HealthRead(_), _)) => self.serve_core(node),
+            Some(Purpose::Retire(_) | Purpose::HealthRead(_)) => self.serve_core(node),
             Some(_) => None,
         };
         if next.is_some() {
@@ -83,13 +86,14 @@ impl Witnessing {
         }
     }
 
-    /// Returns whether an operation has ended.
+    /// Polls the pending operation, and handles its result. Returns whether it has ended.
     pub(super) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) -> bool {
         self.peer_test.poll(node, cx);
-        let Some((purpose, operation)) = &mut self.operation else { return false };
-        let (purpose, Poll::Ready(result)) = (*purpose, operation.poll_unpin(cx)) else {
-            return false;
-        };
+
+        let Some(operation) = &mut self.operation else { return false };
+        let Poll::Ready(result) = operation.future.poll_unpin(cx) else { return false };
+
+        let purpose = operation.purpose;
         self.operation = None;
         self.handle_result(node, purpose, result);
         true
@@ -101,55 +105,60 @@ impl Witnessing {
         if node.env.config.witness.is_none() || !node.core.must_release_witness() {
             return;
         }
+
         let deadline = node.env.runtime.now() + node.env.config.request_timeout / 2;
-        let deadline = node.env.runtime.timer(deadline);
+        let timeout = node.env.runtime.timer(deadline);
         let operations = async {
             self.operation = None;
             for _ in 0..MAX_RELEASE_OPERATIONS {
-                let Some((purpose, operation)) = self.serve_core(node) else { return };
-                let result = operation.await;
+                let Some(Pending { purpose, future }) = self.serve_core(node) else { return };
+                let result = future.await;
                 self.handle_result(node, purpose, result);
             }
         };
-        select(Box::pin(operations), deadline).await;
+        select(Box::pin(operations), timeout).await;
     }
 
-    /// Returns the next change of the witness, if this leader should make one.
+    /// Advances the timers and the status of the witness. Returns the next membership change that
+    /// concerns the witness, if this leader should make one.
     pub(super) fn tick(&mut self, node: &mut NodeContext) -> Next {
         let witness = node.core.membership().witness();
-        if witness.is_none() && self.current.is_none() && node.env.config.witness.is_none() {
+        let has_store = node.env.config.witness.is_some();
+        if witness.is_none() && self.current.is_none() && !has_store {
             return cancel_without_store(node);
         }
-        if std::mem::replace(&mut self.current, witness) != witness && self.is_tested {
+
+        // If the store has passed its test, a problem concerns only the previous witness.
+        if self.current != witness && self.is_tested {
             self.health.clear_problem();
         }
+        self.current = witness;
+
         self.health.tick(node.core.now(), node.env.ticks.election as u64);
         self.numbers.tick(node.core.now(), health_read_ticks(node));
+
+        // Find out whether an old witness must be retired, or a new one is needed.
         self.exchange.note_removal(node);
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
-        let has_proxy_operation = matches!(self.operation, Some((Purpose::Proxy(..), _)));
-        if self.is_ready()
-            && has_proxy_operation
-            && node.core.is_leader()
-            && self.health.failures == 0
-            && !node.core.may_witness_become_solo()
-        {
-            // The state of the record is unknown during a write. Without this, the status would
-            // flap to `NotReady` and back at each of the leader's regular checks. Those replace
-            // one in-sync record with another, so the other server can be elected either way.
+
+        if self.stays_ready_during_operation(node) {
             return Next::Nothing;
         }
         self.update_status(node);
+
+        // The leader tells the other servers about the new witness, or else about the current one.
         if let Some(next) = self.exchange.add_successor(node, &mut self.sharing) {
             return next;
         }
-        if let Some(id) = witness.filter(|_| node.core.is_leader()) {
+        if node.core.is_leader()
+            && let Some(witness) = witness
+        {
             let nonce = match node.core.witness_state() {
                 State::InSync { nonce } => Some(nonce),
                 _ => None,
             };
-            self.sharing.report(node, id, nonce, self.is_ready());
+            self.sharing.report(node, witness, nonce, self.is_ready());
         }
         Next::Nothing
     }
@@ -158,50 +167,86 @@ impl Witnessing {
         &mut self,
         node: &mut NodeContext,
         from: NodeId,
-        one: WitnessMessage,
+        message: WitnessMessage,
     ) {
-        self.sharing.handle_message(node, from, one, check_ticks(node));
+        self.sharing.handle_message(node, from, message, check_ticks(node));
     }
 
+    /// Returns whether the status remains `Ready` until the leader's pending operation has ended.
+    ///
+    /// The state of the record is unknown during a write, so the status would flap to `NotReady`
+    /// and back at each of the leader's regular checks. Those replace one in-sync record with
+    /// another, so the other server can be elected either way.
+    fn stays_ready_during_operation(&self, node: &NodeContext) -> bool {
+        let has_proxy_operation = matches!(
+            self.pending_purpose(),
+            Some(Purpose::ProxyRead(_) | Purpose::ProxyWrite { .. })
+        );
+        self.is_ready()
+            && has_proxy_operation
+            && node.core.is_leader()
+            && self.health.failures == 0
+            && !node.core.may_witness_become_solo()
+    }
+
+    fn pending_purpose(&self) -> Option<Purpose> {
+        self.operation.as_ref().map(|operation| operation.purpose)
+    }
+
+    /// Returns the operation with the highest priority among those that are due.
     fn next_operation(&mut self, node: &mut NodeContext) -> Option<Pending> {
-        let members = node.core.membership();
-        let is_needed =
-            members.witness().is_some() || members.wants_witness() && members.index() > 0;
-        // After failed writes, a follower first tests the store again. With a read-only store, each
-        // pre-vote would succeed, and each failed vote would raise the term.
+        // The store must pass a test before it is used, and a follower repeats the test after
+        // failed writes. With a read-only store, each pre-vote would succeed, and each failed vote
+        // would raise the term.
         let must_retest = self.health.cannot_write() && !node.core.is_leader();
         if !self.is_tested || must_retest {
-            return if is_needed { test(node) } else { self.exchange.retire(node) };
+            let members = node.core.membership();
+            let needs_store =
+                members.witness().is_some() || (members.wants_witness() && members.index() > 0);
+            return if needs_store { test_store(node) } else { self.exchange.retire(node) };
         }
-        (self.exchange.prepare_successor(node, self.health.failures))
+
+        self.exchange
+            .prepare_successor(node, self.health.failures)
             .or_else(|| self.serve_core(node))
             .or_else(|| self.find_nonce(node))
             .or_else(|| self.exchange.retire(node))
             .or_else(|| self.health_read(node))
     }
 
+    /// Returns the next operation that the proxy in the core requests, if any.
     fn serve_core(&mut self, node: &mut NodeContext) -> Option<Pending> {
-        let members = node.core.membership();
-        let witness = members.witness().filter(|_| self.is_tested)?;
+        let witness = node.core.membership().witness()?;
+        if !self.is_tested {
+            return None;
+        }
+
         // A removed server whose log lacks its removal still campaigns. If it read the final record
         // of a retired witness, it would stop with an error, and the application could not let it
         // join again.
         if node.core.leader().is_none() && is_voter(node) && node.shared.check_member().is_err() {
             return None;
         }
+
         let nonce = self.nonces.draw(node);
-        let work = node.core.take_witness_operation(nonce, check_ticks(node))?;
-        let number = match &work {
-            Operation::Read => None,
-            Operation::Replace { record, .. } => Some(record.number),
+        let operation = node.core.take_witness_operation(nonce, check_ticks(node))?;
+        let purpose = match &operation {
+            Operation::Read => Purpose::ProxyRead(witness),
+            Operation::Replace { record, .. } => {
+                Purpose::ProxyWrite { witness, number: record.number }
+            }
         };
-        self.execute(node, Purpose::Proxy(witness, number), witness, work)
+        self.execute(node, purpose, witness, operation)
     }
 
+    /// Returns the read with which a follower looks for the nonce that the leader has reported.
     fn find_nonce(&mut self, node: &NodeContext) -> Option<Pending> {
-        // A leader discards a report that it has received before its election.
-        let (witness, nonce) = self.sharing.take_wanted().filter(|_| !node.core.is_leader())?;
-        self.execute(node, Purpose::FindNonce(witness, nonce), witness, Operation::Read)
+        let (witness, nonce) = self.sharing.take_wanted()?;
+        if node.core.is_leader() {
+            // A leader discards a report that it has received before its election.
+            return None;
+        }
+        self.execute(node, Purpose::FindNonce { witness, nonce }, witness, Operation::Read)
     }
 
     /// Returns the periodic read that checks the store, if it is due. During a problem, it is
@@ -213,114 +258,155 @@ impl Witnessing {
         if !is_due || !is_voter(node) || node.shared.check_member().is_err() {
             return None;
         }
-        match self.health.cannot_write() {
-            true => test(node),
-            false => self.execute(node, Purpose::HealthRead(witness), witness, Operation::Read),
+
+        // A read cannot show that writes succeed again.
+        if self.health.cannot_write() {
+            return test_store(node);
         }
+        self.execute(node, Purpose::HealthRead(witness), witness, Operation::Read)
     }
 
     fn execute(
         &self,
         node: &NodeContext,
-        why: Purpose,
+        purpose: Purpose,
         witness: RaftId,
-        work: Operation,
+        operation: Operation,
     ) -> Option<Pending> {
-        let ((store, id), highest) = (open(node, witness)?, self.numbers.highest(witness));
-        Some((why, async move { store.execute(id, work, highest).await }.boxed()))
+        let (store, id) = open(node, witness)?;
+        let highest_number = self.numbers.highest(witness);
+        let future = async move { store.execute(id, operation, highest_number).await }.boxed();
+        Some(Pending { purpose, future })
     }
 
+    /// Handles the end of an operation on the store.
     fn handle_result(
         &mut self,
         node: &mut NodeContext,
-        why: Purpose,
-        result: Result<Outcome, Problem>,
+        purpose: Purpose,
+        mut result: Result<Outcome, Problem>,
     ) {
-        if let Purpose::Retire(id) = why {
-            // The store of a removed witness may be gone for good, which is no problem.
-            return self.exchange.retired(node, id, matches!(result, Ok(Outcome::Replaced)));
+        if let Purpose::Retire(witness) = purpose {
+            // The store of a removed witness may be gone for good, so a failure is not reported.
+            let is_done = matches!(result, Ok(Outcome::Replaced));
+            self.exchange.retired(node, witness, is_done);
+            return;
         }
-        // A final record stops a voter, because its data is outdated. But a server that was removed
-        // while it was cut off has only missed its removal. It gets no vote, and waits until
-        // a member tells it. A solo leader must still stop, because it commits without any vote.
+
+        // The final record of a retired witness normally stops a voter, because its data is
+        // outdated. But a server that was removed while it was cut off has only missed its removal.
+        // It gets no vote, and waits until a member tells it. A solo leader must still stop,
+        // because it commits without any vote.
         let may_wait = is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
-        let result = match result {
-            Ok(Outcome::Read(one, _))
-                if may_wait && is_retired_without(&one, node.core.raft_id()) =>
-            {
-                Err(Problem::Retired)
-            }
-            result => result,
-        };
-        self.note_health(node, why, &result);
-        match (why, &result) {
-            (Purpose::Proxy(id, Some(number)), Ok(Outcome::Replaced)) => {
-                self.numbers.note(id, number)
-            }
-            (
-                Purpose::Proxy(id, _) | Purpose::FindNonce(id, _) | Purpose::HealthRead(id),
-                Ok(Outcome::Read(one, _)),
-            ) => {
-                self.numbers.note(id, one.number);
-            }
-            _ => {}
+        if may_wait
+            && let Ok(Outcome::Read(record, _)) = &result
+            && is_retired_without(record, node.core.raft_id())
+        {
+            result = Err(Problem::Retired);
         }
-        // A missing object is an unknown outcome like any other, and is never created again: the
-        // new one would not know that a server has committed alone.
-        let (is_ok, outcome) = (result.is_ok(), result.unwrap_or(Outcome::Unknown));
-        match (why, outcome) {
-            (Purpose::Create(id) | Purpose::RereadSuccessor(id), _) => {
-                self.exchange.successor_prepared(node, id, is_ok)
+
+        self.note_health(node, purpose, &result);
+        if let Ok(outcome) = &result {
+            self.note_record_number(purpose, outcome);
+        }
+        self.deliver_result(node, purpose, result);
+    }
+
+    /// Remembers the number of a record that was read or written, to recognize older copies later.
+    fn note_record_number(&mut self, purpose: Purpose, outcome: &Outcome) {
+        match purpose {
+            Purpose::ProxyWrite { witness, number } => {
+                if matches!(outcome, Outcome::Replaced) {
+                    self.numbers.note(witness, number);
+                }
             }
-            (Purpose::Proxy(id, _), outcome) => node.core.handle_witness_outcome(id, outcome),
-            (Purpose::FindNonce(id, nonce), outcome) => {
-                let number = match outcome {
-                    Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
-                    _ => None,
-                };
-                self.sharing.handle_read(node, (id, nonce), number);
+            Purpose::FindNonce { witness, .. }
+            | Purpose::HealthRead(witness)
+            | Purpose::ProxyRead(witness) => {
+                if let Outcome::Read(record, _) = outcome {
+                    self.numbers.note(witness, record.number);
+                }
             }
-            (Purpose::Test, _) if is_ok => self.is_tested = true,
-            (Purpose::Test, _) => self.sharing.report_not_found(node),
-            // The store works. The proxy does not need this record, because it makes its own reads.
-            (Purpose::HealthRead(_), Outcome::Read(record, _)) if !record.is_final() => {}
-            // The core of a leader must know: a membership change must not rely on a witness that
-            // has failed, and a final record stops the leader.
-            (Purpose::HealthRead(id), outcome) if node.core.is_leader() => {
-                node.core.handle_witness_outcome(id, outcome);
-            }
-            (Purpose::Retire(_) | Purpose::HealthRead(_), _) => {}
+            Purpose::Create(_)
+            | Purpose::RereadSuccessor(_)
+            | Purpose::Retire(_)
+            | Purpose::Test => {}
         }
     }
 
+    /// Passes the result of an operation on the store to the component that has requested it.
+    fn deliver_result(
+        &mut self,
+        node: &mut NodeContext,
+        purpose: Purpose,
+        result: Result<Outcome, Problem>,
+    ) {
+        // Each error counts as an unknown outcome. Even a missing object is never created again:
+        // the new one would not know that a server has committed alone.
+        let has_succeeded = result.is_ok();
+        let outcome = result.unwrap_or(Outcome::Unknown);
+
+        match purpose {
+            Purpose::Create(witness) | Purpose::RereadSuccessor(witness) => {
+                self.exchange.successor_prepared(node, witness, has_succeeded);
+            }
+            Purpose::ProxyRead(witness) | Purpose::ProxyWrite { witness, .. } => {
+                node.core.handle_witness_outcome(witness, outcome);
+            }
+            Purpose::FindNonce { witness, nonce } => {
+                let record_number = match outcome {
+                    Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
+                    _ => None,
+                };
+                self.sharing.handle_read(node, witness, nonce, record_number);
+            }
+            Purpose::HealthRead(witness) => {
+                // The core makes its own reads, so it does not need a normal record. But a leader
+                // must not rely on a failed witness for a membership change, and must stop at a
+                // final record.
+                let is_healthy = matches!(&outcome, Outcome::Read(record, _) if !record.is_final());
+                if !is_healthy && node.core.is_leader() {
+                    node.core.handle_witness_outcome(witness, outcome);
+                }
+            }
+            Purpose::Test if has_succeeded => self.is_tested = true,
+            Purpose::Test => self.sharing.report_not_found(node),
+            // `handle_result` has handled this case.
+            Purpose::Retire(_) => {}
+        }
+    }
+
+    /// Updates the reported problem of the store and the backoff with the result of an operation.
     fn note_health(
         &mut self,
         node: &NodeContext,
         purpose: Purpose,
         result: &Result<Outcome, Problem>,
     ) {
-        let (now, witness) = (node.core.now(), node.core.membership().witness());
-        let is_current = match purpose {
-            Purpose::Create(_) => witness.is_none(),
-            Purpose::Proxy(id, _) | Purpose::HealthRead(id) => witness == Some(id),
-            Purpose::FindNonce(id, _) => witness.is_none_or(|own| own == id),
-            Purpose::Retire(_) | Purpose::RereadSuccessor(_) => false,
-            Purpose::Test => true,
-        };
-        if is_current {
-            let is_write = matches!(purpose, Purpose::Proxy(_, Some(_)))
-                || matches!((purpose, result), (Purpose::Test, Ok(_)));
+        let now = node.core.now();
+
+        // An operation on an earlier or a future witness says nothing about the current one.
+        if purpose.concerns(node.core.membership().witness()) {
+            let is_write = match purpose {
+                Purpose::ProxyWrite { .. } => true,
+                Purpose::Test => result.is_ok(),
+                _ => false,
+            };
             self.health.update_problem(result, is_write);
             self.used_at = now;
             if result.is_err() {
                 self.sharing.handle_failure();
             }
         }
+
         if matches!((purpose, result), (Purpose::HealthRead(_), Ok(Outcome::Read(..)))) {
             // The failed reads of an outage must not prolong the backoff during the next failover.
             self.health.failures = 0;
         }
-        self.is_tested &= !matches!(result, Err(Problem::IgnoresConditions));
+        if matches!(result, Err(Problem::IgnoresConditions)) {
+            // Compare-and-swap is broken, so the store must pass its test again.
+            self.is_tested = false;
+        }
         self.health.update_backoff(result, now, node.env.ticks.election as u64);
     }
 }

@@ -35,6 +35,7 @@ pub(crate) struct RecordNumbers {
 }
 
 impl RecordNumbers {
+    /// Reads the stored numbers. A missing file counts as empty.
     pub(crate) async fn load(files: Option<Arc<dyn Files>>) -> Result<Self, StorageError> {
         let Some(directory) = files else { return Ok(Self::default()) };
         let stored = match read(&*directory).await {
@@ -49,6 +50,7 @@ impl RecordNumbers {
                 return Err(StorageError::io("reading the numbers of the witness")(error));
             }
         };
+
         Ok(Self { files: Some(directory), known: stored.clone(), stored, ..Self::default() })
     }
 
@@ -57,23 +59,33 @@ impl RecordNumbers {
         if let Some((_, highest)) = self.known.iter_mut().find(|(id, _)| *id == witness) {
             *highest = number.max(*highest);
         } else if number > FIRST {
-            self.known.drain(..self.known.len().saturating_sub(MAX_WITNESSES - 1));
+            // Forget the oldest witnesses to make room.
+            let excess = self.known.len().saturating_sub(MAX_WITNESSES - 1);
+            self.known.drain(..excess);
             self.known.push((witness, number));
         }
     }
 
     /// Stores new numbers. After a failure, the next write begins `pause` ticks later.
     pub(super) fn tick(&mut self, now: Tick, pause: u64) {
-        let is_due = self.known != self.stored && self.retry_at.is_none_or(|at| now >= at);
-        if let Some(files) = self.files.as_ref().filter(|_| is_due && self.write.is_none()) {
+        let is_due =
+            self.known != self.stored && self.retry_at.is_none_or(|retry_at| now >= retry_at);
+        if is_due
+            && self.write.is_none()
+            && let Some(files) = &self.files
+        {
             self.write = Some(write(Arc::clone(files), self.known.clone()).boxed());
         }
-        let Some(written) = self.write.as_mut().and_then(|write| write.now_or_never()) else {
-            return;
-        };
+
+        let Some(pending_write) = &mut self.write else { return };
+        let Some(written) = pending_write.now_or_never() else { return };
         self.write = None;
+
         match written {
-            Ok(numbers) => (self.stored, self.retry_at) = (numbers, None),
+            Ok(numbers) => {
+                self.stored = numbers;
+                self.retry_at = None;
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot store the number of the witness's record");
                 self.retry_at = Some(now + pause);
@@ -89,7 +101,8 @@ impl RecordNumbers {
     /// a copy of the first record. If numbers cannot be stored, one in memory is enough.
     pub(super) fn rejects_first_record(&self, witness: RaftId) -> bool {
         let can_store = self.files.is_some() && self.retry_at.is_none();
-        number_of(if can_store { &self.stored } else { &self.known }, witness) > FIRST
+        let numbers = if can_store { &self.stored } else { &self.known };
+        number_of(numbers, witness) > FIRST
     }
 }
 
@@ -104,15 +117,20 @@ async fn read(files: &dyn Files) -> io::Result<Bytes> {
     content
 }
 
+/// Decodes the content of the file. Returns `None` if it is corrupt.
 fn parse(content: &Bytes) -> Option<Numbers> {
     let (list, checksum) = content.split_last_chunk::<CHECKSUM_BYTES>()?;
-    decode(content.slice_ref(list)).ok().filter(|_| Sha256::digest(list).starts_with(checksum))
+    if !Sha256::digest(list).starts_with(checksum) {
+        return None;
+    }
+    decode(content.slice_ref(list)).ok()
 }
 
 /// Replaces the file atomically.
 async fn write(files: Arc<dyn Files>, numbers: Numbers) -> io::Result<Numbers> {
     let list = encode(&numbers);
     let checksum = Bytes::copy_from_slice(&Sha256::digest(&list)[..CHECKSUM_BYTES]);
+
     let file = files.open(TEMPORARY_NAME, OpenMode::Create).await?;
     let write = FileOp::Write { file, at: 0, parts: vec![list, checksum] };
     let rename = FileOp::Rename { from: TEMPORARY_NAME.to_owned(), to: NAME.to_owned() };

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures::future::{Either, select};
 
+use super::numbers::FIRST;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, RaftId};
 use crate::core::witness::{ObjectId, Operation, Outcome, Record};
@@ -41,27 +42,39 @@ impl Store {
     /// that ignores conditions could overwrite a newer record with it.
     pub(super) async fn test(&self, cluster: ClusterId) -> Result<(), Problem> {
         let name = ObjectId::test_name(cluster);
-        let content = || Bytes::from(format!("{:032x}", self.runtime.random()));
-        // A write with the right tag can fail, because the other server may test at the same time.
+
         for _ in 0..MAX_ATTEMPTS {
-            let tag = self.with_timeout(self.witness.read(&name)).await?.map(|(_, tag)| tag);
-            let replace = |tag| self.with_timeout(self.witness.replace(&name, tag, content()));
-            if replace(tag.as_deref()).await? && tag.is_some() {
-                let probe = |tag| self.retry_after_pause(move || replace(tag));
-                let is_ignored = probe(tag.as_deref()).await? || probe(None).await?;
-                return if is_ignored { Err(Problem::IgnoresConditions) } else { Ok(()) };
+            // Replace the object, which makes its old tag outdated. This can fail, because the
+            // other server may test at the same time. A missing object has no tag, and is created
+            // for the next attempt.
+            let old_tag = self.with_timeout(self.witness.read(&name)).await?.map(|(_, tag)| tag);
+            let is_replaced = self.write_random(&name, old_tag.as_deref()).await?;
+            if !is_replaced || old_tag.is_none() {
+                continue;
             }
+
+            // The store must now reject the outdated tag, and also a write that expects no object.
+            for wrong_tag in [old_tag.as_deref(), None] {
+                let is_accepted = self.write_random_with_retries(&name, wrong_tag).await?;
+                if is_accepted {
+                    return Err(Problem::IgnoresConditions);
+                }
+            }
+            return Ok(());
         }
+
         Err(Problem::Unreachable("the store rejects all replacements".to_owned()))
     }
 
     /// Creates the object of a new witness, which no membership contains yet.
     pub(super) async fn create(&self, id: ObjectId, nonce: u64) -> Result<(), Problem> {
         self.test(id.cluster).await?;
-        let record = Record { number: 1, nonce, ..Record::default() };
+
+        let record = Record { number: FIRST, nonce, ..Record::default() };
         // The result is ignored, because a store that retries may return `false` after a success.
         // The witness is only added after the other server has found this nonce.
-        self.replace(id, None, &record).await.map(drop)
+        self.replace(id, None, &record).await?;
+        Ok(())
     }
 
     /// Executes an operation of the proxy. `highest` is the highest record number that this server
@@ -69,10 +82,10 @@ impl Store {
     pub(super) async fn execute(
         &self,
         id: ObjectId,
-        work: Operation,
+        operation: Operation,
         highest: u64,
     ) -> Result<Outcome, Problem> {
-        match work {
+        match operation {
             Operation::Read => {
                 let (record, _, tag) = self.read(id).await?;
                 if record.number < highest && !record.is_final() {
@@ -97,24 +110,35 @@ impl Store {
             Err(problem) if problem.needs_new_object() => return Ok(true),
             read => read?,
         };
-        let voter = |at| voters.get(at).map_or(0, |id: &RaftId| id.0 & SHORT_ID);
-        let end = LogId { term: voter(0) | voter(1) << 32, index: voter(2) | voter(3) << 32 };
-        let (number, nonce) = (old.number + 1, LISTS_VOTERS);
-        let record = Record { number, nonce, server: None, is_solo: true, end, ..old };
-        Ok(old.is_final() || self.replace(id, Some(&tag), &record).await?)
+        if old.is_final() {
+            return Ok(true);
+        }
+
+        // A record that is solo for no server is final.
+        let record = Record {
+            number: old.number + 1,
+            nonce: LISTS_VOTERS,
+            server: None,
+            is_solo: true,
+            end: pack_voters(&voters),
+            ..old
+        };
+        self.replace(id, Some(&tag), &record).await
     }
 
     /// Returns the record, the time at which it was written, and its tag.
     pub(crate) async fn read(&self, id: ObjectId) -> Result<(Record, u64, String), Problem> {
-        let found = self.with_timeout(self.witness.read(&id.name())).await?;
-        let (content, tag) = found.ok_or(Problem::Missing)?;
+        let object = self.with_timeout(self.witness.read(&id.name())).await?;
+        let (content, tag) = object.ok_or(Problem::Missing)?;
         if content.starts_with(INVALID) {
             return Err(Problem::Outdated);
         }
+
         let (record, written_at) = id.decode(&content).ok_or(Problem::Corrupt)?;
         Ok((record, written_at, tag))
     }
 
+    /// Writes a record with compare-and-swap. Returns whether the store reports a success.
     pub(crate) async fn replace(
         &self,
         id: ObjectId,
@@ -147,22 +171,32 @@ impl Store {
     /// That write directly follows another one. Some stores, such as Cloudflare R2, permit only one
     /// write per second to an object, so the test would always fail. The write has an outdated tag,
     /// so a retry changes nothing in a correct store.
-    async fn retry_after_pause<F>(&self, replace: impl Fn() -> F) -> Result<bool, Problem>
-    where
-        F: Future<Output = Result<bool, Problem>>,
-    {
+    async fn write_random_with_retries(
+        &self,
+        name: &str,
+        tag: Option<&str>,
+    ) -> Result<bool, Problem> {
         for _ in 0..MAX_RETRIES {
-            if let Ok(is_replaced) = replace().await {
+            if let Ok(is_replaced) = self.write_random(name, tag).await {
                 return Ok(is_replaced);
             }
+
             // The pause is random, so that two servers that test at the same time do not collide
             // again.
             let pause = Duration::from_millis(1_000 + self.runtime.random() % 1_000);
             self.runtime.timer(self.runtime.now() + pause).await;
         }
-        replace().await
+        self.write_random(name, tag).await
     }
 
+    /// Writes random bytes to the test object if it has this tag. Returns whether the store has
+    /// accepted the write.
+    async fn write_random(&self, name: &str, tag: Option<&str>) -> Result<bool, Problem> {
+        let content = Bytes::from(format!("{:032x}", self.runtime.random()));
+        self.with_timeout(self.witness.replace(name, tag, content)).await
+    }
+
+    /// Awaits a call to the store. An error, a panic and a timeout all count as unreachable.
     async fn with_timeout<T>(&self, operation: BoxFuture<'_, io::Result<T>>) -> Result<T, Problem> {
         let timeout = self.runtime.timer(self.runtime.now() + self.timeout);
         let reason = match select(Box::pin(caught(operation)), timeout).await {
@@ -198,9 +232,19 @@ impl Problem {
 /// Returns whether a record is the final one of a removed witness, and does not list this server as
 /// a remaining voter. The final record of a disaster recovery has no list.
 pub(super) fn is_retired_without(record: &Record, raft_id: RaftId) -> bool {
-    let LogId { term, index } = record.end;
-    let voters = [term, term >> 32, index, index >> 32].map(|id| id & SHORT_ID);
-    record.is_final() && record.nonce == LISTS_VOTERS && !voters.contains(&(raft_id.0 & SHORT_ID))
+    let lists_voters = record.is_final() && record.nonce == LISTS_VOTERS;
+    lists_voters && !unpack_voters(record.end).contains(&(raft_id.0 & SHORT_ID))
+}
+
+/// Packs the lower 32 bits of up to four ids into the `end` of a final record.
+fn pack_voters(voters: &[RaftId]) -> LogId {
+    let short_id = |position: usize| voters.get(position).map_or(0, |id| id.0 & SHORT_ID);
+    LogId { term: short_id(0) | (short_id(1) << 32), index: short_id(2) | (short_id(3) << 32) }
+}
+
+/// Returns the short ids that [`pack_voters`] has packed. Unused places are 0.
+fn unpack_voters(LogId { term, index }: LogId) -> [u64; 4] {
+    [term, term >> 32, index, index >> 32].map(|bits| bits & SHORT_ID)
 }
 
 /// The nonce of a final record whose `end` lists up to four voters. Earlier releases reject a

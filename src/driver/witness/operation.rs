@@ -11,22 +11,46 @@ use crate::driver::context::NodeContext;
 use crate::runtime::BoxFuture;
 
 /// An operation in progress.
-pub(super) type Pending = (Purpose, BoxFuture<'static, Result<Outcome, Problem>>);
+pub(super) struct Pending {
+    pub(super) purpose: Purpose,
+    pub(super) future: BoxFuture<'static, Result<Outcome, Problem>>,
+}
 
-/// Why an operation runs. The id is that of a witness.
+/// Why an operation runs. Each [`RaftId`] identifies the witness that the operation concerns.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
+    /// The leader creates the object of a new witness.
     Create(RaftId),
-    /// An operation of the proxy. A write also has the number of its record.
-    Proxy(RaftId, Option<u64>),
     /// A follower looks for the nonce that the leader has reported.
-    FindNonce(RaftId, u64),
-    Retire(RaftId),
-    Test,
-    /// The leader checks that the object of a new witness, which it has created, still exists.
-    RereadSuccessor(RaftId),
+    FindNonce { witness: RaftId, nonce: u64 },
     /// The periodic read with which each voter checks that the store works.
     HealthRead(RaftId),
+    /// The proxy, which acts for the witness in the core, reads the record.
+    ProxyRead(RaftId),
+    /// The proxy writes the record with this number.
+    ProxyWrite { witness: RaftId, number: u64 },
+    /// The leader checks that the object of a new witness, which it has created, still exists.
+    RereadSuccessor(RaftId),
+    /// The leader writes the final record of a removed witness.
+    Retire(RaftId),
+    /// A server checks that compare-and-swap works in the store.
+    Test,
+}
+
+impl Purpose {
+    /// Returns whether the operation shows the health of the `current` witness of the membership,
+    /// or of the store if the membership has no witness.
+    pub(super) fn concerns(self, current: Option<RaftId>) -> bool {
+        match self {
+            Self::Create(_) => current.is_none(),
+            Self::FindNonce { witness, .. } => current.is_none() || current == Some(witness),
+            Self::HealthRead(witness)
+            | Self::ProxyRead(witness)
+            | Self::ProxyWrite { witness, .. } => current == Some(witness),
+            Self::RereadSuccessor(_) | Self::Retire(_) => false,
+            Self::Test => true,
+        }
+    }
 }
 
 /// The number of nonces that this process has drawn.
@@ -43,12 +67,13 @@ impl Nonces {
 }
 
 /// Tests whether the store accepts writes and obeys their conditions.
-pub(super) fn test(node: &NodeContext) -> Option<Pending> {
+pub(super) fn test_store(node: &NodeContext) -> Option<Pending> {
     let (store, cluster) = open_store(node)?;
     let test = async move { store.test(cluster).await.map(|()| Outcome::Replaced) };
-    Some((Purpose::Test, test.boxed()))
+    Some(Pending { purpose: Purpose::Test, future: test.boxed() })
 }
 
+/// Returns the store, and the id of the object of `witness` in it.
 pub(super) fn open(node: &NodeContext, witness: RaftId) -> Option<(Store, ObjectId)> {
     let (store, cluster) = open_store(node)?;
     Some((store, ObjectId { cluster, witness }))
@@ -56,10 +81,17 @@ pub(super) fn open(node: &NodeContext, witness: RaftId) -> Option<(Store, Object
 
 /// Returns `None` if this server has no store, or belongs to no cluster yet.
 fn open_store(node: &NodeContext) -> Option<(Store, ClusterId)> {
-    let (config, cluster) = (&node.env.config, node.shared.local().cluster);
-    let (runtime, timeout) = (node.env.runtime.clone(), config.election_timeout);
-    let store = Store { witness: config.witness.clone()?, runtime, timeout };
-    (!cluster.is_nil()).then_some((store, cluster))
+    let cluster = node.shared.local().cluster;
+    if cluster.is_nil() {
+        return None;
+    }
+
+    let store = Store {
+        witness: node.env.config.witness.clone()?,
+        runtime: node.env.runtime.clone(),
+        timeout: node.env.config.election_timeout,
+    };
+    Some((store, cluster))
 }
 
 /// Returns whether this server votes in either half of its membership.

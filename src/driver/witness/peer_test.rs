@@ -47,10 +47,11 @@ impl PeerTest {
         responder: Responder<(u64, PeerTestState)>,
     ) {
         let since = since.unwrap_or(self.sent + 1);
+
         // The result for an earlier request may be from before the store has failed.
-        let state = match self.result.as_ref().filter(|(number, _)| *number >= since) {
-            Some((_, result)) => PeerTestState::Done(result.clone()),
-            None => {
+        let state = match &self.result {
+            Some((number, result)) if *number >= since => PeerTestState::Done(result.clone()),
+            _ => {
                 self.sent += 1;
                 node.send_to_voters(TestMessage::Request {
                     process: node.env.incarnation,
@@ -62,24 +63,34 @@ impl PeerTest {
         responder.respond_locally((since, state));
     }
 
+    /// Handles the other voter's request to test the store, or its response to such a request.
     pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
         from: NodeId,
         message: TestMessage,
     ) {
-        let own = node.env.incarnation;
+        if !node.core.membership().is_voter(from) {
+            return;
+        }
+
+        let own_process = node.env.incarnation;
         match message {
-            _ if !node.core.membership().is_voter(from) => {}
             TestMessage::Request { process, number } => {
                 node.send_to_voters(TestMessage::Received { process, number });
-                self.running.get_or_insert_with(|| start(node, process, number));
+                if self.running.is_none() {
+                    self.running = Some(start_test(node, process, number));
+                }
             }
-            TestMessage::Received { process, number } if process == own => {
+            TestMessage::Received { process, number } if process == own_process => {
                 self.received = self.received.max(number);
             }
-            TestMessage::Tested { process, number, result } if process == own => {
-                self.result = self.result.take().max(Some((number, result)));
+            TestMessage::Tested { process, number, result } if process == own_process => {
+                // Keep the result of the request with the highest number.
+                let received = Some((number, result));
+                if received > self.result {
+                    self.result = received;
+                }
             }
             // A late response to a request from before a restart. The numbers begin at 1 again.
             TestMessage::Received { .. } | TestMessage::Tested { .. } => {}
@@ -88,7 +99,8 @@ impl PeerTest {
 
     /// Continues the running test, and sends its result. Call this in each turn.
     pub(super) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) {
-        if let Some(Poll::Ready(result)) = self.running.as_mut().map(|test| test.poll_unpin(cx)) {
+        let Some(test) = &mut self.running else { return };
+        if let Poll::Ready(result) = test.poll_unpin(cx) {
             self.running = None;
             node.send_to_voters(result);
         }
@@ -111,17 +123,21 @@ impl Store {
             }
             self.test(id.cluster).await.map_err(|error| error.reason().to_owned())
         };
+
         let limit = VERIFY_TIMEOUTS * self.timeout;
-        match select(pin!(verify), self.runtime.timer(self.runtime.now() + limit)).await {
+        let timeout = self.runtime.timer(self.runtime.now() + limit);
+        match select(pin!(verify), timeout).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err(format!("a test of its store takes more than {limit:?}")),
         }
     }
 }
 
-fn start(node: &NodeContext, process: u64, number: u64) -> BoxFuture<'static, TestMessage> {
+/// Returns a test of the store, which ends with the response to the request `number` of `process`.
+fn start_test(node: &NodeContext, process: u64, number: u64) -> BoxFuture<'static, TestMessage> {
     let opened = node.core.membership().witness().and_then(|witness| open(node, witness));
     let term = node.core.term();
+
     Box::pin(async move {
         let result = match opened {
             Some((store, id)) => store.verify(id, term).await,

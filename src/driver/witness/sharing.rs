@@ -14,13 +14,27 @@ use crate::transport::probe::WitnessMessage;
 pub(super) struct Sharing {
     /// The last report of this leader, and its tick.
     sent: Option<(WitnessMessage, Tick)>,
-    /// The last response: its sender, the witness, and whether the nonce was found.
-    response: Option<(NodeId, RaftId, bool)>,
+    /// The last response to a report of this leader.
+    response: Option<Response>,
     /// The witness and the nonce that this follower has to look for.
     wanted: Option<(RaftId, u64)>,
     found: Option<Found>,
-    /// The tick of the last report, and whether it said that the witness is ready.
-    reported: Option<(Tick, bool)>,
+    /// The last report that this server has received from a leader.
+    reported: Option<ReceivedReport>,
+}
+
+/// Whether another server has found the reported nonce in the object of a witness.
+#[derive(Clone, Copy, Debug)]
+struct Response {
+    from: NodeId,
+    witness: RaftId,
+    is_found: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ReceivedReport {
+    received_at: Tick,
+    is_ready: bool,
 }
 
 /// The record that this follower has found last.
@@ -42,18 +56,25 @@ impl Sharing {
         nonce: Option<u64>,
         is_ready: bool,
     ) {
-        let (report, now) = (WitnessMessage::Report { witness, nonce, is_ready }, node.core.now());
-        let interval = node.env.ticks.election as u64;
-        if self.sent.as_ref().is_none_or(|(last, at)| *last != report || now >= *at + interval) {
-            self.sent = Some((report.clone(), now));
-            node.send_to_voters(report);
-            // A learner needs only the status. Without a nonce, it does not read or respond.
-            let status = WitnessMessage::Report { witness, nonce: None, is_ready };
-            node.send_probes(status, |member| member.role == Role::Learner);
+        let report = WitnessMessage::Report { witness, nonce, is_ready };
+        let now = node.core.now();
+        if let Some((last_report, sent_at)) = &self.sent
+            && *last_report == report
+            && now < *sent_at + node.env.ticks.election as u64
+        {
+            return;
         }
+
+        self.sent = Some((report.clone(), now));
+        node.send_to_voters(report);
+
+        // A learner needs only the status. Without a nonce, it does not read or respond.
+        let status = WitnessMessage::Report { witness, nonce: None, is_ready };
+        node.send_probes(status, |member| member.role == Role::Learner);
     }
 
-    /// Handles a probe. `check_ticks` is the time between two of the leader's regular checks.
+    /// Handles a report of the leader, or the response to a report. `check_ticks` is the time
+    /// between two of the leader's regular checks.
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -61,31 +82,45 @@ impl Sharing {
         message: WitnessMessage,
         check_ticks: u64,
     ) {
-        let now = node.core.now();
         match message {
             WitnessMessage::Found { witness, is_found } => {
-                self.response = Some((from, witness, is_found));
+                self.response = Some(Response { from, witness, is_found });
             }
-            WitnessMessage::Report { .. } if node.core.leader() != Some(from.to_raft()) => {}
             WitnessMessage::Report { witness, nonce, is_ready } => {
-                self.reported = Some((now, is_ready));
-                let Some(nonce) = nonce else {
-                    self.wanted = None;
+                if node.core.leader() != Some(from.to_raft()) {
                     return;
-                };
-                // A recent read is enough even if the nonce has changed, which saves a read after
-                // each election and resync. It must have found a number above `FIRST`, because only
-                // then can this server recognize a copy of the first record.
-                let is_found = self.found.is_some_and(|known| {
-                    let is_recent = known.number > FIRST && now - known.tick < check_ticks;
-                    known.witness == witness && (known.nonce == nonce || is_recent)
-                });
-                if is_found || node.env.config.witness.is_none() {
-                    node.send_to_voters(WitnessMessage::Found { witness, is_found });
-                } else {
-                    self.wanted = Some((witness, nonce));
+                }
+
+                self.reported = Some(ReceivedReport { received_at: node.core.now(), is_ready });
+                match nonce {
+                    Some(nonce) => self.look_for_nonce(node, witness, nonce, check_ticks),
+                    None => self.wanted = None,
                 }
             }
+        }
+    }
+
+    /// Schedules a read of the object, or responds to the leader at once if the result is known.
+    fn look_for_nonce(
+        &mut self,
+        node: &mut NodeContext,
+        witness: RaftId,
+        nonce: u64,
+        check_ticks: u64,
+    ) {
+        // A recent read is enough even if the nonce has changed, which saves a read after each
+        // election and resync. It must have found a number above `FIRST`, because only then can
+        // this server recognize a copy of the first record.
+        let is_found = self.found.is_some_and(|record| {
+            let is_recent = record.number > FIRST && node.core.now() - record.tick < check_ticks;
+            record.witness == witness && (record.nonce == nonce || is_recent)
+        });
+
+        let has_store = node.env.config.witness.is_some();
+        if is_found || !has_store {
+            node.send_to_voters(WitnessMessage::Found { witness, is_found });
+        } else {
+            self.wanted = Some((witness, nonce));
         }
     }
 
@@ -94,15 +129,16 @@ impl Sharing {
         self.wanted.take()
     }
 
-    /// Reports to the leader whether the object had the `wanted` nonce. If so, `number` is the
+    /// Reports to the leader whether the object had the wanted `nonce`. If so, `number` is the
     /// number of that record.
     pub(super) fn handle_read(
         &mut self,
         node: &mut NodeContext,
-        wanted: (RaftId, u64),
+        witness: RaftId,
+        nonce: u64,
         number: Option<u64>,
     ) {
-        let ((witness, nonce), tick) = (wanted, node.core.now());
+        let tick = node.core.now();
         self.found = number.map(|number| Found { witness, nonce, number, tick });
         node.send_to_voters(WitnessMessage::Found { witness, is_found: number.is_some() });
     }
@@ -114,15 +150,17 @@ impl Sharing {
 
     /// Reports the nonce as not found, because this server cannot use the store.
     pub(super) fn report_not_found(&mut self, node: &mut NodeContext) {
-        if let Some(wanted) = self.wanted.take() {
-            self.handle_read(node, wanted, None);
+        if let Some((witness, nonce)) = self.wanted.take() {
+            self.handle_read(node, witness, nonce, None);
         }
     }
 
     /// Returns whether the other voter has found the object of `witness`, if it has responded.
     pub(super) fn is_shared(&self, node: &NodeContext, witness: RaftId) -> Option<bool> {
-        let (from, id, is_found) = self.response?;
-        (id == witness && node.core.membership().is_voter(from)).then_some(is_found)
+        let response = self.response?;
+        let is_relevant =
+            response.witness == witness && node.core.membership().is_voter(response.from);
+        is_relevant.then_some(response.is_found)
     }
 
     /// Returns whether this follower has found a record of the leader in the object of `witness`.
@@ -132,7 +170,13 @@ impl Sharing {
 
     /// Returns whether the witness is ready, if the leader has just reported it.
     pub(super) fn reported_readiness(&self, node: &NodeContext) -> Option<bool> {
-        let (at, is_ready) = self.reported.filter(|_| node.core.leader().is_some())?;
-        (node.core.now() < at + 3 * node.env.ticks.election as u64).then_some(is_ready)
+        let report = self.reported?;
+        let expires_at =
+            report.received_at + MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
+        let is_valid = node.core.leader().is_some() && node.core.now() < expires_at;
+        is_valid.then_some(report.is_ready)
     }
 }
+
+/// The number of election timeouts after which a report of the leader is outdated.
+const MAX_REPORT_AGE_TIMEOUTS: u64 = 3;

@@ -14,24 +14,29 @@ impl Witnessing {
     /// Derives and publishes the status. Records an event if the variant has changed, but not if
     /// only the text of an error has.
     pub(super) fn update_status(&mut self, node: &NodeContext) {
-        let new =
+        let new_status =
             if is_voter(node) { self.status_of_voter(node) } else { self.status_of_learner(node) };
         let is_solo = matches!(node.core.witness_state(), State::Solo { .. });
-        if (&self.status, self.solo_since.is_some()) == (&new, is_solo) {
+        if self.status == new_status && self.solo_since.is_some() == is_solo {
             return;
         }
-        let now = || node.env.runtime.wall_clock();
-        self.solo_since = is_solo.then(|| self.solo_since.unwrap_or_else(now));
-        let old = std::mem::replace(&mut self.status, new);
+
+        if !is_solo {
+            self.solo_since = None;
+        } else if self.solo_since.is_none() {
+            self.solo_since = Some(node.env.runtime.wall_clock());
+        }
+        let old_status = std::mem::replace(&mut self.status, new_status);
         node.shared.status.publish(|state, status| {
             state.witness.clone_from(&self.status);
             status.alone_since = self.solo_since;
             true
         });
-        if let Some(new) = &self.status
-            && old.as_ref().map(discriminant) != Some(discriminant(new))
+
+        if let Some(new_status) = &self.status
+            && old_status.as_ref().map(discriminant) != Some(discriminant(new_status))
         {
-            node.shared.record(EventKind::Witness(new.clone()));
+            node.shared.record(EventKind::Witness(new_status.clone()));
         }
     }
 
@@ -59,37 +64,65 @@ impl Witnessing {
         Some(if is_ready { WitnessStatus::Ready } else { WitnessStatus::NotReady })
     }
 
+    /// Returns the status that a voter shows, or `None` if there is no witness to report on.
     fn status_of_voter(&self, node: &NodeContext) -> Option<WitnessStatus> {
-        let (core, members) = (&node.core, node.core.membership());
+        let members = node.core.membership();
         if node.env.config.witness.is_none() {
             return members.has_witness().then_some(WitnessStatus::NotConfigured);
         }
-        let witness = members.witness();
-        if witness.is_none() && !members.wants_witness() {
-            return (members.voters().count() == 2).then_some(WitnessStatus::Removed);
+        if members.witness().is_none() && !members.wants_witness() {
+            let is_pair = members.voters().count() == 2;
+            return is_pair.then_some(WitnessStatus::Removed);
         }
-        if let Some(problem) = &self.health.problem {
-            let reason = problem.reason().to_owned();
-            return Some(match problem.needs_new_object() {
-                true => WitnessStatus::Lost { reason },
-                false => WitnessStatus::Unreachable { reason },
-            });
+
+        let Some(problem) = &self.health.problem else {
+            return Some(self.status_with_healthy_store(node));
+        };
+        let reason = problem.reason().to_owned();
+        if problem.needs_new_object() {
+            Some(WitnessStatus::Lost { reason })
+        } else {
+            Some(WitnessStatus::Unreachable { reason })
         }
-        let id = witness.or_else(|| self.exchange.successor());
-        let is_shared = id.and_then(|id| self.sharing.is_shared(node, id));
-        let (state, is_shared) = (core.witness_state(), is_shared.filter(|_| core.is_leader()));
-        Some(match (state, witness, core.witness_refusal()) {
-            (State::Solo { .. }, ..) => WitnessStatus::Alone,
-            _ if is_shared == Some(false) => WitnessStatus::NotShared { server: other_voter(node) },
-            (_, None, _) => WitnessStatus::NotAdded,
-            (.., Some(record)) => WitnessStatus::Waits { server: awaited_server(node, &record) },
-            // `Ready` tells an operator that a restart is safe. A server that restarts before its
-            // share is mounted needs a stored number to recognize an old copy of the object.
-            (_, Some(id), _) if !self.numbers.rejects_first_record(id) => WitnessStatus::NotReady,
-            (State::InSync { .. }, ..) if is_shared == Some(true) => WitnessStatus::Ready,
-            (_, Some(id), _) if self.follower_sees_ready(node, id) => WitnessStatus::Ready,
-            _ => WitnessStatus::NotReady,
-        })
+    }
+
+    /// Returns the status of the witness on a voter that knows of no problem with the store: the
+    /// first reason why the witness is not ready, or else `Ready`.
+    fn status_with_healthy_store(&self, node: &NodeContext) -> WitnessStatus {
+        let state = node.core.witness_state();
+        if matches!(state, State::Solo { .. }) {
+            return WitnessStatus::Alone;
+        }
+
+        // Both voters must see the same object in the store. The leader checks this, also for a
+        // new witness that it has not added yet.
+        let witness = node.core.membership().witness();
+        let is_shared = match witness.or_else(|| self.exchange.successor()) {
+            Some(id) if node.core.is_leader() => self.sharing.is_shared(node, id),
+            _ => None,
+        };
+        if is_shared == Some(false) {
+            return WitnessStatus::NotShared { server: other_voter(node) };
+        }
+
+        // The witness must be in the membership, and must not refuse its vote to this server.
+        let Some(witness) = witness else { return WitnessStatus::NotAdded };
+        if let Some(record) = node.core.witness_refusal() {
+            return WitnessStatus::Waits { server: awaited_server(node, &record) };
+        }
+
+        // `Ready` tells an operator that a restart is safe. A server that restarts before its
+        // network share is mounted needs a stored number to recognize an old copy of the object.
+        if !self.numbers.rejects_first_record(witness) {
+            return WitnessStatus::NotReady;
+        }
+
+        let leader_sees_ready = matches!(state, State::InSync { .. }) && is_shared == Some(true);
+        if leader_sees_ready || self.follower_sees_ready(node, witness) {
+            WitnessStatus::Ready
+        } else {
+            WitnessStatus::NotReady
+        }
     }
 
     fn follower_sees_ready(&self, node: &NodeContext, witness: RaftId) -> bool {
@@ -109,6 +142,6 @@ fn awaited_server(node: &NodeContext, record: &Record) -> String {
 }
 
 fn other_voter(node: &NodeContext) -> String {
-    let other = node.core.membership().voters().find(|voter| voter.id != node.env.id);
-    other.map(|other| other.label().to_owned()).unwrap_or_default()
+    let voter = node.core.membership().voters().find(|voter| voter.id != node.env.id);
+    voter.map(|voter| voter.label().to_owned()).unwrap_or_default()
 }
