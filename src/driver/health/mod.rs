@@ -19,17 +19,21 @@ use crate::core::Release;
 use crate::transport::health::{Report, Survey, SurveyRequest};
 use crate::transport::probe::{AppliedMessage, CheckMessage, HealthMessage, QueryMessage};
 
+/// The component of the driver that exchanges health reports.
 #[derive(Default)]
 pub(super) struct HealthExchange {
     /// The report of this server.
     report: Report,
-    /// The leader that has received the last report, and the tick at which the next one is due.
-    next_report: (Option<RaftId>, Tick),
+    /// The leader that has received the last report.
+    reported_to: Option<RaftId>,
+    /// The tick at which the next report is due.
+    next_report_at: Tick,
     /// Whether the log must run an fsync, unless it is about to do so anyway.
     must_test_disk: bool,
     /// The tick at which the last fsync has ended.
     stored_at: Tick,
-    /// Each member has at most one for the disk, and one for each other member.
+    /// The tests that other members await. Each requester has at most one test of the disk, and one
+    /// of each link.
     tests: Vec<PendingTest>,
     readiness: Readiness,
 }
@@ -38,38 +42,59 @@ pub(super) struct HealthExchange {
 struct PendingTest {
     requester: RaftId,
     subject: Subject,
+    /// The stamp of the request, which the result repeats.
     stamp: u64,
     expires_at: Tick,
 }
 
+/// What a test checks.
 #[derive(Clone, Copy, PartialEq)]
 enum Subject {
+    /// The log of this server completes an fsync.
     Disk,
+    /// This member responds to a request of this server.
     Link(RaftId),
 }
 
+/// The tests that the receiver of a request must run.
+#[derive(Default)]
+struct RequestedTests {
+    disk: bool,
+    /// The members that the receiver must reach.
+    links: Vec<RaftId>,
+}
+
+/// Why this server sends a response.
+#[derive(Clone, Copy, PartialEq)]
+enum ResponseCause {
+    DiskTestPassed,
+    RequestReceived,
+}
+
 impl HealthExchange {
+    /// Updates and sends the report of this server, and starts the tests that are due.
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
-        let (now, timeout) = (node.core.now(), node.env.ticks.election as u64);
+        let now = node.core.now();
         self.readiness.tick(node, disk);
-        let is_behind = node.shared.with_state(|it| it.stalled_at.is_some() || it.is_catching_up);
+
+        // The leader learns at once when a full disk or a lag begins or ends.
+        let is_behind =
+            node.shared.with_state(|state| state.stalled_at.is_some() || state.is_catching_up);
         let lags = is_behind || self.readiness.lags();
-        if (self.report.is_full, self.report.lags) != (is_full, lags) {
-            self.next_report.1 = now;
+        if self.report.is_full != is_full || self.report.lags != lags {
+            self.next_report_at = now;
         }
-        self.report = Report { is_full, lags, ..self.report };
+        self.report.is_full = is_full;
+        self.report.lags = lags;
         self.update_report(node, disk);
-        self.tests.retain(|test| now < test.expires_at);
         self.send_report(node);
+
+        self.tests.retain(|test| now < test.expires_at);
         if let Some(request) = node.core.observe().take_wanted() {
             self.request_tests(node, &request);
         }
-        // Without a write, an idle server would never notice that its disk has recovered. The
-        // catalog of a host is usually idle, and speaks for the disk that the groups use.
-        let is_doubtful = self.readiness.has_slow_disk()
-            || node.env.server.groups().is_some_and(|groups| groups.take_slow_disk());
-        let pause = if node.env.host.is_some() { GROUP_TEST_TIMEOUTS * timeout } else { timeout };
-        self.must_test_disk |= is_doubtful && self.stored_at + pause <= now;
+
+        self.schedule_test_of_slow_disk(node);
         self.test_disk(node, disk);
     }
 
@@ -79,13 +104,18 @@ impl HealthExchange {
         node: &mut NodeContext,
         disk: impl FnOnce(Instant) -> DiskState,
     ) {
-        (self.must_test_disk, self.stored_at) = (false, node.core.now());
+        self.must_test_disk = false;
+        self.stored_at = node.core.now();
+
         if !self.tests.is_empty() {
             self.update_report(node, disk(node.now));
             self.complete_tests(node, Subject::Disk);
         }
     }
 
+    /// Handles a health probe of another member, or a response to a probe of this server.
+    ///
+    /// Each response repeats the stamp of its request, which says when the request was sent.
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -93,36 +123,46 @@ impl HealthExchange {
         message: HealthMessage,
         disk: DiskState,
     ) {
-        let now = node.core.now();
-        // The stamps of an earlier process are almost certainly no tick of the past.
-        let incarnation = node.env.incarnation;
-        let tick_of =
-            |stamp: u64| Some(Tick(stamp.wrapping_sub(incarnation))).filter(|at| *at <= now);
+        if node.core.membership().by_raft_id(from).is_none() {
+            return;
+        }
+
         match message {
-            _ if node.core.membership().by_raft_id(from).is_none() => {}
             HealthMessage::Request { stamp, report, tests_disk, peers } => {
+                // Exchange the reports at once.
+                let now = node.core.now();
                 self.note_report(node, from, report, Release::Current, now);
                 self.update_report(node, disk);
-                self.respond(node, from, stamp, false);
-                let links = peers.into_iter().map(Subject::Link);
-                for subject in links.chain(tests_disk.then_some(Subject::Disk)) {
-                    self.begin_test(node, from, subject, stamp);
+                self.respond(node, from, stamp, ResponseCause::RequestReceived);
+
+                // Each requested test gets a response of its own when it has passed.
+                for peer in peers {
+                    self.begin_test(node, from, Subject::Link(peer), stamp);
+                }
+                if tests_disk {
+                    self.begin_test(node, from, Subject::Disk, stamp);
                 }
                 self.test_disk(node, disk);
             }
             HealthMessage::Response { stamp, report, has_stored, is_outpaced } => {
-                let Some(asked_at) = tick_of(stamp) else { return };
-                if node.core.observe().handle_answer(from, asked_at) {
+                let Some(asked_at) = tick_of_stamp(node, stamp) else { return };
+
+                // The report is outdated if the response to a later request has overtaken it.
+                let is_newest = node.core.observe().handle_answer(from, asked_at);
+                if is_newest {
                     self.note_report(node, from, report, Release::Current, asked_at);
                     self.readiness.handle_verdict(node, from, is_outpaced);
                     self.complete_tests(node, Subject::Link(from));
                 }
+
+                // The sender may also report that it has passed the test of its disk.
                 if has_stored {
                     node.core.observe().handle_stored(from, asked_at);
                 }
             }
+            // The sender has passed the test of its link to `peer`.
             HealthMessage::Reached { stamp, peer } => {
-                if let Some(asked_at) = tick_of(stamp) {
+                if let Some(asked_at) = tick_of_stamp(node, stamp) {
                     node.core.observe().handle_link(from, peer, asked_at);
                 }
             }
@@ -137,14 +177,10 @@ impl HealthExchange {
         applied: u64,
     ) {
         let now = node.core.now();
-        if node.core.observe().handle_answer(from, now) {
-            self.note_report(
-                node,
-                from,
-                Report { applied, ..Report::default() },
-                Release::Old,
-                now,
-            );
+        let is_newest = node.core.observe().handle_answer(from, now);
+        if is_newest {
+            let report = Report { applied, ..Report::default() };
+            self.note_report(node, from, report, Release::Old, now);
             self.complete_tests(node, Subject::Link(from));
         }
     }
@@ -158,15 +194,19 @@ impl HealthExchange {
         request: SurveyRequest,
         is_log_full: bool,
     ) {
-        let (leader, is_local) = (node.core.leader(), requester == node.env.id);
+        let is_local = requester == node.env.id;
+        let leader = node.core.leader();
         let has_old_leader =
             leader.is_some_and(|leader| node.core.health().release(leader) != Release::Current);
-        if node.core.is_leader() || is_local && has_old_leader {
+
+        if node.core.is_leader() || (is_local && has_old_leader) {
             let is_log_full = is_log_full && node.core.is_leader();
-            let content = encode(&Survey { is_log_full, ..node.core.handle_survey(request) });
-            match is_local {
-                true => node.shared.queries.add_response(number, requester, content),
-                false => node.send_probe(requester, QueryMessage::Response { number, content }),
+            let survey = node.core.handle_survey(request);
+            let content = encode(&Survey { is_log_full, ..survey });
+            if is_local {
+                node.shared.queries.add_response(number, requester, content);
+            } else {
+                node.send_probe(requester, QueryMessage::Response { number, content });
             }
         } else if is_local && let Some(leader) = leader {
             node.send_probe_to(leader, CheckMessage::Survey { number, request });
@@ -178,45 +218,56 @@ impl HealthExchange {
         self.readiness.is_busy()
     }
 
+    /// Refreshes the report of this server, and passes it to the local model of health.
     fn update_report(&mut self, node: &mut NodeContext, disk: DiskState) {
-        let (own, pending) = (node.env.id.to_raft(), disk.pending.unwrap_or_default());
+        let pending_for = disk.pending.unwrap_or_default();
         self.report.applied = node.core.applied().index;
         self.report.disk_time = disk.time();
-        self.report.disk_hangs = pending >= node.env.config.hang_timeout();
-        node.core.observe().handle_report(own, self.report, Release::Current);
-        node.core.observe().handle_stored(own, self.stored_at);
+        self.report.disk_hangs = pending_for >= node.env.config.hang_timeout();
+
+        let own_id = node.env.id.to_raft();
+        node.core.observe().handle_report(own_id, self.report, Release::Current);
+        node.core.observe().handle_stored(own_id, self.stored_at);
     }
 
-    /// Records a report, which describes the member at the tick `at` or later.
+    /// Records a report, which describes the member at the tick `as_of` or later.
     fn note_report(
         &mut self,
         node: &mut NodeContext,
         from: RaftId,
         report: Report,
         release: Release,
-        at: Tick,
+        as_of: Tick,
     ) {
         node.core.observe().handle_report(from, report, release);
-        self.readiness.handle_report(from, report, at);
+        self.readiness.handle_report(from, report, as_of);
     }
 
-    /// Sends the regular report to the leader. Without one, finds out whether silent members
+    /// Sends the regular report to the leader. Without a leader, finds out whether silent members
     /// respond again.
     fn send_report(&mut self, node: &mut NodeContext) {
-        let (now, leader) = (node.core.now(), node.core.leader());
-        let is_due = self.next_report.0 != leader || self.next_report.1 <= now;
+        let now = node.core.now();
+        let leader = node.core.leader();
+        let is_due = self.reported_to != leader || self.next_report_at <= now;
         if !is_due || node.core.is_leader() || node.shared.check_member().is_err() {
             return;
         }
-        self.next_report = (leader, now + node.env.ticks.election as u64 / 2);
+        self.reported_to = leader;
+        self.next_report_at = now + node.env.ticks.election as u64 / 2;
+
         let Some(leader) = leader else {
             let doubtful: Vec<RaftId> = node.core.health().doubtful().collect();
-            return doubtful.into_iter().for_each(|id| self.request(node, id, false, Vec::new()));
+            for id in doubtful {
+                self.request(node, id, RequestedTests::default());
+            }
+            return;
         };
+
+        // Expect a response, except from the first release, which responds to no probe.
         if node.core.health().release(leader) != Release::First {
             node.core.observe().handle_attempt(leader);
         }
-        self.request(node, leader, false, Vec::new());
+        self.request(node, leader, RequestedTests::default());
     }
 
     /// Requests the reports of all members, and the tests that they have not passed yet.
@@ -224,30 +275,49 @@ impl HealthExchange {
         for member in node.core.health().survey(request.since).members {
             let id = member.raft_id;
             if id == node.env.id.to_raft() {
-                self.must_test_disk |= !member.has_stored;
+                if !member.has_stored {
+                    self.must_test_disk = true;
+                }
                 continue;
             }
-            let mut peers = request.linked.clone();
-            let is_linked = peers.contains(&id);
-            peers.retain(|peer| is_linked && *peer != id && !member.reaches.contains(peer));
-            self.request(node, id, !member.has_stored, peers);
+
+            // The members in `linked` must show that they reach each other.
+            let mut links = Vec::new();
+            if request.linked.contains(&id) {
+                links.clone_from(&request.linked);
+                links.retain(|peer| *peer != id && !member.reaches.contains(peer));
+            }
+            self.request(node, id, RequestedTests { disk: !member.has_stored, links });
         }
     }
 
-    fn request(&self, node: &mut NodeContext, to: RaftId, tests_disk: bool, peers: Vec<RaftId>) {
-        let (stamp, report) = (node.env.incarnation.wrapping_add(node.core.now().0), self.report);
-        node.send_probe_to(to, HealthMessage::Request { stamp, report, tests_disk, peers });
+    /// Sends the report of this server to a member, which responds with its own and runs `tests`.
+    fn request(&self, node: &mut NodeContext, to: RaftId, tests: RequestedTests) {
+        let request = HealthMessage::Request {
+            stamp: current_stamp(node),
+            report: self.report,
+            tests_disk: tests.disk,
+            peers: tests.links,
+        };
+        node.send_probe_to(to, request);
+
         if !node.core.health().sends_reports(to) {
             // An old release ignores the request, and reveals itself in its response to this one.
             node.send_probe_to(to, AppliedMessage::Request);
         }
     }
 
-    fn respond(&self, node: &mut NodeContext, to: RaftId, stamp: u64, has_stored: bool) {
-        let (report, is_outpaced) = (self.report, node.core.health().is_outpaced(to));
-        node.send_probe_to(to, HealthMessage::Response { stamp, report, has_stored, is_outpaced });
+    fn respond(&self, node: &mut NodeContext, to: RaftId, stamp: u64, cause: ResponseCause) {
+        let response = HealthMessage::Response {
+            stamp,
+            report: self.report,
+            has_stored: cause == ResponseCause::DiskTestPassed,
+            is_outpaced: node.core.health().is_outpaced(to),
+        };
+        node.send_probe_to(to, response);
     }
 
+    /// Starts a test for another member, and replaces its earlier request for the same test.
     fn begin_test(
         &mut self,
         node: &mut NodeContext,
@@ -258,21 +328,25 @@ impl HealthExchange {
         match subject {
             Subject::Disk => self.must_test_disk = true,
             Subject::Link(peer) if node.core.membership().by_raft_id(peer).is_some() => {
-                self.request(node, peer, false, Vec::new());
+                self.request(node, peer, RequestedTests::default());
             }
             Subject::Link(_) => return,
         }
+
         // The requester repeats its request as long as it waits.
-        let expires_at = node.core.now() + 2 * node.env.ticks.election as u64;
+        let expires_at = node.core.now() + TEST_EXPIRY_TIMEOUTS * node.env.ticks.election as u64;
         self.tests.retain(|test| (test.requester, test.subject) != (requester, subject));
         self.tests.push(PendingTest { requester, subject, stamp, expires_at });
     }
 
+    /// Informs all members that await a test of `subject` that it has passed.
     fn complete_tests(&mut self, node: &mut NodeContext, subject: Subject) {
-        while let Some(at) = self.tests.iter().position(|test| test.subject == subject) {
-            let PendingTest { requester, stamp, .. } = self.tests.swap_remove(at);
+        while let Some(position) = self.tests.iter().position(|test| test.subject == subject) {
+            let PendingTest { requester, stamp, .. } = self.tests.swap_remove(position);
             match subject {
-                Subject::Disk => self.respond(node, requester, stamp, true),
+                Subject::Disk => {
+                    self.respond(node, requester, stamp, ResponseCause::DiskTestPassed)
+                }
                 Subject::Link(peer) => {
                     node.send_probe_to(requester, HealthMessage::Reached { stamp, peer });
                 }
@@ -280,13 +354,49 @@ impl HealthExchange {
         }
     }
 
+    /// Schedules an fsync if the disk was slow, and has not completed one for some time. Without a
+    /// write, an idle server would never notice that its disk has recovered.
+    fn schedule_test_of_slow_disk(&mut self, node: &NodeContext) {
+        // The catalog of a host is usually idle, and also reports on the disk that the groups use.
+        let mut was_slow = self.readiness.has_slow_disk();
+        if !was_slow && let Some(groups) = node.env.server.groups() {
+            was_slow = groups.take_slow_disk();
+        }
+
+        let pause_timeouts = if node.env.host.is_some() { GROUP_TEST_TIMEOUTS } else { 1 };
+        let pause = pause_timeouts * node.env.ticks.election as u64;
+        if was_slow && self.stored_at + pause <= node.core.now() {
+            self.must_test_disk = true;
+        }
+    }
+
+    /// Starts the scheduled test of the disk, unless the log is being written.
     fn test_disk(&mut self, node: &mut NodeContext, disk: DiskState) {
+        if disk.is_writing || !self.must_test_disk {
+            return;
+        }
+        self.must_test_disk = false;
+
         // On a full disk, tests would use the space that elections need.
-        if !disk.is_writing && std::mem::take(&mut self.must_test_disk) && !self.report.is_full {
+        if !self.report.is_full {
             node.core.test_disk();
         }
     }
 }
 
-/// The election timeouts between two tests of a slow disk by a group. An idle one sleeps earlier.
+/// Returns the stamp for a request: the current tick, offset by the random number of this process.
+fn current_stamp(node: &NodeContext) -> u64 {
+    node.env.incarnation.wrapping_add(node.core.now().0)
+}
+
+/// Returns the tick at which this process has created a stamp. The stamp of an earlier process
+/// almost certainly yields a tick in the future, and therefore `None`.
+fn tick_of_stamp(node: &NodeContext, stamp: u64) -> Option<Tick> {
+    let tick = Tick(stamp.wrapping_sub(node.env.incarnation));
+    (tick <= node.core.now()).then_some(tick)
+}
+
+/// The election timeouts after which a test is dropped, unless it is requested again.
+const TEST_EXPIRY_TIMEOUTS: u64 = 2;
+/// The election timeouts between two tests of a slow disk by a group. An idle group sleeps earlier.
 const GROUP_TEST_TIMEOUTS: u64 = 8;

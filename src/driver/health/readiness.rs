@@ -14,36 +14,56 @@ use crate::transport::health::Report;
 
 #[derive(Default)]
 pub(super) struct Readiness {
-    /// A report of another server whose position this one must apply, and its tick.
-    round: Option<(Report, Tick)>,
-    /// The sender of that report.
-    reporter: Option<RaftId>,
+    round: Option<Round>,
     /// The tick at which the last round has ended.
     round_ended_at: Tick,
     lags: bool,
     /// The tick until which the leader's verdict holds that this server's disk is too slow.
     outpaced_until: Option<Tick>,
-    /// The last fault of the disk or of the link to the leader, and the tick until which it counts.
-    fault: Option<(Impairment, Tick)>,
+    /// The last fault of the disk or of the link to the leader.
+    fault: Option<Fault>,
     /// The number of ticks since this server has lost its leader, if it ever had one.
     leaderless_ticks: Option<u64>,
+    /// The impairment that the status shows.
     published: Option<Impairment>,
 }
 
+/// One measurement of the time that this server needs to apply what another server has applied.
+#[derive(Clone, Copy)]
+struct Round {
+    /// The report whose applied position this server must reach.
+    target: Report,
+    reporter: RaftId,
+    began_at: Tick,
+}
+
+#[derive(Clone, Copy)]
+struct Fault {
+    impairment: Impairment,
+    /// The fault counts until this tick, even if it has ended earlier.
+    held_until: Tick,
+}
+
 impl Readiness {
-    /// Records what another server had applied at the tick `at`.
-    pub(super) fn handle_report(&mut self, from: RaftId, report: Report, at: Tick) {
-        // A leader receives several reports at once. A later one must not move the target, because
-        // a server that always lags a little would never reach it.
-        let is_ahead = |(old, began): (Report, Tick)| began == at && old.applied < report.applied;
-        if self.round.is_none_or(is_ahead) {
-            (self.round, self.reporter) = (Some((report, at)), Some(from));
-        } else if let Some((old, _)) = self.round.as_mut().filter(|_| self.reporter == Some(from)) {
-            // A wrong report must not count for good.
-            old.applied = old.applied.min(report.applied);
+    /// Records what another server had applied at the tick `as_of`.
+    pub(super) fn handle_report(&mut self, from: RaftId, report: Report, as_of: Tick) {
+        let new_round = Round { target: report, reporter: from, began_at: as_of };
+        let Some(round) = &mut self.round else {
+            self.round = Some(new_round);
+            return;
+        };
+
+        // A leader receives several reports in one tick, and the highest one counts. A later report
+        // must not raise the target: a server that always lags a little would never reach it.
+        if round.began_at == as_of && round.target.applied < report.applied {
+            *round = new_round;
+        } else if round.reporter == from {
+            // The reporter can lower the target, so that a wrong report does not count forever.
+            round.target.applied = round.target.applied.min(report.applied);
         }
     }
 
+    /// Records whether the leader finds this server's disk too slow. Other senders are ignored.
     pub(super) fn handle_verdict(&mut self, node: &NodeContext, from: RaftId, is_outpaced: bool) {
         if node.core.leader() == Some(from) {
             let until = node.core.now() + node.env.ticks.election as u64;
@@ -51,23 +71,41 @@ impl Readiness {
         }
     }
 
+    /// Checks what impairs this server, if anything, and shows the result in the status.
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState) {
-        let (now, timeout) = (node.core.now(), node.env.ticks.election as u64);
+        let now = node.core.now();
+        let election_ticks = node.env.ticks.election as u64;
         self.check_lag(node);
-        let fault = self.find_fault(node, disk);
-        let held = self.fault.filter(|(_, until)| now < *until);
-        self.fault = fault.map(|fault| (fault, now + HOLD_TIMEOUTS * timeout)).or(held);
-        self.leaderless_ticks = match node.core.leader() {
-            None => self.leaderless_ticks.map(|ticks| ticks + 1),
-            Some(_) => Some(0),
-        };
-        if self.leaderless_ticks >= Some(timeout) || fault == Some(Impairment::LeaderUnreachable) {
-            // The others may have committed much in the meantime.
+
+        // A fault still counts for some time after it was last seen.
+        let current_fault = self.find_fault(node, disk);
+        if let Some(impairment) = current_fault {
+            let held_until = now + HOLD_TIMEOUTS * election_ticks;
+            self.fault = Some(Fault { impairment, held_until });
+        } else if self.fault.is_some_and(|fault| fault.held_until <= now) {
+            self.fault = None;
+        }
+
+        // A server without contact to a leader must catch up again, because the others may have
+        // committed much in the meantime.
+        if node.core.leader().is_some() {
+            self.leaderless_ticks = Some(0);
+        } else if let Some(ticks) = &mut self.leaderless_ticks {
+            *ticks += 1;
+        }
+        let has_lost_leader = self.leaderless_ticks.is_some_and(|ticks| ticks >= election_ticks);
+        if has_lost_leader || current_fault == Some(Impairment::LeaderUnreachable) {
             node.restart_catch_up();
         }
-        let lag = self.lags.then_some(Impairment::Lag);
-        let impairment = self.fault.map(|(fault, _)| fault).or(lag);
-        if std::mem::replace(&mut self.published, impairment) != impairment {
+
+        // In the status, a fault takes precedence over a lag.
+        let impairment = match self.fault {
+            Some(fault) => Some(fault.impairment),
+            None if self.lags => Some(Impairment::Lag),
+            None => None,
+        };
+        if self.published != impairment {
+            self.published = impairment;
             node.shared.show(|status| status.impairment = impairment);
         }
     }
@@ -85,16 +123,17 @@ impl Readiness {
         self.published.is_some() && !self.has_slow_disk()
     }
 
+    /// Returns the current fault of the disk or of the link to the leader, if any.
     fn find_fault(&self, node: &NodeContext, disk: DiskState) -> Option<Impairment> {
         let health = node.core.health();
         let is_outpaced = health.is_outpaced(node.core.raft_id())
             || self.outpaced_until.is_some_and(|until| health.now() < until);
         if is_outpaced && disk.time() >= node.env.config.election_timeout / 2 {
-            let began = node.now.checked_sub(disk.time());
-            return Some(Impairment::Disk {
-                since: self.slow_since().or(began).unwrap_or(node.now),
-            });
+            let began = node.now.checked_sub(disk.time()).unwrap_or(node.now);
+            let since = self.slow_since().unwrap_or(began);
+            return Some(Impairment::Disk { since });
         }
+
         let is_cut_off = health.silent().any(|id| node.core.leader() == Some(id.to_raft()));
         is_cut_off.then_some(Impairment::LeaderUnreachable)
     }
@@ -102,26 +141,38 @@ impl Readiness {
     /// Measures how long this server needs to apply what another one has applied. Its requests wait
     /// that long.
     fn check_lag(&mut self, NodeContext { core, env, .. }: &NodeContext) {
-        let (now, config) = (core.now(), &env.config);
-        let Some((other, began)) = self.round else {
-            // No other server is left that could do better.
-            self.lags &= now < self.round_ended_at + HOLD_TIMEOUTS * env.ticks.election as u64;
+        let now = core.now();
+        let Some(round) = self.round else {
+            // If no more reports arrive, no other server is left that could do better.
+            if now >= self.round_ended_at + HOLD_TIMEOUTS * env.ticks.election as u64 {
+                self.lags = false;
+            }
             return;
         };
-        let usual = (config.request_timeout / 2).max(config.election_timeout);
-        // With equally slow disks, servers differ by up to two writes.
-        let limit = usual.saturating_add(other.disk_time.saturating_mul(2).min(usual));
-        let (age, limit) = (now.saturating_since(began), core.health().ticks_in(limit));
-        self.lags |= age >= limit;
-        if core.applied().index >= other.applied {
-            self.lags &= age > limit / 2;
-            (self.round, self.round_ended_at) = (None, now);
+
+        // The limit has a margin, because servers with equally slow disks differ by up to two
+        // writes.
+        let base_limit = (env.config.request_timeout / 2).max(env.config.election_timeout);
+        let margin = round.target.disk_time.saturating_mul(2).min(base_limit);
+        let max_ticks = core.health().ticks_in(base_limit.saturating_add(margin));
+
+        // A lag begins at the limit, and ends when a round takes at most half as long.
+        let elapsed_ticks = now.saturating_since(round.began_at);
+        if elapsed_ticks >= max_ticks {
+            self.lags = true;
+        }
+        if core.applied().index >= round.target.applied {
+            if elapsed_ticks <= max_ticks / 2 {
+                self.lags = false;
+            }
+            self.round = None;
+            self.round_ended_at = now;
         }
     }
 
     fn slow_since(&self) -> Option<Instant> {
-        match self.fault {
-            Some((Impairment::Disk { since }, _)) => Some(since),
+        match self.fault?.impairment {
+            Impairment::Disk { since } => Some(since),
             _ => None,
         }
     }
