@@ -37,24 +37,26 @@ impl Driver {
         if self.node.env.host.is_none() {
             return;
         }
+
         self.sleep.handle_tick(self.node.core.last());
-        if self.sleep.is_attempt_expired() {
-            return self.end_attempt();
+        let has_timed_out = self.sleep.tick_attempt();
+        if has_timed_out {
+            self.end_attempt();
+            return;
         }
-        let (election_ticks, seed) = (self.node.env.ticks.election, self.node.env.seed);
-        if self.node.core.is_leader()
+
+        let env = &self.node.env;
+        let is_due = self.node.core.is_leader()
             && !self.sleep.is_active()
-            && self.sleep.is_due(election_ticks, seed)
-            && !self.has_pending_work()
-            && !self.has_leader_duties()
-        {
+            && self.sleep.is_due(env.ticks.election, env.seed);
+        if is_due && !self.has_pending_work() && !self.has_leader_duties() {
             self.ask_members();
         }
     }
 
     /// Records that the node is in use, and wakes it.
     pub(super) fn note_use(&mut self) {
-        // Each command passes here.
+        // This is a hot path: each command passes here.
         if self.sleep.is_active() {
             self.wake_up();
         }
@@ -69,8 +71,9 @@ impl Driver {
             Inbound::Message(message) if matches!(message.body, MessageBody::Request(_)) => {
                 self.note_use();
             }
-            // These are frequent while the node is awake.
-            Inbound::Message(message) if !self.sleep.is_active() || self.is_late(message) => {}
+            // Messages are frequent while the node is awake, so the cheap check comes first.
+            Inbound::Message(message)
+                if !self.sleep.is_active() || self.can_sleep_through(message) => {}
             _ => self.wake_up(),
         }
     }
@@ -79,20 +82,27 @@ impl Driver {
     pub(super) fn wake_up(&mut self) {
         self.end_attempt();
         let Some(slept) = self.sleep.wake(self.node.now) else { return };
+
         self.event_loop.clock.start(&*self.node.env.runtime, self.node.now);
         self.node.shared.update(|state| state.is_asleep = false);
+
         let missed_ticks = slept.as_nanos() / self.node.env.config.tick.as_nanos();
         self.node.core.wake(usize::try_from(missed_ticks).unwrap_or(usize::MAX));
         self.contact_others();
     }
 
+    /// Handles the leader's request to sleep, or a member's response to it.
     pub(super) fn handle_sleep_message(&mut self, from: NodeId, message: SleepMessage) {
+        if self.node.env.host.is_none() {
+            return;
+        }
+
         match message {
-            _ if self.node.env.host.is_none() => {}
             SleepMessage::Request { number, last, failed } => {
                 let agrees = self.can_sleep(from, last, &failed);
                 let response = SleepMessage::Response { number, agrees };
                 self.node.send_probes(response, |member| member.id == from);
+
                 if !agrees {
                     self.wake_up();
                 } else if !self.sleep.is_asleep() {
@@ -101,42 +111,60 @@ impl Driver {
             }
             SleepMessage::Response { number, .. } if !self.sleep.is_current(number) => {}
             SleepMessage::Response { agrees: false, .. } => self.end_attempt(),
-            SleepMessage::Response { .. } => {
-                if !self.sleep.member_sleeps(from) {
-                    return;
-                }
-                match self.has_pending_work() {
-                    true => self.end_attempt(),
-                    false => self.fall_asleep(self.is_complete()),
-                }
-            }
+            SleepMessage::Response { agrees: true, .. } => self.handle_agreement(from),
         }
     }
 
-    /// Asks the other members whether they can sleep.
+    /// Records that a member sleeps. After the last member, this leader falls asleep, too.
+    fn handle_agreement(&mut self, from: NodeId) {
+        let all_members_sleep = self.sleep.member_sleeps(from);
+        if !all_members_sleep {
+            return;
+        }
+
+        if self.has_pending_work() {
+            self.end_attempt();
+        } else {
+            self.fall_asleep(self.is_fully_replicated());
+        }
+    }
+
+    /// Starts an attempt of this leader to let its group sleep, by asking the other members.
     fn ask_members(&mut self) {
-        let (membership, own, last) =
-            (self.node.core.membership(), self.node.env.id, self.node.core.last());
+        let membership = self.node.core.membership();
+        let last = self.node.core.last();
+
+        // Members on failed servers are not asked.
         let failed = self.failed_members();
-        let others = membership.members().map(|member| member.id).filter(|id| *id != own);
-        let asked: BTreeSet<NodeId> = others.filter(|id| !failed.contains(id)).collect_tree();
-        let has_all =
-            |id: &NodeId| self.has_all_entries(*id) && self.node.core.responds(id.to_raft());
+        let asked: BTreeSet<NodeId> = membership
+            .members()
+            .map(|member| member.id)
+            .filter(|id| *id != self.node.env.id && !failed.contains(id))
+            .collect_tree();
+
+        // The remaining members must be up to date, and form a quorum with this leader.
+        let are_up_to_date = asked
+            .iter()
+            .all(|id| self.has_all_entries(*id) && self.node.core.responds(id.to_raft()));
         let is_alive = |raft_id| !failed.iter().any(|id| id.to_raft() == raft_id);
-        if !asked.iter().all(has_all) || !membership.has_majority(is_alive) {
+        if !are_up_to_date || !membership.has_majority(is_alive) {
             return;
         }
         if asked.is_empty() {
-            return self.fall_asleep(self.is_complete());
+            self.fall_asleep(self.is_fully_replicated());
+            return;
         }
-        // The others wait for an election timeout from this heartbeat on. It must arrive first,
-        // because it would wake them.
+
+        // A last heartbeat restarts the election timeouts of the members. It must arrive before the
+        // request, because it would wake a member that already sleeps.
         self.node.core.contact_members();
         self.node.stop_if_core_failed();
         if self.node.shutdown.has_begun() {
             return;
         }
         self.node.send_messages();
+
+        // Send the request, and suspend the heartbeats while the members respond.
         let ticks = self.response_ticks();
         self.node.core.pause(ticks);
         let number = self.sleep.start_attempt(asked.clone(), ticks);
@@ -146,8 +174,9 @@ impl Driver {
 
     /// Ends an attempt without success, and wakes the members that sleep already.
     fn end_attempt(&mut self) {
-        if self.sleep.end_attempt() {
-            self.node.core.pause(0);
+        let had_attempt = self.sleep.end_attempt();
+        if had_attempt {
+            self.node.core.pause(END_PAUSE);
             self.node.core.contact_members();
         }
     }
@@ -155,29 +184,37 @@ impl Driver {
     /// Returns whether this follower can sleep with the others. `last` is the last entry of the
     /// leader, and `failed` are the members that do not respond to it.
     fn can_sleep(&self, from: NodeId, last: LogId, failed: &[NodeId]) -> bool {
-        let known = self.failed_members();
-        self.node.core.leader() == Some(from.to_raft())
-            && (last.term, last) == (self.node.core.term(), self.node.core.last())
-            && failed.iter().all(|id| known.contains(id))
-            // While it sleeps, it may still write to its log.
-            && (self.sleep.is_asleep() || !self.has_pending_work())
+        let known_failed = self.failed_members();
+        let agrees_on_failures = failed.iter().all(|id| known_failed.contains(id));
+        let is_from_leader = self.node.core.leader() == Some(from.to_raft());
+        let has_same_log = last.term == self.node.core.term() && last == self.node.core.last();
+        if !is_from_leader || !has_same_log || !agrees_on_failures {
+            return false;
+        }
+
+        // A node that already sleeps agrees again, although it may still write to its log.
+        self.sleep.is_asleep() || !self.has_pending_work()
     }
 
-    /// Puts this node to sleep. `is_complete` states whether all members have all entries.
-    fn fall_asleep(&mut self, is_complete: bool) {
-        // A failed server that lacks many entries gets the snapshot instead.
-        let is_unused = is_complete || self.node.core.has_long_log();
-        // The node may start from an older snapshot if it keeps one.
-        if is_unused && self.keeps_one_snapshot() {
+    /// Puts this node to sleep. `is_fully_replicated` states whether all members have all entries.
+    fn fall_asleep(&mut self, is_fully_replicated: bool) {
+        // Compact the log if no member needs its old entries: a failed server that lacks many of
+        // them gets the snapshot instead. A node that keeps an older snapshot needs the entries
+        // itself, because it may start from that snapshot.
+        let are_old_entries_unused = is_fully_replicated || self.node.core.has_long_log();
+        if are_old_entries_unused && self.keeps_one_snapshot() {
             self.node.core.compact_log();
         }
         self.free_memory();
-        self.node.core.pause(0);
+
+        self.node.core.pause(END_PAUSE);
         self.event_loop.clock.stop(&*self.node.env.runtime, self.node.now, self.max_sleep());
         self.node.shared.note_tick(None);
         self.sleep.fall_asleep(self.node.now);
         self.node.shared.update(|state| state.is_asleep = true);
-        // `configure` wakes a node only if its published state shows that it sleeps.
+
+        // `configure` wakes a node only if its published state shows that it sleeps, so a change
+        // from just before this point has not caused a wake-up.
         if self.node.shared.has_changed_config() {
             self.wake_up();
         }
@@ -186,8 +223,10 @@ impl Driver {
     /// Informs the other members that this node is awake. The leader informs all of them.
     fn contact_others(&mut self) {
         if self.node.core.is_leader() {
-            return self.node.core.contact_members();
+            self.node.core.contact_members();
+            return;
         }
+
         let leader =
             self.node.core.leader().and_then(|id| self.node.core.membership().by_raft_id(id));
         if leader.is_some_and(|leader| !self.node.env.is_alive(leader)) {
@@ -202,20 +241,29 @@ impl Driver {
     /// Lets the voters campaign one after the other, because the server of the leader has failed.
     /// Otherwise, some of a thousand groups would need several elections.
     fn replace_leader(&mut self) {
-        let order = |voter: &Member| (Reverse(voter.priority), voter.id);
         let membership = self.node.core.membership();
-        let Some(own) = membership.member(self.node.env.id).map(order) else { return };
-        let others = membership.voters().filter(|voter| self.node.env.is_alive(voter));
-        match others.filter(|voter| order(voter) < own).count() {
-            0 => self.node.core.campaign_soon(),
-            earlier => self.node.core.pause(earlier * self.response_ticks()),
+        let Some(own_entry) = membership.member(self.node.env.id) else { return };
+
+        // The highest priority campaigns first, and the id breaks ties.
+        let rank = |voter: &Member| (Reverse(voter.priority), voter.id);
+        let earlier_voters = membership
+            .voters()
+            .filter(|voter| self.node.env.is_alive(voter) && rank(voter) < rank(own_entry))
+            .count();
+
+        if earlier_voters == 0 {
+            self.node.core.campaign_soon();
+        } else {
+            self.node.core.pause(earlier_voters * self.response_ticks());
         }
     }
 
-    /// Returns whether a message to the leader is a late response that changes nothing.
-    fn is_late(&self, message: &Message) -> bool {
+    /// Returns whether a message need not wake the node, such as a late response to the leader that
+    /// changes nothing.
+    fn can_sleep_through(&self, message: &Message) -> bool {
         match &message.body {
-            // The handler of the first kind decides. A sleeping node can respond to the others.
+            // `handle_sleep_message` decides itself whether to wake the node. A sleeping node can
+            // respond to the other two kinds of probes.
             MessageBody::Probe(content) => {
                 let probe = Probe::decode(content.clone());
                 matches!(probe, Some(Probe::Sleep(_) | Probe::Applied(_) | Probe::Health(_)))
@@ -239,7 +287,7 @@ impl Driver {
     }
 
     /// Returns whether this leader knows that all members have all entries.
-    fn is_complete(&self) -> bool {
+    fn is_fully_replicated(&self) -> bool {
         self.node.core.membership().members().all(|member| self.has_all_entries(member.id))
     }
 
@@ -256,3 +304,6 @@ impl Driver {
         (2 * ticks.heartbeat).min(ticks.election / 4).max(1)
     }
 }
+
+/// A pause of zero ticks ends the current pause of the core.
+const END_PAUSE: usize = 0;

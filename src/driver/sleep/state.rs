@@ -21,7 +21,7 @@ pub(crate) struct Sleep {
     /// The number of attempts that have failed since the last use.
     failures: u32,
     /// The number of idle ticks at the end of the last attempt.
-    failed_at: usize,
+    idle_ticks_at_failure: usize,
 }
 
 /// The leader waits for the responses of the members.
@@ -34,14 +34,16 @@ struct Attempt {
 }
 
 impl Sleep {
-    /// `first_number` should differ from that of an earlier process.
+    /// Numbers the attempts after `first_number`, which should differ for each process.
     pub(crate) fn new(first_number: u64) -> Self {
         Self { last_number: first_number, ..Self::default() }
     }
 
     /// Records a call or a request.
     pub(super) fn used(&mut self) {
-        (self.idle_ticks, self.failures, self.failed_at) = (0, 0, 0);
+        self.idle_ticks = 0;
+        self.failures = 0;
+        self.idle_ticks_at_failure = 0;
     }
 
     /// Counts the ticks without a use. `last` is the last entry of the log.
@@ -53,14 +55,19 @@ impl Sleep {
         self.idle_ticks += 1;
     }
 
-    /// Returns whether the leader should let its group sleep. Failed attempts become rarer. With
-    /// the seed, groups that became idle together do not make theirs together.
+    /// Returns whether the leader should attempt to let its group sleep.
     pub(super) fn is_due(&self, election_ticks: usize, seed: u64) -> bool {
-        let doublings = self.failures.checked_sub(1).map(|failures| failures.min(MAX_DOUBLINGS));
-        let pause = doublings.map_or(0, |doublings| election_ticks << doublings);
-        let first = (IDLE_TIMEOUTS * election_ticks).max(self.failed_at + pause);
+        // The pause doubles with each failed attempt.
+        let backoff = match self.failures {
+            0 => 0,
+            failures => election_ticks << (failures - 1).min(MAX_DOUBLINGS),
+        };
+        let min_idle_ticks =
+            (IDLE_TIMEOUTS * election_ticks).max(self.idle_ticks_at_failure + backoff);
+
+        // Groups that became idle together should not make their attempts at the same time.
         let jitter = fastrand::Rng::with_seed(seed ^ self.last_number).usize(0..election_ticks);
-        self.idle_ticks >= first + jitter
+        self.idle_ticks >= min_idle_ticks + jitter
     }
 
     /// Returns whether the node has not been in use for almost as long as required for an attempt.
@@ -79,11 +86,12 @@ impl Sleep {
     /// Records that a member sleeps. Returns whether all of them do now.
     pub(super) fn member_sleeps(&mut self, member: NodeId) -> bool {
         let Some(attempt) = &mut self.attempt else { return false };
-        attempt.pending.remove(&member) && attempt.pending.is_empty()
+        let was_pending = attempt.pending.remove(&member);
+        was_pending && attempt.pending.is_empty()
     }
 
-    /// Counts the ticks of an attempt. Returns whether it has failed.
-    pub(super) fn is_attempt_expired(&mut self) -> bool {
+    /// Counts one tick of the current attempt. Returns whether the attempt has timed out.
+    pub(super) fn tick_attempt(&mut self) -> bool {
         let Some(attempt) = &mut self.attempt else { return false };
         attempt.ticks = attempt.ticks.saturating_sub(1);
         attempt.ticks == 0
@@ -91,12 +99,12 @@ impl Sleep {
 
     /// Ends an attempt without success. Returns `false` if there is none.
     pub(super) fn end_attempt(&mut self) -> bool {
-        let ends = self.attempt.take().is_some();
-        if ends {
+        let had_attempt = self.attempt.take().is_some();
+        if had_attempt {
             self.failures = self.failures.saturating_add(1);
-            self.failed_at = self.idle_ticks;
+            self.idle_ticks_at_failure = self.idle_ticks;
         }
-        ends
+        had_attempt
     }
 
     pub(super) fn fall_asleep(&mut self, now: Instant) {
