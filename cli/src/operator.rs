@@ -144,7 +144,7 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
     match command {
         Command::Api { path, connection } => {
             let response = connection.open(Method::GET, path, Body::empty()).await?;
-            let body = response.into_body().collect(usize::MAX - 1).await?;
+            let body = response.into_body().collect(usize::MAX).await?;
             Ok(output::write(&body)?)
         }
         Command::Autopilot(command) => autopilot::run(command).await,

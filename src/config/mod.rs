@@ -572,7 +572,8 @@ impl Config {
             return invalid("compare_states_every", "must be at most a day");
         }
 
-        if self.election_timeout < self.heartbeat_interval + 2 * self.tick {
+        let two_ticks = self.tick.saturating_mul(2);
+        if self.election_timeout < self.heartbeat_interval.saturating_add(two_ticks) {
             return invalid(
                 "election_timeout",
                 "must be at least two ticks more than heartbeat_interval",

@@ -45,6 +45,14 @@ fn config_error_names_the_invalid_field() {
 }
 
 #[test]
+fn longest_intervals_are_rejected_without_overflow() {
+    for tick in [Duration::from_millis(50), Duration::MAX] {
+        let config = Config { tick, heartbeat_interval: Duration::MAX, ..Config::default() };
+        assert_eq!(config.ticks().unwrap_err().field, "election_timeout");
+    }
+}
+
+#[test]
 fn election_timeout_adjusts_the_other_intervals() {
     let with = |timeout| Config::default().with_election_timeout(timeout);
     assert_eq!(with(Duration::from_secs(1)), Config::default());

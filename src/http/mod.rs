@@ -85,9 +85,11 @@ impl Body {
             Self::Full(bytes) if bytes.len() > max_bytes => Err(too_large),
             Self::Full(bytes) => Ok(bytes),
             Self::Stream(stream) => {
+                // One further byte shows whether the body is too large.
+                let limited = stream.take((max_bytes as u64).saturating_add(1));
                 let mut bytes = Vec::new();
                 // `read_to_end` clears its buffer byte by byte, which is slow in a debug build.
-                futures::io::copy(stream.take(max_bytes as u64 + 1), &mut bytes).await?;
+                futures::io::copy(limited, &mut bytes).await?;
                 if bytes.len() > max_bytes { Err(too_large) } else { Ok(bytes.into()) }
             }
         }
@@ -206,3 +208,16 @@ where
 }
 
 const CHUNK_BYTES: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use futures::executor::block_on;
+
+    use super::Body;
+
+    #[test]
+    fn stream_can_be_collected_without_a_limit() {
+        let body = Body::Stream(Box::pin(&b"content"[..]));
+        assert_eq!(block_on(body.collect(usize::MAX)).unwrap(), "content");
+    }
+}

@@ -100,7 +100,7 @@ impl Cluster {
     ) -> TestResponse {
         let request = Request::builder().method(method).uri(uri).body(body.into()).unwrap();
         let (head, body) = self.services[n - 1].handle(request).await.into_parts();
-        let body = body.collect(usize::MAX - 1).await.unwrap();
+        let body = body.collect(usize::MAX).await.unwrap();
         TestResponse { status: head.status.as_u16(), headers: head.headers, body }
     }
 }
