@@ -15,6 +15,8 @@ use kontiki::runtime::{Net, Smol};
 use kontiki::tls::https_client;
 use serde::de::DeserializeOwned;
 
+use crate::output::escape;
+
 /// The server that receives the requests, and the group that they concern.
 #[derive(Args)]
 pub(crate) struct Connection {
@@ -181,6 +183,13 @@ impl Server {
         }
 
         let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?;
+        // `Uri` ignores an invalid port, and the token would go to the default one.
+        let authority = uri.authority().ok_or_else(invalid)?.as_str();
+        let host_and_port = authority.rsplit('@').next().unwrap_or(authority);
+        if uri.port().is_none() && host_and_port.trim_end_matches(':') != host {
+            return Err(format!("{url} has an invalid port"));
+        }
+
         let address = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
         let host = match uri.port() {
             Some(port) => format!("{host}:{port}"),
@@ -208,12 +217,24 @@ pub(crate) struct Format {
 
 /// Prints a table with columns of equal width.
 pub(crate) fn print_table<const N: usize>(rows: &[[String; N]]) {
+    for line in table_lines(rows) {
+        println!("{line}");
+    }
+}
+
+fn table_lines<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
+    // Servers choose their own names. With a line break, a name could forge a row.
+    let rows: Vec<[String; N]> =
+        rows.iter().map(|row| row.each_ref().map(|cell| escape(cell, &[]))).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..N).map(|column| width(column).unwrap_or_default()).collect();
-    for row in rows {
+
+    let mut lines = Vec::new();
+    for row in &rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
-        println!("{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+        lines.push(cells.collect::<Vec<_>>().join("  ").trim_end().to_owned());
     }
+    lines
 }
 
 fn with_parameter(path: &str, name: &str, value: &str) -> String {
@@ -258,6 +279,19 @@ mod tests {
                 endpoint.connection().explain("a:80", &io::ErrorKind::ConnectionRefused.into());
             assert_eq!(text.contains("--address or NOMAD_ADDR"), has_hint, "{text}");
         }
+    }
+
+    #[test]
+    fn invalid_port_is_not_replaced_by_the_default() {
+        for url in ["http://flags:99999", "https://[::1]:46x6"] {
+            assert!(Server::parse(url).is_err(), "{url}");
+        }
+    }
+
+    #[test]
+    fn cell_cannot_forge_a_row() {
+        let rows = [["Node", "State"], ["a\nb", "leader"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table_lines(&rows), ["Node  State", "a\\nb  leader"]);
     }
 
     #[test]
