@@ -62,6 +62,7 @@ impl Loaded {
             let rule = format!("it must have exactly one DNS name of the form {names}");
             TlsError::new(&certificate_path, rule)
         })?;
+        let key = private_key(&key_path)?;
         let key_error = |error| TlsError::new(&key_path, error);
 
         // Outgoing connections accept any server of the cluster, because a joining server knows
@@ -76,7 +77,7 @@ impl Loaded {
             .expect("the provider supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_auth_cert(chain.clone(), private_key(&key_path)?)
+            .with_client_auth_cert(chain.clone(), key.clone_key())
             .map_err(key_error)?;
         // The name of the peer is checked after the handshake, so it is not sent unencrypted.
         dial.enable_sni = false;
@@ -87,7 +88,7 @@ impl Loaded {
             .map_err(|error| TlsError::new(&ca_path, error))?;
         let mut accept_servers = server_builder(provider, &[&version::TLS13])
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), private_key(&key_path)?)
+            .with_single_cert(chain.clone(), key.clone_key())
             .map_err(key_error)?;
         // Connections between servers are long-lived, so resuming them saves nothing.
         accept_servers.send_tls13_tickets = 0;
@@ -95,11 +96,10 @@ impl Loaded {
         // HTTP clients need no certificate.
         let accept_clients = server_builder(provider, HTTPS_VERSIONS)
             .with_no_client_auth()
-            .with_single_cert(chain, private_key(&key_path)?)
+            .with_single_cert(chain, key.clone_key())
             .map_err(key_error)?;
 
-        let secret =
-            Sha256::digest([b"kontiki", private_key(&key_path)?.secret_der()].concat()).into();
+        let secret = Sha256::digest([b"kontiki", key.secret_der()].concat()).into();
         Ok(Self {
             name,
             secret,
