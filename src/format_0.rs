@@ -17,7 +17,7 @@ use crate::common::codec::{Encoder, read, read_version};
 use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
 use crate::common::lock::lock;
 use crate::membership::{ChangeRecord, Member, Membership, Tombstone};
-use crate::runtime::ByteReader;
+use crate::runtime::{ByteReader, Files};
 use crate::storage::{
     Entry, LogReader, LogStore, Maintenance, Recovered, SnapshotMeta, SnapshotSink, SnapshotStore,
     StorageError, WriteBatch,
@@ -72,6 +72,7 @@ pub(crate) fn cluster_of(members: Vec<Member>) -> ClusterId {
 struct ConvertedLog(Box<dyn LogStore>);
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl LogStore for ConvertedLog {
     async fn recover(&mut self) -> Result<Recovered, StorageError> {
         self.0.recover().await
@@ -87,6 +88,14 @@ impl LogStore for ConvertedLog {
 
     fn is_full(&self) -> bool {
         self.0.is_full()
+    }
+
+    fn is_in_memory(&self) -> bool {
+        self.0.is_in_memory()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn Files>> {
+        self.0.directory()
     }
 
     fn maintenance(&self) -> Option<Maintenance> {
