@@ -30,7 +30,7 @@ use super::{MAX_OBJECT_BYTES, Witness, check_name};
 #[derive(Clone, Debug)]
 pub struct SharedFolder {
     path: PathBuf,
-    /// Each thread has a clone.
+    /// Each thread has a weak reference. The strong ones belong to the clones of this value.
     threads: Arc<()>,
 }
 
@@ -50,8 +50,8 @@ impl SharedFolder {
         let object =
             Object { folder: self.path.clone(), name: name.to_owned(), calls: Arc::new(Os) };
 
-        // Each thread holds a clone of `threads` while it works, so the clones count the threads.
-        let thread_token = Arc::clone(&self.threads);
+        // Each thread holds a token while it works, so the tokens count the threads.
+        let thread_token = Arc::downgrade(&self.threads);
         let (sender, receiver) = oneshot::channel();
         let run = move || {
             let result = work(&object);
@@ -60,8 +60,8 @@ impl SharedFolder {
             drop(sender.send(result));
         };
 
-        // The count also includes the reference in `self`.
-        let has_too_many_threads = Arc::strong_count(&self.threads) > MAX_THREADS + 1;
+        // The count includes the thread that is about to start.
+        let has_too_many_threads = Arc::weak_count(&self.threads) > MAX_THREADS;
         let result = if has_too_many_threads {
             Err(io::Error::new(ErrorKind::TimedOut, "earlier operations hang"))
         } else {
@@ -282,6 +282,13 @@ mod tests {
 
     fn object_on(folder: &Path, calls: Arc<dyn SystemCalls>) -> Object {
         Object { folder: folder.to_owned(), name: "a".to_owned(), calls }
+    }
+
+    #[test]
+    fn clones_do_not_count_as_hung_threads() {
+        let directory = tempfile::tempdir().unwrap();
+        let clones = vec![SharedFolder::new(directory.path()); 2 * MAX_THREADS];
+        assert_eq!(futures::executor::block_on(clones[0].read("a")).unwrap(), None);
     }
 
     /// Knows which names would survive a power failure.
