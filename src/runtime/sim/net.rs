@@ -410,6 +410,11 @@ impl AsyncWrite for SimStream {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
 
+        // The reader would take an empty chunk for the end of the stream.
+        if bytes.is_empty() {
+            return Poll::Ready(Ok(0));
+        }
+
         // Wait for the reader while the buffer is full.
         let link = links.get(&(from, to)).cloned().unwrap_or_default();
         let room = link.max_buffered_bytes().saturating_sub(pipe.bytes);
@@ -436,7 +441,7 @@ impl AsyncWrite for SimStream {
 
         // Fault injection: flip a random bit.
         let mut chunk = bytes[..len].to_vec();
-        if len > 0 && occurs(rng, link.flips_ppm) {
+        if occurs(rng, link.flips_ppm) {
             let bit = rng.u8(..8);
             let offset = rng.usize(..len);
             chunk[offset] ^= 1 << bit;

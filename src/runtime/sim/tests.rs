@@ -46,6 +46,22 @@ fn echo(seed: u64) -> (u64, Duration) {
 }
 
 #[test]
+fn empty_write_does_not_end_the_stream() {
+    let sim = Sim::new(1);
+    let process = sim.process(1);
+    let received = sim.run_until(MINUTE, async move {
+        let mut listener = process.listen("one:7").await.unwrap();
+        let mut sender = process.dial("one:7").await.unwrap();
+        assert_eq!(sender.write(b"").await.unwrap(), 0);
+        sender.write_all(b"hello").await.unwrap();
+
+        let (mut receiver, _) = listener.accept().await.unwrap();
+        receiver.read(&mut [0; 5]).await.unwrap()
+    });
+    assert_ne!(received.unwrap(), 0);
+}
+
+#[test]
 fn equal_seeds_give_equal_histories() {
     assert_eq!(echo(1), echo(1));
     assert_ne!(echo(1).0, echo(2).0);

@@ -25,6 +25,8 @@ enum Defect {
     IgnoresReadErrors,
     IgnoresCommandsWithoutResponses,
     RestoreKeepsState,
+    /// The contract permits this, as long as `sync` has not confirmed the commands.
+    LosesCommandsWhenClosed,
     None,
     RespondsWithItsId,
     RejectsEmptySnapshots,
@@ -153,6 +155,14 @@ impl StateMachineFixture for MachineFixture {
     fn durable(&self) -> Option<OpenStateMachine> {
         let (defect, all, applied) = (self.0, Arc::default(), Arc::default());
         Some(Box::new(move || {
+            if defect == Defect::LosesCommandsWhenClosed {
+                return Box::new(Machine {
+                    defect,
+                    id: 0,
+                    all: Arc::default(),
+                    applied: Arc::default(),
+                });
+            }
             let (all, applied) = (Arc::clone(&all), Arc::clone(&applied));
             Box::new(Machine { defect, id: 0, all, applied })
         }))
@@ -165,6 +175,12 @@ impl StateMachineFixture for MachineFixture {
 
 fn with(defect: Defect) -> impl Fn() -> Arc<dyn StateMachineFixture> {
     move || Arc::new(MachineFixture(defect, AtomicU64::new(0)))
+}
+
+#[test]
+fn database_may_lose_commands_but_no_restored_state() {
+    let fixture = with(Defect::LosesCommandsWhenClosed);
+    assert_only_fails(CASES, fixture, &["restored_position_survives_reopening"]);
 }
 
 #[test]

@@ -403,7 +403,8 @@ async fn reopened_state_continues_where_it_ended(
         let applied = required(machine.applied().await, "`applied`")?.index;
         ensure!(applied < next, "`applied` returned {applied} before that command was applied");
 
-        let last = (applied + 37).min(COMMANDS);
+        // Each round ends 37 commands after the previous one, however many of them were lost.
+        let last = (next - 1 + 37).min(COMMANDS);
         apply_commands(&*fixture, &mut machine, applied + 1..=last, 10).await?;
         let applied = required(machine.applied().await, "`applied`")?.index;
         ensure!(applied == last, "`applied` returned {applied} after command {last} was applied");

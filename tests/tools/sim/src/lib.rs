@@ -49,7 +49,6 @@ mod half_broken;
 pub mod history;
 mod kinds;
 pub mod kit;
-#[doc(hidden)]
 mod leases;
 mod ledger;
 pub mod linearizable;

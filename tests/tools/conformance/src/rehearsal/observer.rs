@@ -352,7 +352,7 @@ impl Progress {
         }
 
         let at = Place { log_id, ..self.at };
-        let command = format!("`{name}`");
+        let command = name.to_owned();
         let result = call(method(self.machine())).await;
         self.stop_at_error(result.map_err(|reason| RehearsalError::Command { at, command, reason }))
     }
