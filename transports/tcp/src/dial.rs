@@ -238,13 +238,16 @@ impl MessageSource<'_> {
 
             // Messages do not reset the timer, so the actual deadline may be later.
             let idle_at = self.outbox.usage().last_push + self.shared.config.idle_timeout;
-            if idle_at <= self.shared.runtime.now() {
-                let is_removed = self.shared.remove_if_empty(self.group, &self.outbox);
-                if is_removed {
-                    return Poll::Ready(());
-                }
+            let is_due = idle_at <= self.shared.runtime.now();
+            if is_due && self.shared.remove_if_empty(self.group, &self.outbox) {
+                return Poll::Ready(());
             }
+
             self.idle.as_mut().reset(idle_at);
+            if is_due {
+                // Another thread has just queued a message, and has woken this task to send it.
+                return Poll::Pending;
+            }
         }
     }
 

@@ -1,11 +1,14 @@
 //! Unused connections are closed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
+use kontiki::runtime::{BoxFuture, Runtime, Timer};
 use kontiki::transport::Transport as _;
-use kontiki_transport_tcp::TcpConfig;
+use kontiki_transport_tcp::{TcpConfig, TcpTransport};
 
 use crate::{FakeInbox, bind, heartbeat_response, in_sim, pause, peer, probe};
 
@@ -102,4 +105,82 @@ fn connections_may_stay_open_forever() {
         pause(&*sim.process(0), 100).await;
         assert_eq!(in_two.messages(), 1);
     });
+}
+
+#[test]
+fn message_that_arrives_at_the_idle_timeout_is_sent() {
+    in_sim(|sim| async move {
+        let runtime = Arc::new(RacingRuntime { inner: sim.process(1), sender: OnceLock::new() });
+        let config = TcpConfig { idle_timeout: Duration::ZERO, ..TcpConfig::default() };
+        let one = TcpTransport::bind(runtime.clone(), sim.process(1), "host-1:1", config);
+        let one = one.await.unwrap();
+        one.attach(FakeInbox::new(1));
+        runtime.sender.set(Arc::downgrade(&one)).unwrap();
+        let two = bind(&sim.process(2), TcpConfig::default()).await;
+        let in_two = FakeInbox::new(2);
+        two.attach(in_two.clone());
+
+        one.send(&peer(2, "host-2:1"), probe(1, 2, b"first")).unwrap();
+        pause(&*sim.process(0), 100).await;
+
+        assert_eq!(in_two.messages(), 2);
+    });
+}
+
+/// A runtime whose idle timer acts like another thread: it sends a message just after the dialer
+/// has found its queue empty.
+#[derive(Debug)]
+struct RacingRuntime {
+    inner: Arc<dyn Runtime>,
+    sender: OnceLock<Weak<TcpTransport>>,
+}
+
+impl Runtime for RacingRuntime {
+    fn spawn(&self, task: BoxFuture<'static>) {
+        self.inner.spawn(task);
+    }
+
+    fn now(&self) -> Instant {
+        self.inner.now()
+    }
+
+    fn timer(&self, deadline: Instant) -> Pin<Box<dyn Timer>> {
+        match self.sender.get() {
+            Some(sender) if deadline == self.now() => {
+                Box::pin(RacingTimer { sender: sender.clone(), polls: 0 })
+            }
+            _ => self.inner.timer(deadline),
+        }
+    }
+
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static> {
+        self.inner.spawn_blocking(work)
+    }
+
+    fn random(&self) -> u64 {
+        self.inner.random()
+    }
+}
+
+struct RacingTimer {
+    sender: Weak<TcpTransport>,
+    polls: u32,
+}
+
+impl Future for RacingTimer {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        self.polls += 1;
+        assert!(self.polls < 100, "the dialer spins");
+        if self.polls == 1 {
+            let sender = self.sender.upgrade().unwrap();
+            sender.send(&peer(2, "host-2:1"), probe(1, 2, b"second")).unwrap();
+        }
+        Poll::Ready(())
+    }
+}
+
+impl Timer for RacingTimer {
+    fn reset(self: Pin<&mut Self>, _: Instant) {}
 }
