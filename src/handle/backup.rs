@@ -155,8 +155,8 @@ impl Raft {
 
         // Let the state machine check the upload before it replaces the old state.
         let (responder, response) = Responder::local();
-        // A mailbox that rejects the call drops the responder, which is noticed below.
-        let _ = self.shared().calls.push(Call::CheckUpload(responder));
+        let overloaded = |limit| ProposeError::Overloaded { limit };
+        self.send(Call::CheckUpload(responder), overloaded)?;
         // The other servers load the state at the same time.
         self.propose_long(&InternalEntry::Check { upload }).await?;
         let Ok(verdict) = self.keep_alive(upload, response).await? else {
