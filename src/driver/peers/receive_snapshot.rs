@@ -36,7 +36,11 @@ impl SharedNode {
             _ if from.is_some_and(|from| from > 0) => {
                 return Err(StreamRejected::Failed("the beginning is missing".to_owned()));
             }
-            _ => self.create_part(meta).await?,
+            // The sender starts over, so the earlier part must not keep its disk space.
+            useless => {
+                drop(useless);
+                self.create_part(meta).await?
+            }
         };
 
         let receiving = Receiving { shared: self, part: Some(part) };

@@ -110,6 +110,15 @@ fn missing_log_without_snapshot_stops_the_node() {
 
 /// Streams a snapshot of server 2 to server 1. Its length is eight bytes.
 fn receive(server: &TestServer, index: u64, body: ByteReader) -> Result<(), StreamRejected> {
+    receive_from(server, index, None, body)
+}
+
+fn receive_from(
+    server: &TestServer,
+    index: u64,
+    snapshot_from: Option<u64>,
+    body: ByteReader,
+) -> Result<(), StreamRejected> {
     let status = server.raft.status();
     let log_id = LogId { term: status.term, index };
     let system = status.membership.encode();
@@ -117,6 +126,7 @@ fn receive(server: &TestServer, index: u64, body: ByteReader) -> Result<(), Stre
         kind: RaftKind::Snapshot,
         term: status.term,
         snapshot: Some(SnapshotMeta { log_id, system, size_bytes: 8 }),
+        snapshot_from,
         ..RaftMessage::default()
     };
     let head = server.message(2, MessageBody::Raft(raft));
@@ -165,6 +175,21 @@ fn stopped_node_drops_the_received_part_of_a_snapshot() {
     assert_eq!(store.references(), 3, "the next transfer continues after this part");
     assert_eq!(server.wait_for(&mut server.call(Raft::shutdown)), Ok(()));
     assert_eq!(store.references(), 1);
+}
+
+#[test]
+fn transfer_that_starts_over_drops_the_earlier_part_first() {
+    let store = Faulty::default();
+    let server = TestServer::new(|parts| parts.snapshots = Arc::new(store.clone()));
+    let lost = io::Error::other("the connection is lost");
+    let body = futures::stream::iter([Ok([0_u8; 4]), Err(lost)]).into_async_read();
+    assert!(receive(&server, 100, Box::pin(body)).is_err());
+    let with_one_part = store.references();
+
+    let chunks = futures::stream::iter([io::Result::Ok([0_u8; 8])]);
+    let body = chunks.inspect_ok(move |_| assert_eq!(store.references(), with_one_part));
+
+    assert_eq!(receive_from(&server, 100, Some(0), Box::pin(body.into_async_read())), Ok(()));
 }
 
 /// Otherwise, the whole snapshot would be sent again.
