@@ -37,7 +37,10 @@ pub(crate) fn check() -> Result<(), String> {
     guides.iter().try_for_each(|(path, text)| write(path, text))?;
     run(&mut project::cargo(&project, "check --quiet --keep-going --bins --all-features")?)?;
 
-    RELEASES.into_iter().try_for_each(check_fjall)
+    for release in RELEASES {
+        check_fjall(release)?;
+    }
+    Ok(())
 }
 
 /// Checks the example on fjall, if the release has one. It needs a project of its own, because the
