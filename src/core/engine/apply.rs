@@ -61,18 +61,23 @@ impl Engine {
                     return;
                 }
 
-                // The commit of a change is written to disk before the change is reported. An
-                // operator may shut a removed server down after the report. If this node forgot the
-                // commit in a restart, it might need the vote of that server to elect a leader.
+                // Fsync the new commit index, with a write without entries, before the change is
+                // reported. An operator may shut a removed server down after the report. If this
+                // node forgot the commit in a restart, it might need the vote of that server to
+                // elect a leader.
                 self.writes.add(ready_number, Vec::new(), None);
                 self.writes.must_sync();
                 self.barriers.note_membership(ready_number);
                 self.confirm_change(entry.index);
             }
 
+            // The change that permits entries with several commands (batches) also changes how
+            // commands are numbered. Later entries are applied only when its commit is durable, or
+            // a restarted server could not tell how far its stored state has got.
             if self.history.current().batches_after == Some(entry.index) {
                 self.barriers.note_batches_start(ready_number);
             }
+
             self.apply.mark_ready(entry.index);
             self.check_pending_change(entry.index, ready_number);
         }

@@ -14,7 +14,10 @@ use crate::membership::Membership;
 use crate::transport::{RaftKind, RaftMessage};
 
 impl Engine {
-    /// Compares a valid append or snapshot with the entries that this server has committed.
+    /// Checks whether an append or a snapshot contradicts an entry that this server has committed.
+    ///
+    /// Raft rules this out, so raft-rs does not check it. But it can happen after a quorum has lost
+    /// data, for example because old disk images were restored.
     pub(super) fn inspect_conflicts(&self, message: &RaftMessage) -> Inspection {
         // The leader of an earlier term may have entries that were replaced since.
         if message.term < self.raw.raft.term {
@@ -24,6 +27,7 @@ impl Engine {
         // An append names the entry before its first one, and a snapshot names its last entry.
         let first_id = match &message.snapshot {
             Some(meta) => {
+                // A snapshot counts commands. Its membership tells how to convert that to entries.
                 let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
                 membership.positions().entry_id(meta.log_id)
             }
@@ -37,7 +41,8 @@ impl Engine {
 
         let is_committed_by_leader = message.snapshot.is_some() || message.commit >= conflict.index;
         if !is_committed_by_leader {
-            // Nothing is lost yet if this server wins the next election.
+            // The leader has not committed its own entry at this index. Nothing is lost yet,
+            // because this server may still win the next election.
             return Inspection::UncommittedConflict(conflict.index);
         }
 

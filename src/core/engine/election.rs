@@ -134,7 +134,9 @@ impl Engine {
             return;
         }
 
-        self.fix_election_timeout();
+        // With slow disks, an election can take longer than the timeout. The timer then stands
+        // still, because a new campaign would abort that election.
+        self.set_seeded_election_timeout();
         let awaits_election = self.tick_backoff();
         if awaits_election {
             return;
@@ -169,16 +171,19 @@ impl Engine {
         })
     }
 
-    /// Campaigns if the [`HeadStart`] permits it. Each tick tries again, because messages get lost,
-    /// and the engine does not campaign before it has applied all committed changes.
+    /// Campaigns before the election timeout if this server is the only voter, or the preferred
+    /// first leader of a new cluster. Its [`HeadStart`] says which cases apply.
+    ///
+    /// Each tick tries again, because messages get lost, and the engine does not campaign before it
+    /// has applied all committed changes.
     fn campaign_early(&mut self) {
         let Some(head_start) = self.clock.head_start else { return };
         if self.leader().is_some() {
             return;
         }
 
-        // The only voter must still keep its promise of a lease. A new cluster has had no leader,
-        // and therefore no lease.
+        // For lease reads, a server promises its leader not to vote for a while, not even for
+        // itself. A new cluster, which begins in term 1, has had no leader, and therefore no lease.
         let raft = &self.raw.raft;
         let is_new_cluster = raft.term == 1;
         let may_elect_itself =
@@ -190,6 +195,8 @@ impl Engine {
             HeadStart::Preferred => {
                 may_elect_itself || (is_new_cluster && uptime < self.clock.election_ticks())
             }
+            // The disk may be an old image, from before other servers joined. The wait gives their
+            // leader time to stop this server.
             HeadStart::Restart => {
                 may_elect_itself && uptime >= RESTART_HEARTBEATS * raft.heartbeat_timeout() as u64
             }
@@ -228,7 +235,7 @@ impl Engine {
 
     /// Replaces the election timeout that the engine has drawn with the randomness of the operating
     /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
-    fn fix_election_timeout(&mut self) {
+    fn set_seeded_election_timeout(&mut self) {
         let ticks = self.clock.randomized_timeout(self.id(), self.raw.raft.term);
         self.raw.raft.set_randomized_election_timeout(ticks);
     }

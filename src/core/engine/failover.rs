@@ -43,7 +43,7 @@ struct Vacancy {
     /// The time at which the announcement is repeated, or `None` before the first one.
     next_announcement: Option<Tick>,
     /// From then on, this server relies on its timeout, until another voter announces a vacancy.
-    quiet_from: Tick,
+    give_up_at: Tick,
     /// The time since which enough voters agree.
     agreed_at: Option<Tick>,
     /// The time at which the pre-vote is repeated, or `None` before the first one.
@@ -134,8 +134,9 @@ impl Engine {
         let term = self.raw.raft.term;
         let candidacy = Candidacy { candidate: RaftId(request.from), term: request.term };
 
-        // A message of the leader may end the vacancy between the pre-vote and the vote. But the
-        // candidate has raised its term by then, which deposes that leader anyway.
+        // A candidate that got this server's pre-vote also gets a response to its vote request,
+        // even if the leader has sent a message in between. The candidate has raised its term by
+        // then, which deposes that leader anyway.
         let follows_pre_vote = request.msg_type == MessageType::MsgRequestVote
             && self.failover.supported == Some(candidacy);
         let is_early_election = request.term > term && (self.has_vacancy() || follows_pre_vote);
@@ -143,6 +144,7 @@ impl Engine {
             return self.raw.step(request);
         }
 
+        // Leave the election to an eligible candidate, because two campaigns would split the votes.
         if self.raw.raft.raft_log.is_up_to_date(request.index, request.log_term) {
             self.failover.supported = Some(candidacy);
             self.yield_to(&request);
@@ -171,7 +173,7 @@ impl Engine {
         // serve reads while this server commits.
         let may_vote = !self.promises.is_bound();
         let now = self.health.now();
-        if may_vote && self.raw.raft.promotable() && now < vacancy.quiet_from {
+        if may_vote && self.raw.raft.promotable() && now < vacancy.give_up_at {
             self.announce_if_due(&mut vacancy, now);
             self.campaign_in_turn(&mut vacancy, now);
         }
@@ -179,13 +181,17 @@ impl Engine {
         self.failover.vacancy = Some(vacancy);
     }
 
-    /// Stores the announcement of another voter. If that voter has only just joined the election,
-    /// this server repeats its own messages at once.
+    /// Records that another voter has announced that it has no leader.
+    ///
+    /// Voters exchange these announcements to elect a leader before the election timeout. If this
+    /// server has no leader either (it has a `vacancy`), and the sender is new to that election,
+    /// this server repeats its own announcement and pre-vote at once.
     fn record_announcement(&mut self, from: RaftId, announcement: Announcement) {
         let now = self.health.now();
         let has_just_joined =
             announcement.is_first || self.failover.announcement_of(from).is_none();
 
+        // The sender repeats its announcement in each heartbeat interval, which renews this record.
         let expires_at = now + 2 * self.turn_ticks();
         self.failover.others.retain(|voter| voter.id != from);
         self.failover.others.push(OtherVoter { id: from, announcement, expires_at });
@@ -194,7 +200,7 @@ impl Engine {
         }
 
         // The sender has missed or ignored the earlier announcements and pre-votes.
-        let quiet_from = self.quiet_from();
+        let give_up_at = self.give_up_at();
         let Some(vacancy) = &mut self.failover.vacancy else { return };
         if let Some(next_announcement) = &mut vacancy.next_announcement {
             *next_announcement = now;
@@ -202,10 +208,11 @@ impl Engine {
         if let Some(next_campaign) = &mut vacancy.next_campaign {
             *next_campaign = now;
         }
-        vacancy.quiet_from = quiet_from;
+        vacancy.give_up_at = give_up_at;
 
-        // A sender without evidence has just started. While servers start one by one, the first
-        // ones grant pre-votes that cannot succeed, which must not keep them from campaigning.
+        // A sender that has not seen a leader fail has just started. While servers start one by
+        // one, this server may have yielded to a candidate that could not win yet. It must now be
+        // free to campaign itself.
         if !announcement.has_evidence {
             vacancy.has_yielded = false;
         }
@@ -233,7 +240,7 @@ impl Engine {
                 term: self.raw.raft.term,
                 leader,
                 next_announcement: None,
-                quiet_from: self.quiet_from(),
+                give_up_at: self.give_up_at(),
                 agreed_at: None,
                 next_campaign: None,
                 has_yielded: false,
@@ -257,14 +264,18 @@ impl Engine {
         }
 
         // Withdraw the pre-vote of this server, without restarting its election timer.
-        if is_outranked && is_campaigning && self.health.now() < vacancy.quiet_from {
+        if is_outranked && is_campaigning && self.health.now() < vacancy.give_up_at {
             let elapsed = raft.election_elapsed;
             raft.become_follower(raft.term, raft::INVALID_ID);
             raft.election_elapsed = elapsed;
         }
     }
 
-    /// Starts or repeats a pre-vote if enough voters agree, and better candidates had their turns.
+    /// Starts or repeats a pre-vote before the election timeout, while this server believes that
+    /// there is no leader (`vacancy`).
+    ///
+    /// Enough voters must agree on that. They then take turns, the best candidate first, so that
+    /// they do not split the votes. A voter that has yielded to another candidate skips its turn.
     fn campaign_in_turn(&mut self, vacancy: &mut Vacancy, now: Tick) {
         if !self.is_vacancy_agreed(vacancy) {
             vacancy.agreed_at = None;
@@ -278,7 +289,8 @@ impl Engine {
             return;
         }
 
-        // Until the log is durable, the responses would be dropped (W5).
+        // A server drops the responses to its campaign while its log is not durable (W5). It must
+        // also have applied all committed entries, which may change the voters.
         let log = &self.raw.raft.raft_log;
         if !self.is_log_durable() || log.applied != log.committed {
             return;
@@ -357,7 +369,7 @@ impl Engine {
     }
 
     /// Returns the time at which an early election that begins now is given up.
-    fn quiet_from(&self) -> Tick {
+    fn give_up_at(&self) -> Tick {
         self.health.now() + 2 * self.clock.election_ticks()
     }
 }

@@ -72,6 +72,7 @@ impl Engine {
     ///
     /// The message is mutable because an outdated hint in the rejection of an append is corrected.
     pub(super) fn inspect(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
+        // A witness (tiebreaker) is no process, so no message from the network can come from it.
         let is_from_peer = from.is_valid() && from != self.id() && !self.is_witness(from);
         if !is_from_peer || !has_valid_fields(message) {
             return Inspection::Malformed;

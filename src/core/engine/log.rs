@@ -385,7 +385,10 @@ impl raft::Storage for LogCache {
         Ok(self.initial.clone())
     }
 
-    /// Returns entries of `low..high` from memory. Commands are included only for followers.
+    /// Returns entries of `low..high` to raft-rs, without I/O.
+    ///
+    /// raft-rs reads entries either to send them to a follower, in which case it can wait for the
+    /// disk (`can_async`), or for its own bookkeeping.
     fn entries(
         &self,
         low: u64,
@@ -398,13 +401,14 @@ impl raft::Storage for LogCache {
             return Err(StorageError::Compacted.into());
         }
 
-        // The engine cannot wait for the entries that it reads for itself, but needs no commands.
+        // The bookkeeping needs only terms and membership changes, which are always in memory.
         let max_bytes = max_size.into();
         if !context.can_async() {
             return Ok(match max_bytes {
-                // Only requests for committed entries have a limit.
+                // raft-rs sets a limit only when it collects newly committed entries.
                 Some(_) => self.committed(low..high),
-                // The engine looks for membership changes, and would ignore those after a gap.
+                // raft-rs scans for membership changes, and would ignore those after a gap. So it
+                // gets every entry, but without the commands.
                 None => (low..high).map(|index| self.header(index)).collect(),
             });
         }

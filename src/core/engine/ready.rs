@@ -65,9 +65,13 @@ impl Engine {
             return;
         }
 
+        // Messages must wait until a new term or vote is durable.
         if let Some(state) = hard_state {
             self.barriers.note_hard_state(number, state);
         }
+
+        // A server that has just won an election writes its hard state again, marked as that of the
+        // winner. It can then detect a second leader of this term even after a restart.
         let state_of_winner = self.note_won_election();
 
         // The entries, the truncation that they imply and the hard state are one atomic write (W2).
@@ -76,6 +80,7 @@ impl Engine {
         let truncates = self.writes.add(number, entries_to_write, state_of_winner.or(hard_state));
         self.writes.must_sync();
         if truncates {
+            // No further entry counts as stored until the truncation is durable.
             self.barriers.note_truncation(number);
         }
 
@@ -111,7 +116,8 @@ impl Engine {
         let snapshot = self.raw.store().snapshot_meta();
         let Some(mut message) = convert::message_from_engine(raw, snapshot) else { return };
 
-        // No process runs the witness. A local proxy responds in its name.
+        // The witness, a tiebreaker for two servers, is only an object in shared storage. A local
+        // proxy responds in its name.
         if self.history.current().newest_witness() == Some(to) {
             self.send_to_witness(message);
             return;
@@ -130,7 +136,9 @@ impl Engine {
             }
         }
 
-        // Responses also confirm membership changes, reveal conflicts and grant leases.
+        // Adjust the responses of a follower. They must not confirm a membership change that it
+        // could forget in a restart. They also get the term of an entry, with which the leader
+        // detects diverged logs, and for lease reads the promise to elect no other leader.
         self.limit_confirmation(&mut message);
         self.add_term(&mut message);
         self.promises.add_promise(&mut message);

@@ -64,29 +64,31 @@ impl Engine {
         self.snapshots.installation = Some(Installation { ready, meta });
     }
 
-    /// Completes the installation of a snapshot, now that the write `number` has reset the log.
+    /// Completes the installation of a snapshot, now that the write for the `Ready` with this
+    /// number has reset the log.
     ///
     /// Returns the index of the snapshot's last entry, or `None` if no installation was in progress
     /// or the engine has stopped.
-    pub(crate) fn handle_installed(&mut self, number: u64) -> Option<u64> {
+    pub(crate) fn handle_installed(&mut self, ready_number: u64) -> Option<u64> {
         let Installation { ready, meta } = self.snapshots.installation.take()?;
-        self.barriers.mark_durable(number);
+        self.barriers.mark_durable(ready_number);
 
         let mut installed_index = None;
         self.guarded(|engine| {
+            // A snapshot counts commands. Its membership tells how to convert that to entries.
             let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
             let last_entry = membership.positions().entry_id(meta.log_id);
 
             // Tell the engine that the snapshot is durable and applied.
             engine.raw.mut_store().reset(last_entry);
             engine.raw.advance_append_async(ready);
-            engine.raw.on_persist_ready(number);
+            engine.raw.on_persist_ready(ready_number);
             engine.raw.advance_apply_to(last_entry.index);
             engine.snapshots.staged = None;
 
             // Stop waiting for entries of the old log.
             engine.barriers.note_log_reset();
-            engine.changes.abandon_pending(number);
+            engine.changes.abandon_pending(ready_number);
 
             // Continue from the snapshot and its membership.
             engine.raw.mut_store().set_snapshot(meta, &membership);

@@ -28,10 +28,11 @@ impl Engine {
         let Start { id, config, ticks, seed, mut recovered, snapshot, applied } = start;
         let id = id.to_raft();
 
-        // Restore the hard state. The stored commit index may lag, but everything that was applied
-        // or compacted is committed.
+        // Restore the hard state. Its vote also records whether this server has won that election.
         check_hard_state(&recovered)?;
         let won_term = take_won_term(&mut recovered.hard_state, id);
+
+        // The stored commit index may lag, but all applied or compacted entries are committed.
         let min_commit = last_begun.index.max(recovered.base.log_id.index);
         recovered.hard_state.commit = recovered.hard_state.commit.max(min_commit);
 

@@ -21,20 +21,21 @@ pub(super) struct Windows {
 }
 
 impl Windows {
-    /// Adapts the window of a follower to its response, before the engine sends further appends.
+    /// Adapts the number of appends that may be in flight to a follower (its window) to a response,
+    /// like TCP's congestion control. `reduced` has only the windows below the maximum.
     pub(super) fn adapt(&mut self, raft: &mut Raft<LogCache>, response: &Message) {
-        let is_relevant = response.reject || !self.reduced.is_empty();
-        if !is_relevant || response.msg_type != MessageType::MsgAppendResponse {
+        let may_change_window = response.reject || !self.reduced.is_empty();
+        if !may_change_window || response.msg_type != MessageType::MsgAppendResponse {
             return;
         }
 
         // Only responses to appends that are still in flight count.
         let follower = RaftId(response.from);
         let leads_term = raft.state == StateRole::Leader && response.term == raft.term;
-        let is_new = raft.prs().get(follower.0).is_some_and(|progress| {
+        let is_in_flight = raft.prs().get(follower.0).is_some_and(|progress| {
             progress.state == ProgressState::Replicate && response.index > progress.matched
         });
-        if !leads_term || !is_new {
+        if !leads_term || !is_in_flight {
             return;
         }
 

@@ -103,8 +103,10 @@ impl Engine {
         }
     }
 
-    /// Shows the proxy of the witness the state of the engine, and passes its responses to the
-    /// engine. Returns whether there were any responses.
+    /// Lets the witness respond to the current state of raft-rs. Returns whether it has responded.
+    ///
+    /// The witness is a tiebreaker for two servers. raft-rs sees it as a third voter, but it is
+    /// only an object in shared storage, so a local proxy creates its responses.
     pub(super) fn serve_witness(&mut self) -> bool {
         // The witness responds while it votes in either half of a joint configuration. Otherwise,
         // one failure during its removal would leave the old half without a quorum.
@@ -120,6 +122,8 @@ impl Engine {
             self.witness = Some(Box::new(Witness { proxy, partner: None }));
         }
 
+        // The witness receives no entries. The proxy decides what to acknowledge from the progress
+        // of this server and the other one (the partner).
         self.suppress_appends(witness_id);
         self.observe_partner();
         let view = self.view();
@@ -148,7 +152,8 @@ impl Engine {
         }
     }
 
-    /// Records how far the other voters with data have acknowledged the log, if this server leads.
+    /// Records how far the other server (the partner) has acknowledged the log, if this server
+    /// leads a pair with a witness. This decides whether commits need the witness instead.
     fn observe_partner(&mut self) {
         let is_leader = self.is_leader();
         let Some(witness) = &mut self.witness else { return };
@@ -165,7 +170,7 @@ impl Engine {
             slot => slot.insert(Partner::new(raft.term, last_index, self.clock.election_ticks())),
         };
 
-        // The voters of both halves of a joint configuration count.
+        // In a joint configuration, there can be several other voters. Those of both halves count.
         let membership = self.history.current();
         let voters = membership.members.values().filter(|member| membership.is_voter(member.id));
         let matched_indexes = voters
