@@ -24,17 +24,17 @@ pub(crate) struct ApplyJob {
 }
 
 impl Core {
-    /// Returns the next committed entries to apply, as many as the limits permit for one job. The
-    /// previous job must be complete.
+    /// Returns the next committed entries for the state machine, as many as one job may have, or
+    /// `None` if it has nothing to apply now. The previous job must be complete.
     pub(crate) fn take_apply(&mut self) -> Option<ApplyJob> {
         let first_index = self.applying + 1;
-        let applicable = self.engine.applicable();
-        if first_index > applicable || self.is_installing() {
+        let last_applicable = self.engine.applicable();
+        if first_index > last_applicable || self.is_installing() {
             return None;
         }
 
         // Take the entries that are still in memory.
-        let pending = usize::try_from(applicable - self.applying).unwrap_or(usize::MAX);
+        let pending = usize::try_from(last_applicable - self.applying).unwrap_or(usize::MAX);
         let end = first_index + self.limits.max_apply_entries.cap(pending) as u64;
         let mut entries = self.engine.log().entries_to_apply(first_index..end);
 
@@ -47,6 +47,8 @@ impl Core {
             missing = self.limit_read(missing);
         }
 
+        // An entry can contain several commands. The state machine numbers each command, so `first`
+        // and `last` are such numbers (positions) instead of log indexes.
         let last_index = entries.last().map_or(missing.end - 1, |entry| entry.log_id().index);
         let last_term = self.engine.log().term_of(last_index).unwrap_or_default();
         let job = ApplyJob {

@@ -14,11 +14,15 @@ use crate::state::batch::Batch;
 use crate::storage::EntryKind;
 
 impl Core {
-    /// Appends commands to the log, and returns the positions of all of them. Short commands share
-    /// an entry (a batch) if the version of the cluster permits it.
+    /// Appends commands to the log as the leader. Returns `None` and has no effect if this node
+    /// cannot propose them.
     ///
-    /// `internal_entry` precedes the commands in the same messages. It is ignored while batches are
-    /// not active. Returns `None` and has no effect if this node cannot propose the commands.
+    /// Small commands share a log entry (a batch) if the version of the cluster permits it. Each
+    /// command therefore has a number of its own, its position. The result lists the positions of
+    /// all commands, as runs of consecutive ones.
+    ///
+    /// `internal_entry` is appended before the commands, and replicated in the same messages. It is
+    /// ignored while batches are not active.
     pub(crate) fn handle_commands(
         &mut self,
         internal_entry: Option<Bytes>,
@@ -38,7 +42,7 @@ impl Core {
         let commands_per_entry = self.pack_commands(&mut proposal, kind, &commands);
         let first_entry = self.step(|engine| engine.propose(proposal))?;
 
-        // The commands of an entry have consecutive positions, which end at the entry's position.
+        // The position of an entry is that of its last command, so count back to the first one.
         let entry_indexes = first_entry.index + entries_before_commands..;
         let runs = entry_indexes.zip(commands_per_entry).map(|(index, count)| {
             let last_position = self.positions.of(EntryIndex(index));
@@ -119,10 +123,11 @@ impl Core {
             } else {
                 1
             };
-            let fitting = Batch::first_of(&remaining[..max_commands], self.max_append_bytes);
-            let (batch, rest) = remaining.split_at(fitting.max(1));
+            let fitting_count = Batch::first_of(&remaining[..max_commands], self.max_append_bytes);
+            let (batch, rest) = remaining.split_at(fitting_count.max(1));
 
-            // A single command is stored as it is. Envelopes always use the encoding of a batch.
+            // A single command is stored as it is, unless it is an envelope (a command with values
+            // that its proposer has added). Envelopes always use the encoding of a batch.
             match batch {
                 [command] if !kind.is_envelope() => proposal.push(kind, command.clone()),
                 _ => proposal.push(EntryKind::System, Batch::encode(kind, batch.iter().map(Some))),

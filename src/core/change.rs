@@ -23,6 +23,7 @@ impl Core {
         intent: &Intent,
         options: ChangeOptions,
     ) -> Result<Option<ChangeRecord>, MembershipError> {
+        // The caller may require that the membership is still the one that it has seen.
         let current_index = self.membership().index();
         if options.planned_on.is_some_and(|planned| planned != current_index) {
             return Err(MembershipError::Superseded { now: current_index });
@@ -44,6 +45,9 @@ impl Core {
     }
 
     /// Rejects a change of the voters after which this leader could not reach a quorum.
+    ///
+    /// `SetTarget` only records the desired membership (the target), which the leader reaches
+    /// later. For that change, the voters of the target are checked.
     fn check_quorum(&self, intent: &Intent, after: &Membership) -> Result<(), MembershipError> {
         let current = self.membership();
         let sets_target = matches!(intent, Intent::Plain(Change::SetTarget(_)));

@@ -33,15 +33,18 @@ struct VoterEvidence {
 }
 
 impl Core {
-    /// Checks that a quorum of the voters `after` a change has shown that it works.
+    /// Checks that a quorum of the voters `after` a membership change has recently shown that it
+    /// works. In an idle cluster, a hanging disk or a broken link would otherwise go unnoticed.
     ///
-    /// Returns `InProgress` while the members test their disks and links. The caller then retries.
+    /// Returns `InProgress` while the members test their disks and links. The caller then retries,
+    /// and the attempts for the same voters share their test results.
     pub(crate) fn check_evidence(&mut self, after: &Membership) -> Result<(), MembershipError> {
         if after.has_voters_of(self.membership()) {
             return Ok(());
         }
 
-        // Evidence counts if it is at most one election timeout older than the first attempt.
+        // Collect the test results (the survey), from one election timeout before the first attempt
+        // on.
         self.engine.observe_progress();
         let attempts = self.take_attempts(after);
         let since = attempts.first_tick.saturating_sub(self.health().election_ticks());
@@ -53,11 +56,15 @@ impl Core {
             return Ok(());
         };
 
-        // Remember this attempt, and let the members run the missing tests before the next one.
+        // Remember the attempts for the retry. If too many changes wait, forget the oldest one.
         self.attempts.insert(0, attempts);
-        self.attempts.truncate(MAX_SERIES);
-        let linked = if evidence.leader_stays { Vec::new() } else { evidence.healthy };
-        self.observe().want(SurveyRequest { since: survey.since, linked });
+        self.attempts.truncate(MAX_WAITING_CHANGES);
+
+        // Request the missing tests. Links between the voters matter only if they must elect a new
+        // leader.
+        let must_reach_each_other =
+            if evidence.leader_stays { Vec::new() } else { evidence.healthy };
+        self.observe().want(SurveyRequest { since: survey.since, linked: must_reach_each_other });
         Err(error)
     }
 
@@ -93,22 +100,26 @@ impl Core {
         has_passed_test && progress.is_some_and(|progress| progress.matched >= committed)
     }
 
-    /// Permits a change if the connected voters are a quorum `after` it. If they are not, returns
-    /// `InProgress` while the missing evidence may still arrive, and `WouldLoseQuorum` after that.
+    /// Decides whether enough voters work to form a quorum `after` a membership change. If not,
+    /// returns `InProgress` while test results may still arrive, and `WouldLoseQuorum` after that.
+    ///
+    /// `evidence` lists the voters that pass three increasingly strict tests: `healthy` ones have
+    /// no known fault, `proven` ones also store entries, and `connected` ones also reach each
+    /// other.
     fn judge_evidence(
         &self,
         after: &Membership,
         evidence: &VoterEvidence,
         waited_ticks: u64,
     ) -> Result<(), MembershipError> {
-        let Some(unconnected) = self.missing_voter(after, &evidence.connected) else {
+        let Some(unconnected) = self.voter_missing_for_quorum(after, &evidence.connected) else {
             return Ok(());
         };
         let election_ticks = self.health().election_ticks();
 
         // Too many voters have a known fault. Wait briefly, because the report of a server that has
         // just recovered may be on its way.
-        if let Some(unhealthy) = self.missing_voter(after, &evidence.healthy) {
+        if let Some(unhealthy) = self.voter_missing_for_quorum(after, &evidence.healthy) {
             if waited_ticks < election_ticks / 2 {
                 return Err(MembershipError::InProgress);
             }
@@ -116,7 +127,7 @@ impl Core {
         }
 
         // Enough voters are healthy, but some are still testing their disks or catching up.
-        if self.missing_voter(after, &evidence.proven).is_some() {
+        if self.voter_missing_for_quorum(after, &evidence.proven).is_some() {
             return Err(MembershipError::InProgress);
         }
 
@@ -148,7 +159,7 @@ impl Core {
 
     /// Returns a voter that is not in `counted`, or `None` if the counted voters are a quorum
     /// `after` the change.
-    fn missing_voter(&self, after: &Membership, counted: &[RaftId]) -> Option<NodeId> {
+    fn voter_missing_for_quorum(&self, after: &Membership, counted: &[RaftId]) -> Option<NodeId> {
         let voters = after.voters().map(|voter| voter.id);
         let missing: Vec<NodeId> = voters.filter(|id| !counted.contains(&id.to_raft())).collect();
         if self.keeps_quorum(after, missing.len()) {
@@ -191,4 +202,4 @@ const MAX_AGE_TIMEOUTS: u64 = 10;
 /// The pause of a handle between two attempts.
 const RETRY_TICKS: u64 = 4;
 /// The number of different changes that can wait for evidence. The oldest one begins again.
-const MAX_SERIES: usize = 8;
+const MAX_WAITING_CHANGES: usize = 8;

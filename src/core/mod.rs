@@ -111,6 +111,9 @@ impl Core {
     /// the recovered state.
     pub(crate) fn start(start: Start<'_>) -> Result<Self, String> {
         let Start { config, applied, ref recovered, ref snapshot, .. } = start;
+
+        // The state machine counts commands (positions), and raft-rs counts log entries, which can
+        // contain several commands. `positions` converts between the two.
         let positions = committed_membership(recovered, snapshot.as_ref())?.positions();
         let applied_index = last_applied_entry(applied, positions, recovered)?;
 

@@ -86,8 +86,11 @@ impl Promises {
 }
 
 impl Core {
-    /// Removes the promise from a heartbeat response, and grants the lease once a quorum has made
-    /// its promise in the same read round.
+    /// Removes a follower's promise from its heartbeat response, and counts it for the leader
+    /// lease.
+    ///
+    /// The promise is a time for which the follower elects no other leader. The lease is granted
+    /// once a quorum has made a promise in the same round of ReadIndex heartbeats.
     pub(super) fn take_promise(&mut self, from: RaftId, message: &mut RaftMessage) {
         if message.kind != RaftKind::HeartbeatResponse || message.context.len() <= ROUND_BYTES {
             return;

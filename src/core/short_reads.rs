@@ -16,8 +16,11 @@ use super::Core;
 use crate::common::id::RaftId;
 
 impl Core {
-    /// Returns the read index for a request that `follower` has sent directly to this server in
-    /// `term`, or `None` if the request needs a round.
+    /// Returns the read index for a request that `follower` has sent directly to this leader in
+    /// `term`, or `None` if the request needs the usual round of ReadIndex heartbeats.
+    ///
+    /// The request shows that the follower was still in this term after its read began. If the two
+    /// servers are a quorum, no later leader can have existed by then, so heartbeats are needless.
     pub(crate) fn short_read(&self, follower: RaftId, term: u64) -> Option<u64> {
         if !self.can_serve() || term != self.term() {
             return None;
@@ -31,8 +34,8 @@ impl Core {
             return None;
         }
 
-        // Older releases, which send no health reports, do not promise when they determine the term
-        // of a request.
+        // The follower must have read its term after the read began. Only releases that also send
+        // health reports guarantee that.
         if !self.health().has_reported(follower) {
             return None;
         }

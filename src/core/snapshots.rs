@@ -43,35 +43,36 @@ impl Core {
         self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
     }
 
-    /// Like [`handle_snapshot_taken`](Self::handle_snapshot_taken), for a state in a database.
+    /// Records that a checkpoint is durable, and compacts the log. A state machine in a database
+    /// takes checkpoints instead of snapshots.
     ///
-    /// The log always reaches back to the position `older`, from which the node starts if this
-    /// checkpoint is corrupt. It is as long as `max_trailing_bytes` permits, because a follower
-    /// that needs more receives the whole database. During such a transfer, the limit is
-    /// `max_log_bytes`.
+    /// Up to `max_trailing_bytes` of the log stay, because a follower that needs a removed entry
+    /// must receive the whole database. During such a transfer, up to `max_log_bytes` stay. The log
+    /// always reaches back to `fallback_position`, from which the node starts if this checkpoint is
+    /// corrupt.
     pub(crate) fn handle_checkpoint_taken(
         &mut self,
         meta: SnapshotMeta,
-        older: u64,
+        fallback_position: u64,
         max_log_bytes: u64,
     ) {
         if self.ignores_snapshot(&meta) {
             return;
         }
-        let entry = self.positions.entry(meta.log_id.index).0;
-        let older_entry = self.positions.entry(older).0;
+        let checkpoint_entry = self.positions.entry(meta.log_id.index).0;
+        let fallback_entry = self.positions.entry(fallback_position).0;
 
         // The log before the checkpoint is limited both in bytes and in entries.
         let sizes = &self.engine.log().sizes;
-        let entry_limit = entry.saturating_sub(MAX_TRAILING_ENTRIES);
+        let entry_limit = checkpoint_entry.saturating_sub(MAX_TRAILING_ENTRIES);
         let max_transfer_bytes = self.max_trailing_bytes.max(max_log_bytes);
         let bounds = CompactionBounds {
-            default: sizes.first_within(entry, self.max_trailing_bytes).max(entry_limit),
-            min: sizes.first_within(entry, max_transfer_bytes).max(entry_limit),
+            default: sizes.first_within(checkpoint_entry, self.max_trailing_bytes).max(entry_limit),
+            min: sizes.first_within(checkpoint_entry, max_transfer_bytes).max(entry_limit),
         };
 
-        let to = self.needed_by_followers(entry, bounds).min(older_entry);
-        self.step(|engine| engine.handle_snapshot_taken(meta, entry, to));
+        let compact_to = self.needed_by_followers(checkpoint_entry, bounds).min(fallback_entry);
+        self.step(|engine| engine.handle_snapshot_taken(meta, checkpoint_entry, compact_to));
     }
 
     /// Keeps the log after the position of a state that `peer` receives, within the limits.
@@ -185,7 +186,8 @@ impl Core {
     /// This is normally `bounds.default`. Followers that are catching up move it back, as far as
     /// `bounds.min` and the disk space permit.
     fn needed_by_followers(&mut self, snapshot_index: u64, bounds: CompactionBounds) -> u64 {
-        // On a small disk, entries that a follower needs get more space than those it might need.
+        // The entries after the soft limit fit into the usual share of the disk. Entries that a
+        // follower is known to need may take more space, back to the hard limit.
         let sizes = &self.engine.log().sizes;
         let max_needed_bytes = self.max_kept_bytes.saturating_mul(NEEDED_FACTOR);
         let soft_disk_limit = sizes.first_within(snapshot_index, self.max_kept_bytes);

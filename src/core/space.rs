@@ -11,13 +11,14 @@ impl Core {
     /// The rest is a valid append, so this server still follows its leader. Returns the size of the
     /// first removed entry, or `None` if the append is unchanged.
     ///
-    /// Entries up to the position `needed` stay, and so do the short entries of the cluster itself:
-    /// without them, a new leader could not serve reads.
+    /// The cut is never at a command up to the position `keep_up_to`, which the leader needs this
+    /// server to store. Nor is it at an entry without application data, such as the empty entry
+    /// that a new leader must commit before it can serve reads.
     pub(crate) fn shorten_append(
         &self,
         append: &mut RaftMessage,
         max_bytes: u64,
-        needed: u64,
+        keep_up_to: u64,
     ) -> Option<u64> {
         // The engine stores nothing of an append that is from an old term, or would leave a gap.
         let log = self.engine.log();
@@ -32,7 +33,7 @@ impl Core {
         };
         let first_new = append.entries.iter().position(is_new)?;
 
-        let last_needed_entry = self.positions.entry(needed).0;
+        let last_needed_entry = self.positions.entry(keep_up_to).0;
         let mut remaining_bytes = max_bytes;
         for (offset, entry) in append.entries.iter().enumerate().skip(first_new) {
             let bytes = disk_bytes(&entry.data);

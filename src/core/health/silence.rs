@@ -54,7 +54,7 @@ impl HealthModel {
             let record = &self.members[slot];
             let id = record.id;
             let is_silent = self.is_silent(record);
-            let is_outdated = self.are_attempts_outdated(record);
+            let is_last_attempt_old = self.are_attempts_outdated(record);
             // The members have no reason to respond to a server that they have removed.
             let should_respond = !is_removed && self.expects_responses_from(id);
 
@@ -67,8 +67,9 @@ impl HealthModel {
             }
             silence.is_reported = is_silent && should_respond;
 
-            // Forget attempts that prove nothing, so that they do not count for a later silence.
-            if !should_respond || (is_outdated && !is_silent) {
+            // Silence is measured from the first unanswered attempt to reach a member. Forget
+            // attempts that need no response or are old, so that they do not count later.
+            if !should_respond || (is_last_attempt_old && !is_silent) {
                 silence.end();
             }
         }

@@ -52,9 +52,12 @@ enum DiskVerdict {
 }
 
 impl HealthModel {
-    /// Records the progress of the members. Only a leader calls this.
+    /// Records when the commit index and the match index of each member have last advanced. The
+    /// leader uses these times to find members that do not keep up.
     pub(in crate::core) fn handle_progress(&mut self, log: &LeaderLog<'_>) {
         let now = self.now;
+
+        // The wait for a commit starts anew after each commit, and while no entry is pending.
         if self.committed != log.committed || log.committed == log.last {
             self.committed = log.committed;
             self.committed_at = now;
@@ -64,7 +67,8 @@ impl HealthModel {
             let matched = (log.matched)(id.to_raft());
             let has_advanced = matched > replication.matched;
             if has_advanced {
-                // The acknowledgement may have arrived before this tick.
+                // An acknowledgement shows that the member's disk works. It counts for the previous
+                // tick, because it may have arrived before this one.
                 evidence.stored(now.saturating_sub(1));
                 replication.last_wait = now - replication.advanced_at;
             }
@@ -75,7 +79,8 @@ impl HealthModel {
                 replication.advanced_at = now;
             }
 
-            // A member that has reached its goal must next store what is committed now.
+            // A member can advance and still fall behind. To notice that, it gets the commit index
+            // as a goal, and a new goal only when it has reached the last one.
             if matched >= replication.goal {
                 replication.goal = log.committed;
                 replication.goal_set_at = now;
@@ -133,7 +138,8 @@ impl HealthModel {
     }
 
     /// Compares the disk of a member, which needs `disk_ticks` for a write, with the disks of the
-    /// other voters. It is outpaced if it is slow, and a quorum is `FACTOR` times as fast.
+    /// other voters. It is outpaced if a write takes at least an election timeout, and a quorum is
+    /// `OUTPACE_FACTOR` times as fast. If all disks are slow, no other server would do better.
     fn judge_disk(&self, member: &Record, disk_ticks: u64, voters: &Membership) -> DiskVerdict {
         // Hysteresis: the time of an outpaced disk counts double, so the verdict does not flap.
         let was_outpaced = member.replication.is_outpaced;
@@ -145,7 +151,7 @@ impl HealthModel {
         let is_faster = |peer: &Record| {
             peer.id != member.id
                 && self.responds(peer.id.to_raft())
-                && FACTOR * self.pace(peer) <= weighted_ticks
+                && OUTPACE_FACTOR * self.ticks_per_write(peer) <= weighted_ticks
         };
         if !self.has_quorum(voters, is_faster) {
             return DiskVerdict::Adequate;
@@ -154,16 +160,16 @@ impl HealthModel {
             return DiskVerdict::Outpaced;
         }
 
-        // The speed of an idle disk may be from before all disks became slow, so a new verdict
-        // needs recent writes of the faster disks.
+        // An idle disk may only seem fast, because it was last measured before all disks became
+        // slow. So the faster disks must have written within half the duration of the slow write.
         let since = self.now.saturating_sub(disk_ticks / 2);
-        let is_proven = |peer: &Record| match self.reported_disk_ticks(peer) {
+        let has_written_recently = |peer: &Record| match self.reported_disk_ticks(peer) {
             Some(_) => peer.evidence.has_stored(since),
-            // A peer without reports runs no disk test. The only evidence is that it has stored an
-            // entry which the slow member lacks.
+            // A peer that sends no health reports does not test its disk either. It counts if it
+            // has stored an entry that the slow member lacks.
             None => peer.replication.matched > member.replication.matched,
         };
-        if self.has_quorum(voters, |peer| is_faster(peer) && is_proven(peer)) {
+        if self.has_quorum(voters, |peer| is_faster(peer) && has_written_recently(peer)) {
             DiskVerdict::Outpaced
         } else {
             DiskVerdict::Suspect { needs_evidence_since: since }
@@ -178,7 +184,7 @@ impl HealthModel {
 
     /// Returns the ticks that a member needs for a write. Without a report, its acknowledgements
     /// show this.
-    fn pace(&self, record: &Record) -> u64 {
+    fn ticks_per_write(&self, record: &Record) -> u64 {
         let Replication { advanced_at, last_wait, peak_disk_ticks, .. } = record.replication;
         match self.reported_disk_ticks(record) {
             // On busy shared storage, one quick fsync is luck.
@@ -198,7 +204,7 @@ impl HealthModel {
 
 /// How many times as fast the other disks must be. Equal disks differ, too, because a write that
 /// begins a segment needs several fsyncs.
-const FACTOR: u64 = 4;
+const OUTPACE_FACTOR: u64 = 4;
 /// The election timeouts after which a member is behind although no quorum has the entry either.
 const UNCOMMITTED_TIMEOUTS: u64 = 5;
 /// The election timeouts for which a slow fsync keeps a disk from counting as fast.

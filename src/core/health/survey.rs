@@ -110,36 +110,38 @@ impl HealthModel {
         }
     }
 
-    /// Returns the health of a member, and what it has shown from the tick `since` on.
+    /// Returns the health of a member, and which tests it has passed from the tick `since` on:
+    /// responding to a health request (a probe), completing an fsync, and reaching other members.
     ///
-    /// Old releases cannot run all tests. They count as having passed the tests that they lack.
+    /// During a rolling upgrade, a member may run an old release that cannot test its disk, or even
+    /// ignores probes. It counts as having passed the tests that it cannot run.
     fn finding(&self, record: &Record, since: Tick) -> Finding {
         let raft_id = record.id.to_raft();
         let evidence = &record.evidence;
         let is_old = record.release != Release::Current;
-        let is_first_release = record.release == Release::First;
+        let ignores_probes = record.release == Release::First;
 
-        // The first release ignores probes, so only its leader can tell whether it responds.
-        let is_assumed_to_respond = raft_id == self.own_id || (is_first_release && !self.leads());
+        // Without probes, only the leader can tell from its heartbeats whether a member responds.
+        let is_assumed_to_respond = raft_id == self.own_id || (ignores_probes && !self.leads());
         let mut health = self.of(raft_id);
         if is_assumed_to_respond {
             health.responds = true;
         }
 
-        let has_passed_probe = is_first_release || evidence.answered_at >= Some(since);
+        let has_passed_probe = ignores_probes || evidence.answered_at >= Some(since);
         let has_round_trip = record.responded_at >= Some(since);
         let has_responded = is_assumed_to_respond || (has_passed_probe && has_round_trip);
 
         // Old releases cannot test their disks, so the probe must be enough.
         let has_stored = evidence.has_stored(since) || (is_old && has_passed_probe);
 
-        // The first release does not report what it has applied, and counts as up to date.
+        // A member that ignores probes does not report what it has applied. It counts as current.
         let (report, _) = record.report.unwrap_or_default();
-        let applied = if is_first_release { u64::MAX } else { report.applied };
+        let applied = if ignores_probes { u64::MAX } else { report.applied };
 
-        // Links to the first release cannot be tested. If they did not count, no leader could stop
-        // during an upgrade.
-        let reaches = if is_first_release {
+        // Its links cannot be tested either, so they count as working. Otherwise, no leader would
+        // be permitted to stop during an upgrade.
+        let reaches = if ignores_probes {
             self.members.iter().map(|peer| peer.id.to_raft()).collect()
         } else {
             evidence.reached_peers(since)

@@ -131,17 +131,20 @@ impl WitnessProxy {
         }
     }
 
-    /// Handles a message from the engine to the witness. The engine sends no entries to it:
-    /// [`observe`](Self::observe) acknowledges them.
+    /// Handles a message that the local Raft engine sends to the witness, the tiebreaker of two
+    /// servers. The engine sends no entries to it: [`observe`](Self::observe) acknowledges them.
+    ///
+    /// Requests for votes are delayed, so that the other server can respond first. A vote of the
+    /// witness is the last resort, because it makes the witness's record "solo": only the winner
+    /// can be elected until the other server has caught up.
     pub(crate) fn handle_message(&mut self, message: RaftMessage, view: &View) {
         match message.kind {
             // The first round of pre-votes is ignored. After a power failure of both servers, this
             // disk may have lost committed entries, which the witness cannot know. The other server
             // gets an election timeout to start, connect and reject this candidate.
             RaftKind::PreVote if self.is_starting => self.is_starting = false,
-            // A vote of the witness makes the record solo, so a failure of the new leader would
-            // stop the pair until the next resync. In a leadership transfer, the other server has
-            // just requested this election, so the proxy waits longer for that server's vote.
+            // In a leadership transfer, the other server has just requested this election, so wait
+            // for its vote for most of an election timeout.
             RaftKind::Vote if view.is_transfer => {
                 let delay_ticks = WAIT_FOR_OTHER.max(self.election_ticks * 7 / 10);
                 self.request = Some(VoteRequest { message, delay_ticks });
@@ -217,6 +220,10 @@ impl WitnessProxy {
 
     /// Returns the next read or compare-and-swap of the witness's record, if one is needed.
     ///
+    /// The record is the state of the tiebreaker of two servers, in shared storage. It is either
+    /// "in sync" (commits need both servers, and either can be elected), or "solo" (one server
+    /// commits with the witness's acknowledgements, and only that server can be elected).
+    ///
     /// The previous operation must have been reported or dropped. `nonce` must be new for each
     /// call, and `check_ticks` is the time between two regular checks of the record.
     pub(crate) fn next_operation(
@@ -225,7 +232,7 @@ impl WitnessProxy {
         nonce: u64,
         check_ticks: u64,
     ) -> Option<Operation> {
-        // A read is fresh only for the call that follows it.
+        // `last_read` is fresh only in the first call after the read has completed.
         let is_fresh = std::mem::take(&mut self.is_fresh);
 
         // A server that no longer votes only has to give up its solo record, after a fresh read.
@@ -241,7 +248,8 @@ impl WitnessProxy {
             return None;
         }
 
-        // Each decision is based on a record that was read before.
+        // A decision needs the stored record. An earlier read is enough for a write, because the
+        // compare-and-swap fails if the object no longer has the version `tag`.
         if !is_fresh && self.needs_fresh_read(view) {
             return Some(Operation::Read);
         }
@@ -260,16 +268,19 @@ impl WitnessProxy {
             Decision::WriteInSync { end } => self.new_record(view, nonce, end),
         };
 
-        // The write may take effect at any time from now on, even after a timeout. If the witness
-        // continued to acknowledge entries, a delayed in-sync record would not cover them, and the
-        // other server could be elected without them.
+        // Stop acknowledging entries until the write is confirmed. It may take effect at any time,
+        // even after a timeout. A delayed in-sync record would not cover the entries acknowledged
+        // meanwhile, and the other server could be elected without them.
         self.state = State::Unknown;
         self.unconfirmed = Some(record);
         self.last_read = None;
         Some(Operation::Replace { tag, record })
     }
 
-    /// Handles the result of the last operation, which may confirm the last write.
+    /// Handles the result of a read or compare-and-swap of the witness's record in shared storage.
+    ///
+    /// This server acts on a record that it has written only when the write is confirmed: the store
+    /// reports success, or a later read returns that record.
     pub(crate) fn handle_outcome(&mut self, outcome: Outcome, view: &View) {
         self.has_failed = matches!(outcome, Outcome::Unknown);
 
@@ -283,9 +294,8 @@ impl WitnessProxy {
                 self.last_read = Some((record, tag));
                 self.is_fresh = true;
 
-                // Only the record of the last write is a confirmation. An earlier solo record of
-                // this server does not count, because a delayed in-sync record may still replace
-                // it.
+                // Only exactly the last written record counts. An earlier record of this server may
+                // let it commit alone, but the delayed last write could still revoke that.
                 self.unconfirmed.take_if(|written| *written == record)
             }
         };
@@ -405,7 +415,11 @@ impl WitnessProxy {
             && view.other_matched.min(view.durable_index) >= needed
     }
 
-    /// Decides as the leader what happens to the record `old`.
+    /// Decides as the leader whether to replace `old`, the stored record of the witness.
+    ///
+    /// While the other server is down or behind, the leader needs a "solo" record, which lets it
+    /// commit with the witness alone. Once that server has caught up, an "in-sync" record lets the
+    /// witness elect either of them again.
     fn decide_as_leader(&mut self, old: &Record, view: &View) -> Decision {
         // The witness has voted in a later term, so this leader steps down. If it overwrote that
         // vote with a solo record, both servers would commit with the witness (split brain).
@@ -415,26 +429,31 @@ impl WitnessProxy {
             return Decision::Keep;
         }
 
-        // The regular check of a solo record only reads it.
+        // The record already says what this leader needs. Restart the timer of the regular check.
         let is_own_solo = old.is_solo_for(self.own_id) && old.term == view.term;
         if self.stays_solo(view) && is_own_solo {
             self.age = 0;
             return Decision::Keep;
         }
 
-        // The record may be solo for the other server, in an earlier term. This leader has then won
-        // without the witness, so Raft guarantees that it has all committed entries.
+        // This is safe even if `old` is solo for the other server, in an earlier term. This leader
+        // has then won without the witness, so Raft guarantees that it has all committed entries.
         if self.stays_solo(view) || !view.other_works {
             return Decision::WriteSolo;
         }
 
-        // An in-sync record is safe here, because `has_work` has checked `may_resync`.
+        // The other server has every entry that was committed with the witness: the caller has
+        // checked that in `has_work`. From now on, the log of a candidate must reach `end`.
         let index = view.other_matched.min(view.durable_index);
         Decision::WriteInSync { end: LogId { term: view.term, index } }
     }
 
-    /// Decides the pending request for a vote or pre-vote by the record `old`. Responds at once,
-    /// except to grant a vote: [`confirm`](Self::confirm) does that when the vote is stored.
+    /// Decides in the name of the witness (the tiebreaker of two servers) whether this server gets
+    /// the vote or pre-vote that it has requested.
+    ///
+    /// `old` is the stored state of the witness: its term, the `end` of its log, and whether one
+    /// server may commit without the other ("solo"). The response is queued at once, except for a
+    /// granted vote: [`confirm`](Self::confirm) sends that when the vote is stored.
     fn decide_vote(&mut self, old: &Record, view: &View) -> Decision {
         let Some(VoteRequest { message: request, .. }) = &self.request else {
             return Decision::Keep;
@@ -464,6 +483,8 @@ impl WitnessProxy {
         } else {
             let response = self.respond(kind, old.term.max(view.term));
             response.reject = true;
+
+            // Read the record again for the next request, after a pause.
             self.last_read = None;
             self.pause = self.pause_ticks();
         }
@@ -471,30 +492,29 @@ impl WitnessProxy {
         Decision::Keep
     }
 
-    /// Replaces a record that is solo for this server, which is no longer a voter, with an in-sync
-    /// record. Otherwise, the witness would never vote for the remaining servers, and they would
-    /// tolerate no failure.
+    /// Gives up the right to commit alone with the witness, after this server has left the voters.
+    /// Returns the next operation on the witness's record, or `None` if nothing is left to do.
     ///
-    /// Returns the next operation for this, or `None` if nothing is left to do.
+    /// While the record grants that right (it is "solo" for this server), the witness votes for no
+    /// other server, so the remaining servers would tolerate no failure. The new record lets it
+    /// vote for any candidate whose log reaches the entry `end`.
     fn release(&mut self, non_voter: NonVoter, term: u64, nonce: u64) -> Option<Operation> {
         let Some((old, tag)) = self.last_read.take() else {
             return if self.has_released { None } else { Some(Operation::Read) };
         };
 
-        // A learner that has committed no entry of the record's term may run on an old disk image
-        // of the voter. It does not know which entries the witness has acknowledged, so an end from
-        // its log could omit committed entries.
+        // If this server has committed no entry of the record's term, it may run on an old image of
+        // its disk. An `end` from its log could then omit committed entries, so the record stays.
         let may_be_old_image = non_voter.committed.term < old.term;
         if !old.is_solo_for(self.own_id) || may_be_old_image {
             self.has_released = true;
             return None;
         }
 
-        // The witness votes for any candidate that reaches the end, so the end must cover each
-        // entry that was committed with the witness. This server has committed them in the record's
-        // term, and stored its commit index when it stepped down. That index is therefore enough if
-        // this process has led in that term, or is still in it. After a restart and a later term,
-        // the commit index may be lower, but the log still has all these entries.
+        // `end` must cover each entry that this server has committed with the witness. Its commit
+        // index does so if it is still in the record's term, or has not restarted since it led in
+        // that term. Otherwise, the commit index may be too low, but the log still has all these
+        // entries.
         let knows_commit = term == old.term || non_voter.led_term == Some(old.term);
         let end = if knows_commit { non_voter.committed } else { non_voter.last };
 
