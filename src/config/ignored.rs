@@ -3,9 +3,9 @@
 use crate::config::Config;
 
 impl Config {
-    /// Returns a warning for each setting that was changed without an effect.
-    /// `max_inflight_appends` is the value before the transport has limited it.
-    pub(crate) fn ignored(&self, max_inflight_appends: usize) -> Vec<String> {
+    /// Returns a warning for each setting that the application has changed, but that has no effect.
+    /// `requested_appends` is `max_inflight_appends` before the transport has limited it.
+    pub(crate) fn ignored(&self, requested_appends: usize) -> Vec<String> {
         let default = Self::default();
         let mut ignored = Vec::new();
 
@@ -28,8 +28,7 @@ impl Config {
         }
 
         let effective = self.max_inflight_appends;
-        if max_inflight_appends != default.max_inflight_appends && effective < max_inflight_appends
-        {
+        if requested_appends != default.max_inflight_appends && effective < requested_appends {
             let reason = format!("the queue of the transport has room for only {effective}");
             ignored.push(format!("Config::max_inflight_appends is ignored: {reason}"));
         }

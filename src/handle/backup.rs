@@ -60,7 +60,8 @@ impl Raft {
         loop {
             self.snapshot().await?;
 
-            // A database captures its state for each reader. Other snapshots are in the store.
+            // A state machine in a database has no snapshot file, and captures its live state for
+            // each reader. Other snapshots are opened in the snapshot store.
             let export = |responder| Call::Export(N, responder);
             let overloaded = |limit| SnapshotError::Overloaded { limit };
             let (meta, readers) = match self.call(export, overloaded).await? {
@@ -137,7 +138,11 @@ impl Raft {
         replaced
     }
 
-    /// Sends the state through the log, and puts it into force.
+    /// Replaces the state of all servers by `content`, which is replicated through the log. Returns
+    /// the log id from which the new state is in force.
+    ///
+    /// `upload` is the id that all these entries carry. The leader cancels an idle upload, so
+    /// `keep_alive` sends empty parts during long waits.
     async fn replace_state(
         &self,
         upload: u64,
@@ -163,7 +168,8 @@ impl Raft {
             return Err(ProposeError::Stopped(self.stop_reason()).into());
         };
         if let Err(reason) = verdict {
-            // The check also fails if the upload was interrupted. An empty part reports that case.
+            // The check also fails if the upload was interrupted. In that case, sending a further,
+            // empty part fails with `Interrupted`, which is the more accurate error.
             self.send_part(upload, Bytes::new()).await?;
             return Err(RestoreError::Rejected { reason });
         }

@@ -389,11 +389,11 @@ impl Builder<Raft> {
         }
         let mut ignored_settings = self.stores.ignored();
 
-        // Examine the data directory. A server that finds old data there looks for its former
-        // cluster instead of forming a new one.
-        let server = self.stores.server_env(&self.runtime).await?;
-        let forms_cluster = self.is_single && server.old_cluster.is_none();
-        let joins_only = server.joins_only;
+        // Examine the data directory. If it has data that was moved aside for a rejoin, the server
+        // must look for the cluster of that data instead of forming a new one.
+        let server_env = self.stores.server_env(&self.runtime).await?;
+        let forms_cluster = self.is_single && server_env.old_cluster.is_none();
+        let joins_only = server_env.joins_only;
 
         // Open the stores before the transport. If another process uses the same directory and
         // address, the error then names the directory.
@@ -416,7 +416,7 @@ impl Builder<Raft> {
             snapshots,
             state_machine: self.state_machine,
         };
-        let raft = Raft::start_with((self.wrap)(parts), None, server).await?;
+        let raft = Raft::start_with((self.wrap)(parts), None, server_env).await?;
         raft.handle.net.get_or_init(|| self.net);
 
         raft.shared().warn_of_ignored(&ignored_settings);

@@ -57,8 +57,8 @@ impl Raft {
         Box::pin(Self::start_driver(parts, host, server))
     }
 
-    /// Starts the tasks of the node, creates its first handle, and starts the companion of the
-    /// state machine.
+    /// Starts the tasks of the node (the driver), and creates its first handle. `host` is set if
+    /// the node is one of the replicas in a multi-group server.
     async fn start_driver(
         parts: Parts,
         host: Option<Arc<HostShare>>,
@@ -89,8 +89,12 @@ impl Raft {
         };
         let raft = Self { handle: Arc::new(handle) };
 
+        // A state machine may have a companion, a component that talks to the other servers.
         if let Some(companion) = &raft.shared().companion {
             companion.start(Peers { raft: raft.for_task() });
+
+            // A server with imported data must not form a new cluster with other servers. Fail the
+            // start if they have no cluster to join, because all of them would wait forever.
             if companion.has_imported_state() && !config.discard_existing_data {
                 raft.require_cluster(&config).await?;
             }

@@ -82,6 +82,7 @@ impl Raft {
     ///
     /// See [`ReadError`]. A retry is always safe.
     pub async fn ensure_fresh(&self, freshness: Freshness) -> Result<u64, ReadError> {
+        // A call from inside `apply` could wait for the state machine that it blocks.
         if self.shared().applying.is_on_this_thread() {
             return Err(ReadError::InsideApply);
         }
@@ -108,12 +109,12 @@ impl Raft {
                 Freshness::MaxLag(max_lag) if position.has_leader && position.lag <= max_lag => {
                     position.applied
                 }
-                // Each command has its own position, so the applied position must advance at
-                // least by the excess lag.
+                // The lag counts commands, and each command raises the applied index by at least
+                // one. So wait for the excess lag, and then check again.
                 Freshness::MaxLag(max_lag) if position.has_leader => {
                     self.with_state(|node| node.applied + node.lag.saturating_sub(max_lag))
                 }
-                // Without a leader, no index is sufficient. An election changes the status.
+                // Without a leader, no index is sufficient, so wait for a change of the status.
                 Freshness::MaxLag(_) => u64::MAX,
             };
             if position.applied >= required {

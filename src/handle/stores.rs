@@ -175,13 +175,14 @@ pub(crate) async fn inspect_data_dir(
     server.map_err(|source| StartError::DataDir { path: path.to_owned(), source })
 }
 
-/// Performs the I/O of [`inspect_data_dir`].
+/// Checks the data directory before the stores are opened, and returns what the node must know
+/// about it. This is the I/O of [`inspect_data_dir`].
 async fn read_server_env(
     runtime: Arc<dyn Runtime>,
     path: &Path,
     mount: &MountChecks,
 ) -> Result<ServerEnv, StorageError> {
-    // Check that the volume is mounted before any file is moved.
+    // Check that the volume is mounted, and only then complete interrupted moves of the stores.
     let directory = DataDir::new(path, move |path| runtime.directory(path))?;
     if mount.requires_mount {
         directory.check_mount().await?;
@@ -191,7 +192,8 @@ async fn read_server_env(
     }
     directory.finish_moves().await?;
 
-    // Look for data that was moved aside. If it is unreadable, pass the error on to the node.
+    // A server that rejoins under a new id has moved its old data aside, and may join only the
+    // cluster of that data. If the data is unreadable, pass the error on to the node.
     let had_old_data = directory.has_old_data().await?;
     let (old_cluster, old_data_error) = match former_cluster(&directory).await {
         Ok(old_cluster) => (old_cluster.map(Box::new), None),

@@ -48,13 +48,14 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Writes the optional fields. They have no tags, so each one needs the fields before it.
+    /// Writes the fields that later releases have appended to the format. Each is left out while it
+    /// is not needed. They have no tags, so writing one requires writing those before it.
     fn write_optional_fields(&self, out: &mut Encoder) {
-        // The beginning of batches is left out if it is the index of this membership.
+        // If `batches_after` is missing, the decoder uses the index of this membership.
         let batches_after = self.batches_after.filter(|after| *after < self.index);
 
-        // Earlier releases expect the settings of autopilot before the other fields. They reject
-        // unchanged settings with their first index, so these are written with index 0.
+        // Unchanged settings of autopilot are written only as a placeholder before `batches_after`.
+        // They then get the index 0, because decoders reject them with their real index.
         let is_autopilot_unchanged = self.has_first_autopilot();
         if !is_autopilot_unchanged || batches_after.is_some() {
             let autopilot_index = if is_autopilot_unchanged { 0 } else { self.autopilot_index };
@@ -67,7 +68,8 @@ impl Membership {
             out.put(&after);
         }
 
-        // A change that vacates a voter slot or adds a witness also forces the fields above in.
+        // The changes that set the last two fields ensure that the fields above are written. An
+        // empty name is the placeholder for `vacant`.
         if self.vacant.is_some() || self.witness_slot.is_some() {
             out.put(&self.vacant.clone().unwrap_or_default());
         }
@@ -97,9 +99,13 @@ impl Membership {
         if !bytes.is_empty() {
             membership.read_autopilot(bytes)?;
         }
+
+        // A planned change has neither an index nor `batches_after` until it is in force.
         if version >= Version::BATCHES && membership.index != Self::PENDING_INDEX {
             membership.read_batches_after(bytes)?;
         }
+
+        // `KONTIKI` is the newest version that this release can read.
         let has_voter_slots = (Version::VOTER_SLOTS..=Version::KONTIKI).contains(&version);
         if has_voter_slots && !bytes.is_empty() {
             membership.read_vacancy_and_witness_slot(bytes)?;

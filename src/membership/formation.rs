@@ -197,7 +197,7 @@ pub(crate) struct Formation {
     round: u64,
     responses: BTreeMap<String, Introduction>,
     /// The responses of the previous round, if they allow forming a cluster.
-    confirmed: Option<BTreeMap<String, Introduction>>,
+    previous_responses: Option<BTreeMap<String, Introduction>>,
     /// The cluster of this server's old data. The server neither forms nor joins another one.
     former: Option<ClusterId>,
 }
@@ -211,7 +211,7 @@ impl Formation {
             addresses: addresses.into_iter().cloned().collect(),
             round: 0,
             responses: BTreeMap::new(),
-            confirmed: None,
+            previous_responses: None,
             former: None,
         }
     }
@@ -248,14 +248,16 @@ impl Formation {
         self.others().all(|address| self.responses.contains_key(address))
     }
 
-    /// Ends the round and decides what to do next.
+    /// Decides whether this uninitialized server joins a cluster, forms one or waits, after a round
+    /// in which it has asked each listed server for its id and its cluster.
     pub(crate) fn decide(&mut self) -> Decision {
-        let confirmed = self.confirmed.take();
+        let previous_responses = self.previous_responses.take();
         if let Some(decision) = self.existing_cluster() {
             return decision;
         }
 
-        // No server reports a cluster to join. Check whether the servers may form a new one.
+        // No server reports a cluster to join. A server with data of a former cluster must not form
+        // a new one, because that data may be the last copy.
         if let Some(cluster) = self.former {
             return Decision::Wait(FormationProblem::OldData { cluster });
         }
@@ -265,8 +267,8 @@ impl Formation {
 
         // A second round must bring the same responses, because a server may have become part of a
         // cluster while its first response was on its way.
-        if confirmed.as_ref() != Some(&self.responses) {
-            self.confirmed = Some(self.responses.clone());
+        if previous_responses.as_ref() != Some(&self.responses) {
+            self.previous_responses = Some(self.responses.clone());
             return Decision::RepeatRound;
         }
 
@@ -280,7 +282,8 @@ impl Formation {
         self.addresses.iter().filter(|address| **address != self.address)
     }
 
-    /// Decides how to become part of a cluster that some servers report, if there is one.
+    /// Decides how this server, which has no log, becomes part of a cluster that other servers
+    /// report. Returns `None` if they report none.
     fn existing_cluster(&self) -> Option<Decision> {
         let reports = self.reported_clusters();
         let (_, newest) = *reports.iter().max_by_key(|(_, cluster)| cluster.membership.index())?;
@@ -294,13 +297,15 @@ impl Formation {
             return Some(Decision::Wait(problem));
         }
 
-        // A voter with a version has acknowledged entries, which this uninitialized server must
-        // have lost. A learner's version proves nothing: it is set when the learner is added.
+        // A voter announces its version only after it has stored data. If the cluster knows the
+        // version of this voter, it has therefore lost its data. A learner's version proves
+        // nothing: it is set when the learner is added.
         if newest.announced(self.id).is_some_and(|member| member.role == Role::Voter) {
             return Some(Decision::Wait(FormationProblem::LostData { id: self.id }));
         }
 
-        // The cluster would reject a request to join from a server that is already a voter.
+        // This server may be a member already, for example because the others have formed the
+        // cluster with it. It then sends no request to join, which would be rejected for a voter.
         if newest.membership.member(self.id).is_some() {
             return Some(Decision::JoinAsFounder(newest.clone()));
         }

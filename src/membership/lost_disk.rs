@@ -158,8 +158,9 @@ impl Membership {
         self.member(id).is_some() && (!self.is_staging(id) || self.is_standby(id))
     }
 
-    /// Returns the reason why no voter may be replaced now, if there is one. `responds` returns
-    /// whether a voter has responded to the leader recently, by its [`raft_id`](NodeId::raft_id).
+    /// Returns the reason why a voter that has lost its disk must not be replaced now, if there is
+    /// one. A replacement removes the voter, and marks its slot as `vacant` until a new voter is
+    /// promoted. `responds` returns whether a voter has responded to the leader recently.
     pub(crate) fn replacement_obstacle(
         &self,
         responds: impl Fn(RaftId) -> bool,

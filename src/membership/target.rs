@@ -48,24 +48,26 @@ impl Membership {
         self.quorums().map(spare).min().unwrap_or_default()
     }
 
-    /// Adds missing members as learners, and marks the changes that follow when they have caught
-    /// up. Returns the steps that add the learners to the Raft engine.
-    pub(super) fn set_target(&mut self, wanted: &[Member]) -> Result<Vec<Step>, MembershipError> {
-        let ids: BTreeSet<_> = wanted.iter().map(|member| member.id).collect_tree();
-        let has_duplicates = ids.len() < wanted.len();
+    /// Begins the change to the desired members, `target`. Returns the steps for the Raft engine.
+    ///
+    /// Missing members are added as learners now. Everything else happens when they have caught up,
+    /// and is only marked here: promotions in `staging`, and removals and demotions in `leaving`.
+    pub(super) fn set_target(&mut self, target: &[Member]) -> Result<Vec<Step>, MembershipError> {
+        let ids: BTreeSet<_> = target.iter().map(|member| member.id).collect_tree();
+        let has_duplicates = ids.len() < target.len();
         if has_duplicates {
             return Err(MembershipError::BadMember);
         }
-        if !wanted.iter().any(|member| member.role == Role::Voter) {
+        if !target.iter().any(|member| member.role == Role::Voter) {
             return Err(MembershipError::LastVoter);
         }
 
-        // Replace any earlier target. Each member leaves, unless it is found among the wanted ones.
+        // Replace any earlier target. Mark all members for removal, and unmark those that stay.
         self.leaving = self.members.keys().map(|id| (*id, Leaving::Cluster)).collect_tree();
         self.staging.clear();
 
         let mut steps = Vec::new();
-        for member in wanted {
+        for member in target {
             let Some(known) = self.members.get(&member.id) else {
                 steps.push(self.add(member)?);
                 continue;

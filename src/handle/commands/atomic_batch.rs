@@ -64,7 +64,8 @@ impl Raft {
             Err(refusal) => return refusal.into_results(commands.len()).await,
         };
         let Some(kind) = prepared.kind else {
-            return self.propose_after_versions(commands).await;
+            // The encoding of the commands depends on the cluster's version, which may still rise.
+            return self.propose_after_wait(commands).await;
         };
 
         let proposing = self.clone().propose_parts(kind, commands, None);
@@ -75,20 +76,22 @@ impl Raft {
         proposing.await
     }
 
-    /// Proposes commands in parts. Each part follows when the one before it was applied. The first
-    /// one ends at `deadline`, or by default after the request timeout.
+    /// Proposes commands in parts that each fit into a message, and returns one result per command.
+    ///
+    /// Each part follows when the one before it was applied, and has its own request timeout. For
+    /// the first part, `first_deadline` replaces that timeout.
     pub(super) async fn propose_parts(
         self,
         kind: EntryKind,
         commands: Vec<Bytes>,
-        mut deadline: Option<Instant>,
+        mut first_deadline: Option<Instant>,
     ) -> Results {
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
             let part_len = self.handle.atomic_batch_limits.first_part(rest);
             let part = rest[..part_len].to_vec();
-            let part_deadline = deadline.take();
+            let part_deadline = first_deadline.take();
             let part_results = match &self.handle.own_session {
                 Some(session) => {
                     self.propose_in_session(session, kind, &part, None, part_deadline).await
@@ -133,7 +136,8 @@ impl Raft {
         results
     }
 
-    /// Passes an atomic batch to the node. Returns the receivers of the results.
+    /// Passes commands to the node as an atomic batch, which the leader must append in one
+    /// proposal. Returns a receiver for the result of each command.
     fn send_atomic_batch(
         &self,
         kind: EntryKind,

@@ -121,7 +121,8 @@ impl Sequence {
         Self { next, may_be_applied: true, unresolved: None }
     }
 
-    /// Applies a command once, after an earlier one whose outcome is unknown.
+    /// Applies a command exactly once, under the next sequence number of the session. If the
+    /// outcome of the previous command is unknown, an equal command counts as its retry.
     pub(crate) async fn propose(
         &mut self,
         raft: &Raft,
@@ -138,7 +139,8 @@ impl Sequence {
         {
             match self.attempt(raft, earlier).await {
                 Ok(_) | Err(ProposeError::AlreadyApplied) => {}
-                // Only the outcome of the earlier command is unknown. This one was not proposed.
+                // `Unknown` would be wrong for the new command, which was not proposed. `NoLeader`
+                // tells the caller that it was not applied.
                 Err(ProposeError::Unknown) => return raft.advise(Err(NoLeader::default().into())),
                 Err(error) => return Err(error),
             }
@@ -147,8 +149,9 @@ impl Sequence {
         self.attempt(raft, command).await
     }
 
-    /// Proposes a command with the next number. Advances the number if the command was applied, and
-    /// keeps the command as unresolved if its outcome is unknown.
+    /// Proposes a command with the next sequence number of the session, by which the servers detect
+    /// duplicates. Advances the number if the command was applied. If the outcome is unknown, keeps
+    /// the command as `unresolved`, so that it is repeated before any other command.
     async fn attempt(&mut self, raft: &Raft, command: Bytes) -> Result<Applied, ProposeError> {
         // Record the command first, because the future may be dropped while it is pending.
         let had_unknown_attempt = self.may_be_applied;
@@ -164,15 +167,16 @@ impl Sequence {
                 self.may_be_applied = false;
                 self.unresolved = None;
             }
-            // Forget an invalid command. A resumed session would otherwise repeat an invalid
-            // envelope or number before each later command, and never advance.
+            // An invalid command can never succeed, so restore the state from before this call. If
+            // it stayed unresolved, it would be repeated before each later command, and block them.
             Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }) if is_new => {
                 self.may_be_applied = had_unknown_attempt;
                 self.unresolved = None;
             }
             // This attempt had no effect, but an earlier one may have applied the command.
             Err(error) if error.is_not_applied() && had_unknown_attempt => {
-                // A stopped node returns immediately, and the caller may repeat the call in a loop.
+                // A stopped node fails at once. Yield, so that a caller that retries in a loop does
+                // not block the executor.
                 yield_now().await;
                 return Err(ProposeError::Unknown);
             }

@@ -38,53 +38,68 @@ impl Envelopes {
 }
 
 impl Raft {
-    /// Returns whether the next command must call [`await_versions`](Self::await_versions).
+    /// Returns whether the next command must call [`await_envelopes`](Self::await_envelopes).
     #[inline]
-    pub(super) fn must_await_versions(&self) -> bool {
+    pub(super) fn must_await_envelopes(&self) -> bool {
         self.shared().companion.is_some()
             && !self.handle.envelopes.has_waited.load(Ordering::Relaxed)
     }
 
-    /// Proposes valid commands after [`await_versions`](Self::await_versions). Like other commands,
-    /// they are not cancelled if the caller drops the future.
-    pub(super) fn propose_after_versions(&self, mut commands: Vec<Bytes>) -> Detached<Results> {
+    /// Proposes valid commands after [`await_envelopes`](Self::await_envelopes). Like other
+    /// commands, they are not cancelled if the caller drops the future.
+    pub(super) fn propose_after_wait(&self, mut commands: Vec<Bytes>) -> Detached<Results> {
         let raft = self.clone();
         Detached::new(&self.handle.runtime, async move {
             let deadline = raft.deadline();
-            match raft.prepare_after_versions(raft.command_kind(), &mut commands, deadline).await {
+            match raft.prepare_after_wait(raft.command_kind(), &mut commands, deadline).await {
                 Ok(kind) => raft.propose_parts(kind, commands, Some(deadline)).await,
                 Err(refusal) => refusal.into_results(commands.len()).await,
             }
         })
     }
 
-    /// Waits until the cluster uses envelopes, or will not do so soon. Otherwise, the first
-    /// commands of each new cluster would be applied by the rules of older releases.
-    pub(super) async fn await_versions(&self, deadline: Instant) -> Result<(), ProposeError> {
+    /// Delays the first commands of this node until they can be proposed as envelopes: together
+    /// with values that the state machine adds, such as the time and a random seed.
+    ///
+    /// A new cluster activates that format only when all members have announced that they support
+    /// it. Without the wait, its first commands would lack these values. If the format is not
+    /// activated soon, this still returns `Ok`, and the commands are proposed without envelopes.
+    pub(super) async fn await_envelopes(
+        &self,
+        request_deadline: Instant,
+    ) -> Result<(), ProposeError> {
         let envelopes = &self.handle.envelopes;
         let runtime = self.runtime();
         let mut watch = self.watch();
 
         // Limit the wait, because the command itself needs a part of the request timeout.
-        let max_wait =
-            (MAX_TIMEOUTS * self.election_timeout()).min(self.handle.request_timeout / 2);
+        let max_wait = (MAX_WAIT_ELECTION_TIMEOUTS * self.election_timeout())
+            .min(self.handle.request_timeout / 2);
+
+        // In a multi-group server, the members of a new Raft group may seem to lack support only
+        // because they have not announced their own versions yet.
         let may_be_new_group =
             envelopes.replica_since.is_some_and(|started| runtime.now() < started + max_wait);
 
-        if self.delays_commands() {
-            // A server that has just restarted or joined may have an outdated membership.
+        if self.are_envelopes_pending() {
+            // Catch up with the leader first. A server that has just restarted or joined may not
+            // know that the format is active already.
             self.ensure_linearizable().await?;
         }
 
-        // All calls share the end of the wait. After it, commands are proposed in any case.
+        // Wait while the format is not ready, but can still be expected. All calls share the end of
+        // the wait, so that a member that never starts delays only the first commands.
         let wait_end = *envelopes.wait_until.get_or_init(|| runtime.now() + max_wait);
-        while self.delays_commands()
+        while self.are_envelopes_pending()
             && runtime.now() < wait_end
             && self.expects_envelopes(may_be_new_group)
         {
-            let may_continue = self.wait_for_change(&mut watch, wait_end.min(deadline)).await;
+            let may_continue =
+                self.wait_for_change(&mut watch, wait_end.min(request_deadline)).await;
+
+            // Reaching `wait_end` is no error. An earlier end means that the node has stopped or
+            // the request has timed out. `NoLeader` tells the caller that it can safely retry.
             if !may_continue && runtime.now() < wait_end {
-                // The node has stopped, or the request has timed out.
                 return Err(match self.shared().stop_reason() {
                     Some(reason) => reason.into(),
                     None => NoLeader::default().into(),
@@ -92,12 +107,13 @@ impl Raft {
             }
         }
 
+        // Later commands skip this function.
         envelopes.has_waited.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns whether the first commands should still wait, for envelopes or for the companion.
-    fn delays_commands(&self) -> bool {
+    fn are_envelopes_pending(&self) -> bool {
         !self.uses_envelopes() || self.handle.envelopes.are_delayed.load(Ordering::Relaxed)
     }
 
@@ -173,4 +189,4 @@ impl Raft {
 const ENVELOPE_VERSION: Version = Version { kontiki: Version::ENVELOPES, application: 0 };
 /// The election timeouts for which commands wait while there is a leader. The documentation of
 /// `Companion` contains this number.
-const MAX_TIMEOUTS: u32 = 4;
+const MAX_WAIT_ELECTION_TIMEOUTS: u32 = 4;

@@ -45,7 +45,7 @@ impl Raft {
             Err(refusal) => return only(refusal.into_results(1).await),
         };
         let Some(kind) = prepared.kind else {
-            return only(self.propose_after_versions(vec![command]).await);
+            return only(self.propose_after_wait(vec![command]).await);
         };
 
         if let Some(session) = &self.handle.own_session {

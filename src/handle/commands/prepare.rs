@@ -17,7 +17,7 @@ use crate::storage::EntryKind;
 /// The commands of a call, which may be proposed. A shutdown waits until this value is dropped.
 pub(super) struct Prepared<'a> {
     /// The kind of entry to propose. `None` if the commands need
-    /// [`prepare_after_versions`](Raft::prepare_after_versions) first.
+    /// [`prepare_after_wait`](Raft::prepare_after_wait) first.
     pub(super) kind: Option<EntryKind>,
     _pass: Pass<'a>,
 }
@@ -42,7 +42,7 @@ impl Raft {
         }
         let pass = self.admit()?;
 
-        if self.must_await_versions() {
+        if self.must_await_envelopes() {
             return Ok(Prepared { kind: None, _pass: pass });
         }
         let kind = self.wrap_all(kind, commands)?;
@@ -60,19 +60,19 @@ impl Raft {
         let prepared = self.prepare(kind, commands)?;
         let kind = match prepared.kind {
             Some(kind) => kind,
-            None => Box::pin(self.prepare_after_versions(kind, commands, deadline)).await?,
+            None => Box::pin(self.prepare_after_wait(kind, commands, deadline)).await?,
         };
         Ok((kind, prepared))
     }
 
     /// Completes the preparation of the first commands of a state machine with a companion.
-    pub(super) async fn prepare_after_versions(
+    pub(super) async fn prepare_after_wait(
         &self,
         kind: EntryKind,
         commands: &mut [Bytes],
         deadline: Instant,
     ) -> Result<EntryKind, Refusal> {
-        self.await_versions(deadline).await?;
+        self.await_envelopes(deadline).await?;
         self.wrap_all(kind, commands)
     }
 

@@ -33,7 +33,8 @@ impl Raft {
         self.send_entry_until(kind, command, time_limit, None)
     }
 
-    /// Like [`send_entry`](Self::send_entry), with a deadline instead of the request timeout.
+    /// Passes a proposal to the node, and returns the receiver of its result. `deadline` replaces
+    /// the request timeout, and `time_limit` says whether it also covers applying the entry.
     pub(super) fn send_entry_until(
         &self,
         kind: EntryKind,

@@ -89,21 +89,23 @@ impl Raft {
         only(attempts.outcomes())
     }
 
-    /// Applies the commands of an atomic batch once, in the session of this node. If the session
-    /// has expired, continues in a new one.
+    /// Applies commands exactly once and in order, and returns one result per command.
     ///
-    /// A single command may have had its `first` attempt already, and then keeps its deadline.
-    /// Other calls end at `deadline`, or by default after the request timeout.
+    /// Each command gets a sequence number in the session of this node, by which the servers detect
+    /// retries. If the session has expired, the remaining commands continue in a new one.
+    ///
+    /// `first_attempt` is set if the caller has already numbered and proposed a single command,
+    /// which then keeps its deadline. Other calls end at `deadline`, or after the request timeout.
     pub(super) async fn propose_in_session(
         &self,
         own_session: &OwnSession,
         kind: EntryKind,
         commands: &[Bytes],
-        mut first: Option<FirstResult>,
+        mut first_attempt: Option<FirstResult>,
         deadline: Option<Instant>,
     ) -> Results {
-        let deadline = match &first {
-            Some(first) => first.numbered.deadline,
+        let deadline = match &first_attempt {
+            Some(first_attempt) => first_attempt.numbered.deadline,
             None => deadline.unwrap_or_else(|| self.deadline()),
         };
 
@@ -111,7 +113,7 @@ impl Raft {
         loop {
             // Number the remaining commands, unless the first attempt has done so.
             let remaining = &commands[results.len()..];
-            let (session, numbers, first_results) = match first.take() {
+            let (session, numbers, first_results) = match first_attempt.take() {
                 Some(FirstResult { numbered, result }) => {
                     (numbered.session, vec![numbered.number], Some(vec![result]))
                 }
@@ -127,7 +129,8 @@ impl Raft {
                 },
             };
 
-            // Propose the commands, and release the numbers of those that had no effect.
+            // Propose the commands. Later calls reuse the numbers of those that had no effect,
+            // because a number that is never applied would eventually end the session.
             let entries = session.encode(&numbers, remaining);
             let attempts = self.retry(kind, &entries, deadline, first_results).await;
             session.release_numbers(&numbers[attempts.count_proposed()..]);
@@ -139,8 +142,8 @@ impl Raft {
                 return results;
             }
 
-            // No command was applied after the expiry, so the next session can repeat the rest.
-            // The wait has a deadline, because another call may be registering that session.
+            // No command was applied after the expiry, so a new session can repeat the rest.
+            // `forget` needs a deadline, because it waits while another call registers a session.
             results.truncate(applied);
             self.until(deadline, own_session.forget(session.id)).await;
         }
@@ -160,25 +163,26 @@ impl Raft {
         }
     }
 
-    /// Proposes entries as one atomic batch until their outcome is known or `deadline` has passed.
+    /// Proposes entries together, and retries those that fail, until all are applied, an error is
+    /// final, or `deadline` has passed. Returns the last result of each entry.
     ///
-    /// The entries must be idempotent. `first` has the results of an attempt that the caller has
-    /// made already.
+    /// The entries must be idempotent. If the caller has made the first attempt itself, it passes
+    /// the results as `first_results`.
     async fn retry(
         &self,
         kind: EntryKind,
         entries: &[Bytes],
         deadline: Instant,
-        mut first: Option<Results>,
+        mut first_results: Option<Results>,
     ) -> AtomicBatchAttempts {
         let mut attempts = AtomicBatchAttempts { results: Results::new(), may_be_applied: false };
         let mut backoff = self.handle.tick;
-        let mut last_term = None;
+        let mut immediate_retry_term = None;
         loop {
-            // The node ends the attempt at the deadline, because it knows whether the entries were
-            // sent or appended.
+            // The node enforces the deadline instead of a timer here, because only the node knows
+            // whether entries that time out may still be applied.
             let remaining = &entries[attempts.results.len()..];
-            let results = match first.take() {
+            let results = match first_results.take() {
                 Some(results) => results,
                 None => self.propose_atomic_batch(kind, remaining.to_vec(), Some(deadline)).await,
             };
@@ -197,7 +201,7 @@ impl Raft {
             // retried without a pause.
             let term = self.with_state(|node| node.term);
             let has_new_leader = matches!(error, ProposeError::Superseded | ProposeError::Unknown)
-                && last_term != Some(term);
+                && immediate_retry_term != Some(term);
             let pause = if has_new_leader { Duration::ZERO } else { backoff };
             let retry_at = self.runtime().now() + pause;
             let may_retry = attempts.may_retry_after(error) && retry_at < deadline;
@@ -209,7 +213,7 @@ impl Raft {
             // attempt could apply a later entry before an earlier one.
             attempts.results.truncate(applied);
             if has_new_leader {
-                last_term = Some(term);
+                immediate_retry_term = Some(term);
             } else {
                 // Back off, because the leader may be overloaded.
                 self.runtime().timer(retry_at).await;

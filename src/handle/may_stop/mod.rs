@@ -88,21 +88,27 @@ impl Raft {
     /// needs no leader, so a cluster that can never tolerate a stop says so at once.
     pub(crate) fn check_redundancy(&self, server: NodeId) -> Result<(), MayStopError> {
         let node = self.node_state();
-        if is_outside(&node) { Ok(()) } else { self.check_members(server, &node.membership) }
+        if is_outside_cluster(&node) {
+            Ok(())
+        } else {
+            self.check_redundancy_in(server, &node.membership)
+        }
     }
 
     /// Returns whether the node runs, and is a member as far as it knows.
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn is_in_cluster(&self) -> bool {
-        !is_outside(&self.node_state())
+        !is_outside_cluster(&self.node_state())
     }
 
     /// Checks once whether the cluster keeps a working quorum if `server` stops now.
     pub(crate) async fn check_stop(&self, server: NodeId) -> Result<(), MayStopError> {
+        // Fail early if the local membership has too few other voters, even if all of them work.
         self.check_redundancy(server)?;
+
         let node = self.node_state();
         let is_this_server = server == node.id;
-        if is_outside(&node) {
+        if is_outside_cluster(&node) {
             // A node outside of the cluster may stop, but cannot judge other servers.
             return if is_this_server { Ok(()) } else { Err(MayStopError::NoLeader) };
         }
@@ -118,12 +124,13 @@ impl Raft {
             }
             Err(error) => return Err(error),
         };
-        self.check_members(server, &members)?;
+        self.check_redundancy_in(server, &members)?;
         if !has_vote(&members, server) {
             return Ok(());
         }
 
-        // Collect evidence that the remaining voters and the witness work.
+        // Test the remaining voters, and the witness (the tiebreaker of two servers) if there is
+        // one.
         let before = self.node_state();
         let leader = before.leader.ok_or(MayStopError::NoLeader)?;
         self.check_voters(server, &members, leader).await?;
@@ -132,7 +139,7 @@ impl Raft {
             self.check_witness(server, &members, object, before.term).await?;
         }
 
-        // The evidence is valid only if the leader and the voters have stayed the same.
+        // The results are valid only if the leader and the voters have stayed the same.
         let after = self.node_state();
         if after.term != before.term || after.leader != before.leader {
             return Err(MayStopError::NoLeader);
@@ -143,28 +150,45 @@ impl Raft {
     }
 
     /// Checks that there would be a quorum without `server` if all other voters worked.
-    fn check_members(&self, server: NodeId, members: &Membership) -> Result<(), MayStopError> {
-        let is_redundant = |members: &Membership| members.has_majority(|id| id != server.to_raft());
+    ///
+    /// Pending changes count, too: `staging` learners become voters when they have caught up,
+    /// unless they are kept as standbys, and `target()` is the membership after all pending
+    /// changes.
+    fn check_redundancy_in(
+        &self,
+        server: NodeId,
+        members: &Membership,
+    ) -> Result<(), MayStopError> {
+        let has_quorum_without_server =
+            |members: &Membership| members.has_majority(|id| id != server.to_raft());
         let awaits_promotion = |id: &NodeId| members.is_staging(*id) && !members.is_standby(*id);
-        if is_redundant(members) {
-            // The leader could promote this learner while it shuts down, and then wait for it.
-            let will_be_needed = awaits_promotion(&server) && !is_redundant(&members.target());
+        if has_quorum_without_server(members) {
+            // If `server` is a learner, the leader could promote it while it shuts down, and then
+            // need it for the quorum.
+            let will_be_needed =
+                awaits_promotion(&server) && !has_quorum_without_server(&members.target());
             return if will_be_needed { Err(MayStopError::ChangeInProgress) } else { Ok(()) };
         }
 
         // There is no quorum without the server. Report whether that will change.
         let is_changing =
             members.staging.iter().any(awaits_promotion) || !members.leaving.is_empty();
-        if members.is_joint() || (is_changing && is_redundant(&members.target())) {
+        if members.is_joint() || (is_changing && has_quorum_without_server(&members.target())) {
             return Err(MayStopError::ChangeInProgress);
         }
+
+        // A voter was removed because it had lost its disk, and is not replaced yet.
         if let Some(lost_voter) = members.vacant_place() {
             return Err(MayStopError::VacantPlace { server: lost_voter.to_owned() });
         }
 
-        // Two voters become redundant when the leader adds their witness.
-        let has_store = self.shared().with_config(|config| config.witness.is_some());
-        if has_store && members.wants_witness() && members.target().voters().count() == 2 {
+        // One of two voters may stop once the leader has added their witness as a tiebreaker. This
+        // membership lacks it, so a local status of `Ready` does not count.
+        let is_witness_configured = self.shared().with_config(|config| config.witness.is_some());
+        if is_witness_configured
+            && members.wants_witness()
+            && members.target().voters().count() == 2
+        {
             let status = match self.node_state().witness {
                 Some(WitnessStatus::Ready) | None => WitnessStatus::NotAdded,
                 Some(status) => status,
@@ -215,6 +239,6 @@ fn has_vote(members: &Membership, server: NodeId) -> bool {
 }
 
 /// Returns whether the node takes part in no quorum.
-fn is_outside(node: &NodeState) -> bool {
+fn is_outside_cluster(node: &NodeState) -> bool {
     node.stop_reason.is_some() || node.removed.is_some() || node.membership.index() == 0
 }

@@ -15,33 +15,39 @@ struct Evidence<'a> {
     server: NodeId,
     leader: NodeId,
     /// The position that a voter must have stored.
-    last: u64,
+    must_store: u64,
     /// The position that a voter must have applied.
-    commit: u64,
+    must_apply: u64,
     /// The time since the check began, by the clock of the leader.
-    elapsed: Duration,
+    elapsed_on_leader: Duration,
     /// The progress of the members, which leaders of all releases report.
     progress: Vec<Progress>,
     survey: Survey,
 }
 
 impl Raft {
-    /// Waits until a quorum without `server` has shown that it works. A witness counts, because it
-    /// is checked afterwards.
+    /// Waits until a quorum without `server` has shown that it responds, stores and applies
+    /// entries.
+    ///
+    /// This polls the leader for the replication progress of the members, and for a survey: the
+    /// results of the disk and link tests that it lets them run. A witness (tiebreaker) is assumed
+    /// to work, so the caller must check it separately.
     pub(super) async fn check_voters(
         &self,
         server: NodeId,
         members: &Membership,
         leader: NodeId,
     ) -> Result<(), MayStopError> {
-        // If the leader stops, the other voters must reach each other to elect a new one.
+        // If the leader stops, the other voters must reach each other to elect a new one. `linked`
+        // lists the servers that must test this.
         let mut request = SurveyRequest { since: SurveyRequest::FROM_NOW, linked: Vec::new() };
         if server == leader {
             let others = members.voters().filter(|voter| voter.id != server);
             request.linked = others.map(|voter| voter.id.to_raft()).collect();
         }
 
-        // The first report determines the positions that the voters must reach.
+        // The first response fixes the tick of the leader from which test results count, and how
+        // much of the log the voters must store and apply.
         let (progress, survey) = self.ask_leader(&request).await?;
         let began = self.runtime().now();
         request.since = survey.since;
@@ -49,14 +55,14 @@ impl Raft {
             members,
             server,
             leader,
-            last: progress.iter().map(|member| member.matched).max().unwrap_or_default(),
-            commit: survey.commit,
-            elapsed: Duration::ZERO,
+            must_store: progress.iter().map(|member| member.matched).max().unwrap_or_default(),
+            must_apply: survey.commit,
+            elapsed_on_leader: Duration::ZERO,
             progress,
             survey,
         };
 
-        // Request further reports until the evidence is sufficient, or the time is up.
+        // Poll until the evidence is sufficient. How long that may take depends on what is missing.
         loop {
             self.pause_for_heartbeat().await;
             let (progress, survey) = self.ask_leader(&request).await?;
@@ -64,7 +70,8 @@ impl Raft {
             let Err(error) = evidence.check() else { return Ok(()) };
 
             if matches!(error, MayStopError::NotConnected { .. }) {
-                // The voters must test their links, even if the first request did not ask for it.
+                // An election is also needed if the leader stays, but does not work. The first
+                // request has not asked for link tests in that case.
                 request.linked = evidence.others().map(|voter| voter.id.to_raft()).collect();
             }
             let max_wait = evidence.timeouts_to_wait(&error) * self.election_timeout();
@@ -101,7 +108,7 @@ impl Evidence<'_> {
         let now = find(&progress, leader).ok_or(MayStopError::NoLeader)?.unchanged_for;
         // This clock starts again when the health of the leader changes. The sum is then too low,
         // which only delays the result.
-        self.elapsed += now.checked_sub(earlier).unwrap_or(now);
+        self.elapsed_on_leader += now.checked_sub(earlier).unwrap_or(now);
 
         self.progress = progress;
         self.survey = survey;
@@ -161,13 +168,14 @@ impl Evidence<'_> {
     /// Returns whether a voter has responded since the check began.
     fn responds(&self, voter: &Finding) -> bool {
         let progress = find(&self.progress, voter.raft_id);
-        voter.has_responded && progress.is_some_and(|progress| progress.silent_for < self.elapsed)
+        voter.has_responded
+            && progress.is_some_and(|progress| progress.silent_for < self.elapsed_on_leader)
     }
 
     /// Returns whether a voter responds, and has the entries that existed when the check began.
     fn has_entries(&self, voter: &Finding) -> bool {
         let progress = find(&self.progress, voter.raft_id);
-        self.responds(voter) && progress.is_some_and(|progress| progress.matched >= self.last)
+        self.responds(voter) && progress.is_some_and(|progress| progress.matched >= self.must_store)
     }
 
     fn works(&self, voter: &Finding) -> bool {
@@ -177,7 +185,9 @@ impl Evidence<'_> {
     fn problem(&self, voter: &Finding) -> Option<&'static str> {
         match voter.health.problem() {
             None if !voter.has_stored => Some("has not completed an fsync during the check"),
-            None if voter.applied < self.commit => Some("has not applied all committed commands"),
+            None if voter.applied < self.must_apply => {
+                Some("has not applied all committed commands")
+            }
             problem => problem,
         }
     }

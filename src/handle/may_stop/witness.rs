@@ -8,7 +8,8 @@ use crate::membership::{Member, Membership, WitnessStatus};
 use crate::results::may_stop::MayStopError;
 
 impl Raft {
-    /// Checks that the voter that remains after `server` stops can continue with the witness.
+    /// Checks that, after `server` stops, the other one of two voters can form a quorum with the
+    /// witness. The witness is a tiebreaker that consists of `object` in a shared store.
     pub(super) async fn check_witness(
         &self,
         server: NodeId,
@@ -19,13 +20,13 @@ impl Raft {
         let stopping = members.voters().find(|voter| voter.id == server);
         let remaining = members.voters().find(|voter| voter.id != server);
         let node = self.node_state();
-        let is_stopping = server == self.id();
+        let this_server_stops = server == self.id();
 
         if !members.is_voter(node.id) {
             let reason = "a learner cannot test that, so ask a voter".to_owned();
             return Err(unusable(remaining, reason));
         }
-        if !is_stopping && node.can_serve && node.witness == Some(WitnessStatus::Alone) {
+        if !this_server_stops && node.can_serve && node.witness == Some(WitnessStatus::Alone) {
             // This leader already commits without the other server.
             return Ok(());
         }
@@ -33,9 +34,9 @@ impl Raft {
 
         // Test the store from this server, and from the other one if that one remains.
         let store = self.witness_store()?;
-        let this_server = if is_stopping { stopping } else { remaining };
+        let this_server = if this_server_stops { stopping } else { remaining };
         store.verify(object, term).await.map_err(|reason| unusable(this_server, reason))?;
-        if is_stopping {
+        if this_server_stops {
             self.test_other_server().await.map_err(|reason| unusable(remaining, reason))?;
         }
 
@@ -58,32 +59,34 @@ impl Raft {
         }
     }
 
-    /// Lets the other server test the store. Its route, mount or credentials may have failed while
-    /// those of this server work, and it is the one that must write the record after the stop.
+    /// Lets the other voter test its access to the witness's store, and polls for the result. That
+    /// server needs the store after this one stops, and its route, mount or credentials may have
+    /// failed while those of this server work.
     async fn test_other_server(&self) -> Result<(), String> {
         let began = self.runtime().now();
-        let timeout = self.election_timeout();
+        let election_timeout = self.election_timeout();
 
-        // The first call returns a number that the later calls repeat.
-        let mut series = None;
+        // The first call starts the test and returns its id, which the later calls repeat.
+        let mut test_id = None;
         loop {
             let (responder, response) = Responder::local();
             // If the node rejects the call, the responder is dropped.
-            let _ = self.shared().calls.push(Call::TestPeer(series, responder));
-            let (number, state) =
-                response.await.map_err(|_| "this server cannot request a test")?;
+            let _ = self.shared().calls.push(Call::TestPeer(test_id, responder));
+            let (id, state) = response.await.map_err(|_| "this server cannot request a test")?;
 
             let waited = self.runtime().now().saturating_duration_since(began);
             match state {
                 PeerTestState::Done(result) => return result,
-                // The other server has just responded to the leader, so it is reachable, but its
-                // release does not know the request.
-                PeerTestState::Ignored if waited >= timeout => return Ok(()),
-                _ if waited >= PEER_TEST_TIMEOUTS * timeout => {
-                    return Err(format!("its test has not ended within {waited:.0?}"));
-                }
-                _ => series = Some(number),
+                // The check of the voters has just shown that the other server is reachable. If it
+                // ignores the request, it runs an older release without this test, which passes.
+                PeerTestState::Ignored if waited >= election_timeout => return Ok(()),
+                PeerTestState::Ignored | PeerTestState::Running => {}
             }
+            if waited >= PEER_TEST_TIMEOUTS * election_timeout {
+                return Err(format!("its test has not ended within {waited:.0?}"));
+            }
+
+            test_id = Some(id);
             self.pause_for_heartbeat().await;
         }
     }

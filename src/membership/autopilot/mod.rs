@@ -279,10 +279,10 @@ impl Observations {
         self.members.get(&id).is_some_and(|observed| observed.latest.is_usable)
     }
 
-    /// Returns the change that removes a failed server, if that is safe.
+    /// Returns the change that removes or replaces a failed server, if that is safe.
     ///
-    /// While an operator's [target](Change::SetTarget) is being reached, no other server leaves.
-    /// While a [voter slot is vacant](Membership::vacant_place), no voter does.
+    /// No server is removed while an operator's change still has members that are `leaving`. No
+    /// voter is removed while another one has lost its disk and is not replaced yet (`vacant`).
     pub(crate) fn next_removal(&self, membership: &Membership) -> Option<Change> {
         let config = &membership.autopilot;
         let is_busy = membership.is_joint() || !membership.leaving.is_empty();
@@ -290,8 +290,9 @@ impl Observations {
             return None;
         }
 
-        // A quorum of the current voters is still a quorum after the removal of a failed voter. The
-        // leader of a pair has its quorum with the witness.
+        // A quorum of the current voters is still a quorum after the removal of a failed voter.
+        // With a witness (a tiebreaker), the leader needs no other voter for its quorum, but there
+        // must always be exactly two voters.
         let voters = membership.voters().count();
         let usable_voters = membership.voters().filter(|voter| self.is_usable(voter.id)).count();
         let has_quorum = membership.has_witness() || usable_voters > voters / 2;

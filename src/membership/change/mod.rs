@@ -278,6 +278,9 @@ impl Membership {
                 let role = self.existing(member.id)?.role;
                 steps.push(self.insert(Member { role, ..member.clone() })?);
             }
+
+            // A target is a desired membership, which is reached when its new voters have caught
+            // up.
             Change::SetTarget(members) => steps = self.set_target(members)?,
             Change::ReachTarget => steps = self.reach_target()?,
 
@@ -286,7 +289,8 @@ impl Membership {
             Change::RaiseVersion => self.version = self.supported_version(),
             Change::SetAutopilot(config) => self.set_autopilot(config),
 
-            // Changes of the witness. Its removal needs a step only if it has a vote.
+            // Changes of the witness, the tiebreaker of two servers. Its removal needs a step only
+            // if it has a vote. The `SlotState` says whether the leader adds a new one later.
             Change::AddWitness => self.want_witness()?,
             Change::RemoveWitness => steps.extend(self.remove_witness(SlotState::Removed)),
             Change::RemoveWithWitness(id) => {
@@ -318,10 +322,12 @@ impl Membership {
             steps.push(after.insert(unchanged)?);
         }
 
+        // Drop pending promotions and removals that are obsolete now, and check that a witness
+        // (tiebreaker) would still have exactly two voters beside it.
         after.prune_target();
         after.check_pair()?;
 
-        // A voter slot stays vacant only until the voters change.
+        // `vacant` names a voter that was removed after it lost its disk, until the voters change.
         if !after.has_voters_of(self) {
             after.vacant = None;
         }
@@ -385,7 +391,8 @@ impl Membership {
             after.autopilot_index = index;
         }
 
-        // Batches of commands begin after the first change whose version permits them.
+        // Remember the first change whose version permits log entries with several commands
+        // (batches), because commands are numbered differently after it.
         after.batches_after = self.batches_after;
         if after.batches_after.is_none() && after.version.kontiki >= Version::BATCHES {
             after.batches_after = Some(index);
@@ -393,8 +400,10 @@ impl Membership {
         Some(after)
     }
 
-    /// Returns whether the steps of a record, which the engine executes, result in the members of
-    /// the record, which the servers publish.
+    /// Returns whether `record` is a valid change of this membership.
+    ///
+    /// A record describes its change twice: as steps that raft-rs executes, and as the resulting
+    /// membership that the servers publish. Both must agree.
     fn results_in(&self, record: &ChangeRecord) -> bool {
         if self.is_joint() || record.steps.is_empty() {
             return false;
@@ -414,8 +423,8 @@ impl Membership {
             return false;
         }
 
-        // A Raft id is only a prefix of a server's id. It must neither be shared, nor pass from one
-        // server to another.
+        // raft-rs identifies a server by a prefix of its id. That prefix must neither be shared,
+        // nor pass from one server to another. A witness (tiebreaker) has a role, but is no member.
         let witnesses = if after.has_witness() { 1 } else { 0 };
         let shares_raft_id = roles.len() != after.members.len() + witnesses;
         let reuses_raft_id = after.members().any(|member| {
@@ -425,8 +434,8 @@ impl Membership {
             return false;
         }
 
-        // A voter must remain, a voting witness must keep its slot even if it loses its vote, and
-        // the version must not decrease.
+        // A voter must remain, the id of a voting witness must stay recorded even if it loses its
+        // vote, and the version must not decrease.
         let has_voter = after.voters().next().is_some();
         let keeps_witness_slot =
             self.voting_witness().is_none_or(|id| after.newest_witness() == Some(id));

@@ -6,12 +6,13 @@ use crate::membership::LostDiskStep::{KeepsOldData, Vacant};
 use crate::membership::WitnessStatus::Ready;
 
 impl Status {
-    /// Returns the gauges. Indexes are those of entries, so that their differences count entries.
+    /// Returns the names and values of the gauges. The status numbers single commands (positions),
+    /// but the gauges have log indexes, so that their differences count entries.
     pub(crate) fn gauges(&self) -> [(&'static str, f64); 19] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
-        let entry = |position| self.positions.entry(position).0 as f64;
-        let steps = || self.lost_disks.iter().map(|lost| lost.step);
-        let waiting = steps().filter(|step| !matches!(step, KeepsOldData | Vacant));
+        let log_index = |position| self.positions.entry(position).0 as f64;
+        let disk_steps = || self.lost_disks.iter().map(|lost| lost.step);
+        let waiting_disks = disk_steps().filter(|step| !matches!(step, KeepsOldData | Vacant));
         let witness_is_not_ready = self.witness.as_ref().is_some_and(|status| *status != Ready);
 
         [
@@ -20,19 +21,19 @@ impl Status {
             ("raft.disk.isLow", flag(self.disk_space != DiskSpace::Enough)),
             ("raft.disk.isStalled", flag(self.disk_stalled_since.is_some())),
             ("raft.fsm.isStalled", flag(self.stalled_at.is_some())),
-            ("raft.lostDisks.isVacant", flag(steps().any(|step| step == Vacant))),
-            ("raft.lostDisks.keepsOldData", flag(steps().any(|step| step == KeepsOldData))),
-            ("raft.lostDisks.waiting", waiting.count() as f64),
+            ("raft.lostDisks.isVacant", flag(disk_steps().any(|step| step == Vacant))),
+            ("raft.lostDisks.keepsOldData", flag(disk_steps().any(|step| step == KeepsOldData))),
+            ("raft.lostDisks.waiting", waiting_disks.count() as f64),
             ("raft.migration.hasFailed", flag(self.migration_error.is_some())),
             ("raft.scrub.isCorrupt", flag(self.has_corrupt_files)),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
             ("raft.witness.isAlone", flag(self.alone_since.is_some())),
             ("raft.witness.isNotReady", flag(witness_is_not_ready)),
-            ("raft.appliedIndex", entry(self.applied)),
-            ("raft.commitIndex", entry(self.commit)),
-            ("raft.lastIndex", entry(self.last.index)),
+            ("raft.appliedIndex", log_index(self.applied)),
+            ("raft.commitIndex", log_index(self.commit)),
+            ("raft.lastIndex", log_index(self.last.index)),
             ("raft.peers", self.membership.members().count() as f64),
-            ("raft.snapshotIndex", entry(self.snapshot.index)),
+            ("raft.snapshotIndex", log_index(self.snapshot.index)),
             ("raft.term", self.term as f64),
         ]
     }
