@@ -3,8 +3,8 @@
 use crate::common::id::{LogId, NodeId};
 use crate::membership::{Member, Membership};
 
-/// Returns the advice after one of the commands in `failed` has failed on the server `id`, which
-/// supports the application version `supported`.
+/// Returns advice for the operator after the state machine of this server, `id`, could not apply
+/// one of the commands in `failed`. `supported` is the application version of this server.
 ///
 /// A server with a newer release may have applied the command already. If the older servers dropped
 /// it, the replicas would diverge.
@@ -14,7 +14,7 @@ pub(super) fn advice(
     supported: u32,
     membership: &Membership,
 ) -> String {
-    // After a rollback, the membership still has the newer version of this server.
+    // Ignore this server's own entry, which still has the newer version after a rollback.
     let is_newer = |member: &&Member| member.id != id && member.version.application > supported;
     if let Some(newer) = membership.all_members().find(is_newer) {
         let name = newer.label();
@@ -31,8 +31,8 @@ pub(super) fn advice(
         [only] => only.to_string(),
         _ => "TERM:INDEX".to_owned(),
     };
-    // The new release may not have increased its version, or its announcement may not be in the
-    // log.
+    // No member is known to be newer, but one may still be: its release may not have increased the
+    // version, or the new version may not be in the log yet.
     format!(
         "if another server runs a newer release, finish the upgrade by installing it on this \
          server; otherwise, start a fixed release, or drop the command with \

@@ -50,6 +50,8 @@ impl Applier {
     ) -> Self {
         let is_comparable = machine.has_comparable_snapshots();
         let is_new_server = core.applied().index == 0;
+        // A new server may have data from before it was replicated. If the state machine does not
+        // say whether it has, the task checks and warns before a snapshot overwrites the state.
         let may_be_unreplicated = is_new_server && env.existing_data == ExistingData::Unknown;
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
 
@@ -68,10 +70,14 @@ impl Applier {
         }
     }
 
-    /// Executes the work that the event loop sends, and reports each result, until the node stops.
+    /// Runs the task that owns the state machine. It executes the work that the event loop sends,
+    /// and reports each result, until the node stops.
+    ///
+    /// The result `ApplierIdle` only says that this task is free again. Work that continues in the
+    /// background reports its own result later.
     pub(crate) async fn run(mut self) -> JobDone {
         self.publish_time();
-        self.test_state().await;
+        self.test_snapshot_if_due().await;
 
         let mut received = Vec::new();
         loop {
@@ -86,11 +92,13 @@ impl Applier {
                         }
                     }
                     ApplyTask::Capture(meta) => self.save(meta).await,
+                    // Validate a backup that has arrived through the log, before it is restored.
                     ApplyTask::CheckUpload(responder) => {
                         self.start_check(self.progress.next_entry(), responder).await;
                         Ok(JobDone::ApplierIdle)
                     }
                     ApplyTask::Export(meta, copies) => self.export(meta, copies).await,
+                    // Deliver the membership changes that have waited for such a validation.
                     ApplyTask::ReportChanges => {
                         self.report_or_defer_changes().await.map(|()| JobDone::ApplierIdle)
                     }
@@ -100,7 +108,7 @@ impl Applier {
                 self.node.shared.job_done(result.unwrap_or_else(JobDone::Failed));
             }
 
-            self.test_state().await;
+            self.test_snapshot_if_due().await;
         }
     }
 

@@ -44,12 +44,12 @@ impl CallTimes {
             return;
         }
 
-        // Only the average counts, because thousands of fast commands also take long, for example
-        // after a restart.
+        // Judge the time per command instead of the total, because thousands of fast commands also
+        // take long, for example after a restart.
         let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
         let average = time.total / count;
-        // A call that runs on another thread does not block the executor. It may seem to, because
-        // on a busy machine, that thread can displace the executor's thread.
+        // `time.blocked` is the longest single poll. It is meaningless if `apply` is offloaded to
+        // another thread: on a busy machine, that thread can preempt the executor during a poll.
         let may_block = !shared.applying.is_offloaded.load(Ordering::Relaxed);
         let (duration, advice) = if may_block && time.blocked >= SLOW {
             (time.blocked, BLOCKING_APPLY)
@@ -86,7 +86,8 @@ impl CallTimes {
     }
 }
 
-/// Awaits a call of the state machine, and also returns how long it took.
+/// Awaits a call of the state machine. Also returns its total duration, and that of its longest
+/// poll, during which it has blocked the executor's thread.
 pub(super) async fn timed<T>(
     runtime: &dyn Runtime,
     mut call: Pin<&mut impl Future<Output = T>>,

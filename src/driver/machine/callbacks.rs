@@ -15,9 +15,13 @@ use crate::state::machine::BoxError;
 use crate::state::time::LogTime;
 
 impl Applier {
-    /// Calls the state machine if its deadline has passed.
+    /// Calls `expire` on the state machine if its next deadline, such as the end of a TTL, has
+    /// passed. The entry at `position` has just advanced the replicated clock.
     pub(super) async fn expire(&mut self, position: LogId) -> Result<(), StopReason> {
-        self.report_changes().await?;
+        self.deliver_membership_changes().await?;
+
+        // `expire` may change a database while a backup is being uploaded through the log. A
+        // lagging follower then still needs the state from before the upload, so capture it first.
         let old_states = self.capture_pre_upload_state(position).await;
 
         let mut machine = self.machine.lock().await;
@@ -74,7 +78,7 @@ impl Applier {
     pub(super) async fn report_or_defer_changes(&mut self) -> Result<(), StopReason> {
         let is_checking = self.uploads.is_active() && self.machine.try_lock().is_none();
         if !is_checking {
-            return self.report_changes().await;
+            return self.deliver_membership_changes().await;
         }
 
         if let Some(first) = self.callbacks.defer_changes() {
@@ -84,7 +88,7 @@ impl Applier {
     }
 
     /// Passes the pending changes to the state machine. Call this before each other use of it.
-    pub(super) async fn report_changes(&mut self) -> Result<(), StopReason> {
+    pub(super) async fn deliver_membership_changes(&mut self) -> Result<(), StopReason> {
         for (position, membership) in self.callbacks.take_changes() {
             let old_states = self.capture_pre_upload_state(position).await;
             let mut machine = self.machine.lock().await;

@@ -71,7 +71,8 @@ enum Method {
 }
 
 impl Applier {
-    /// Adds the commands of a batch to `buffer`. Their positions are consecutive and end at `last`.
+    /// Adds the commands of a batch, which is one log entry with several commands, to `buffer`.
+    /// Each command has its own position. The positions are consecutive and end at `last`.
     pub(super) async fn add_batch(
         &mut self,
         batch: Batch,
@@ -79,7 +80,7 @@ impl Applier {
         buffer: &mut CommandBuffer,
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        // Every command ends an upload, even if a recovery has dropped the command.
+        // Any command aborts an unfinished restore of a backup, even a command that is skipped.
         self.uploads.cancel();
         buffer.commands.reserve(batch.len());
 
@@ -88,9 +89,10 @@ impl Applier {
         let distances_to_last = (0..batch.len() as u64).rev();
         let numbered_commands = distances_to_last.zip(batch.into_commands());
         let commands = numbered_commands.filter_map(|(distance, command)| {
-            // A dropped command is `None`, but still takes up its position.
+            // A command that disaster recovery has dropped is `None`, but keeps its position.
             let mut command = command?;
             if keeps_commands {
+                // A slice that the state machine retains would keep the whole entry in memory.
                 command = copy_if_short(command);
             }
             Some((LogId { index: last.index - distance, ..last }, command))
@@ -106,7 +108,8 @@ impl Applier {
         buffer: &mut CommandBuffer,
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        // Envelopes and plain commands go to different methods of the state machine.
+        // An envelope is a command with values that its proposer has added, such as a timestamp.
+        // Envelopes have their own method in the state machine, so a buffer holds only one kind.
         if buffer.has_envelopes != kind.is_envelope() {
             self.flush(buffer, kept_responses).await?;
         }
@@ -118,7 +121,9 @@ impl Applier {
                 FillEnd::BufferFull => self.flush(buffer, kept_responses).await?,
                 FillEnd::NoMoreCommands => break,
                 FillEnd::Rejected { id, position } => {
-                    // A duplicate gets the response of the original, which may still be buffered.
+                    // The client session has rejected the command, usually as a duplicate. A
+                    // duplicate gets the response of the original, which may still be in the
+                    // buffer.
                     self.flush(buffer, kept_responses).await?;
                     let response = self.sessions.response_to(id);
                     self.respond(&[position], vec![response], kept_responses);
@@ -128,7 +133,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Moves commands to `buffer`, until it is full or the sessions reject a command.
+    /// Moves commands to `buffer`, and returns why it has stopped: the buffer is full, no command
+    /// is left, or a client session has rejected a command, usually as a duplicate.
     fn fill(
         &mut self,
         buffer: &mut CommandBuffer,
@@ -139,6 +145,7 @@ impl Applier {
         while let Some((position, data)) =
             commands.next_if(|(_, data)| buffer.has_space(data, limits))
         {
+            // After a restart, a state on disk may already contain a part of an entry's commands.
             if !self.progress.should_apply(position) {
                 continue;
             }
@@ -170,23 +177,24 @@ impl Applier {
         let CommandBuffer { commands, command_ids, bytes, has_envelopes } = std::mem::take(buffer);
         let Some(last) = commands.last().map(|command| command.log_id) else { return Ok(()) };
 
-        // A command cancels the upload of a backup, whose check may hold the state machine.
-        // Membership changes that have waited for that check precede the commands.
+        // Any command aborts an unfinished restore of a backup. Membership changes were deferred
+        // while the state machine validated that backup, and must reach it before these commands.
         self.uploads.cancel();
         if self.callbacks.has_changes() {
-            self.report_changes().await?;
+            self.deliver_membership_changes().await?;
         }
 
         self.state_tests.applied(commands.len());
         self.progress.add_bytes(bytes);
         self.database.last_command = last;
 
-        // Responses are needed for callers that register later, for sessions, and for callers that
-        // wait already.
+        // The state machine need not produce responses unless they have a reader: a caller whose
+        // forwarded command has no known position yet, a client session, or a waiting caller.
         let needs_responses = kept_responses.is_some()
             || !command_ids.is_empty()
             || self.node.shared.applying_callers.has_up_to(last.index);
         let method = if has_envelopes {
+            // Commands with values from their proposer, such as a timestamp, always get responses.
             Method::Envelopes
         } else if needs_responses {
             Method::WithResponses
@@ -198,7 +206,8 @@ impl Applier {
         let responses = self.call_machine(commands, &positions, method).await?;
         let Some(mut responses) = responses else { return Ok(()) };
 
-        // Sessions store their responses for retries. Their callers receive the stored encoding.
+        // A client session stores each response for retries. The caller receives the response in
+        // that stored encoding, exactly as a retry would.
         for (index, id) in command_ids {
             responses[index] = self.sessions.store(id, &responses[index]);
         }
@@ -232,13 +241,13 @@ impl Applier {
         let (result, time) =
             timed(&*self.node.runtime, pin!(caught(applying.run(first, apply)))).await;
         drop(machine);
-        let (last_started, is_exact) = applying.end();
+        let (last_started, tracks_each_command) = applying.end();
 
         self.progress.add_time(time.total);
         self.call_times.applied(time, positions, &self.node.shared);
 
         // A failure is blamed on the command in progress if that is known, or else on all of them.
-        let is_command_known = is_exact || positions.len() == 1;
+        let is_command_known = tracks_each_command || positions.len() == 1;
         let suspects = if is_command_known { slice::from_ref(&last_started) } else { positions };
         let responses = match result {
             Ok(Ok(responses)) => responses,
@@ -293,8 +302,11 @@ impl Applier {
         StopReason::StateMachine(format!("{reason}; {advice}").into())
     }
 
-    /// Responds to all callers up to the last of `positions`. `responses` has one item for each
-    /// position. They are also added to `kept_responses`, if callers may register later.
+    /// Responds to the callers that wait for log positions up to the last of `positions`.
+    /// `responses` has one item for each position.
+    ///
+    /// The responses are also added to `kept_responses`, if given. It serves the callers of
+    /// forwarded commands whose positions the leader has not reported yet.
     pub(super) fn respond(
         &self,
         positions: &[LogId],

@@ -50,7 +50,7 @@ impl Applier {
     /// Starts to write a checkpoint if the state is in a database, and otherwise a snapshot.
     pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         self.database.may_be_unreplicated = false;
-        self.report_changes().await?;
+        self.deliver_membership_changes().await?;
 
         match self.plan_save(meta).await? {
             SavePlan::AwaitSync { synced, last_change } => {
@@ -69,12 +69,15 @@ impl Applier {
         Ok(JobDone::ApplierIdle)
     }
 
-    /// Decides how to save the state at the position in `meta`. A state in memory needs a complete
-    /// snapshot. A database needs only a checkpoint, but must first have fsynced its last change.
+    /// Decides how to save the state at the position in `meta`, so that the log can be compacted.
+    ///
+    /// A state in memory needs a complete snapshot. A database is on disk already, and needs only a
+    /// checkpoint: a small file with its position and the client sessions. The checkpoint must wait
+    /// until the database has fsynced its last change.
     async fn plan_save(&mut self, meta: SnapshotMeta) -> Result<SavePlan, StopReason> {
-        // After a rollback, an older release could not read a checkpoint, and would not start. The
-        // first snapshot of a cluster always has version 1. So it is complete, and includes what
-        // the database contained before the cluster existed, which no log entry could restore.
+        // Write complete snapshots until the cluster's format version has checkpoints, because an
+        // older release could not start from one. A new cluster begins at the oldest version, so
+        // its first snapshot is complete, too. That preserves data that predates the log.
         let version = Membership::decode(meta.system.clone()).unwrap_or_default().version();
         if version.kontiki < Version::CHECKPOINTS {
             return Ok(SavePlan::Snapshot(meta));
@@ -84,20 +87,20 @@ impl Applier {
             return Ok(SavePlan::Snapshot(meta));
         };
 
-        // A deadline or a membership change may have changed the database after the last command.
-        // Only the state machine knows that.
+        // Find the last change of the database. An expired TTL or a membership change may have
+        // followed the last command, which only the state machine knows.
         let applied = self.machine.applied().await;
         let applied = applied.map_err(|error| stop_reason("applied", &error))?;
-        // The position in `meta` would be wrong here. The database never sees most internal
-        // entries, so in an idle cluster, it would never reach that position.
+        // Do not wait for the position in `meta` instead. It may be an internal entry that the
+        // database never sees, so in an idle cluster, `synced` would never reach it.
         let last_change = applied.max(self.database.last_command);
 
         // The sessions must be those at the position of the checkpoint. With newer ones, a command
         // that is replayed after a restart would count as a duplicate, and be skipped.
         let sessions = self.sessions.encode_without_responses();
         let (meta, checkpoint) = match self.database.pending_checkpoint.take() {
-            // An fsync in the background always lags under load. It reaches the earlier position
-            // in the end, but never a position that moves with each attempt.
+            // Keep the checkpoint of the previous attempt. Under load, a background fsync always
+            // lags behind the newest change, so a new checkpoint in each attempt would starve.
             Some(earlier) if synced < last_change => earlier,
             _ => (meta, Checkpoint { last_change, sessions }),
         };
@@ -112,15 +115,20 @@ impl Applier {
         Ok(SavePlan::Checkpoint(meta, checkpoint))
     }
 
-    /// Captures the state `copies` times, and starts to export it to another server or a backup.
+    /// Starts to export the state to a lagging follower or a backup. A capture (a point-in-time
+    /// view of the state) can be read only once, so this takes `copies` of them. The outcome is
+    /// reported separately: the result only says that this task is free again.
+    ///
+    /// A special case is an *upload*, in which a backup is being restored through a series of log
+    /// entries. A follower must replay that whole series, so it gets the state from before it.
     pub(super) async fn export(
         &mut self,
         meta: SnapshotMeta,
         copies: usize,
     ) -> Result<JobDone, StopReason> {
-        self.report_changes().await?;
+        self.deliver_membership_changes().await?;
 
-        // During the upload of a backup, the state from before the upload may be captured already.
+        // If the database has changed during an upload, its earlier state is captured already.
         let has_started = self.export_old_state(&meta, copies);
         if has_started {
             return Ok(JobDone::ApplierIdle);
@@ -134,8 +142,8 @@ impl Applier {
             }
         };
 
-        // The export may write a file at this position. A checkpoint at an earlier position must
-        // not be written after it, because the newest snapshot would then go back.
+        // The export may write a snapshot file at this position. Drop the pending checkpoint, which
+        // would otherwise be written after that file, but with an older position.
         self.database.pending_checkpoint = None;
 
         // During an upload, the export has the position and the sessions from before the upload.
@@ -150,13 +158,13 @@ impl Applier {
         Ok(JobDone::ApplierIdle)
     }
 
-    /// Captures a database before a deadline or a membership change at `position`, if that may be
-    /// the first change of the database during an upload.
+    /// Preserves the state of a database before the entry at `position` may change it during an
+    /// *upload*, in which a backup is being restored through a series of log entries. Returns
+    /// `None` if that is unnecessary or has failed.
     ///
-    /// A follower that needs a snapshot must start before the upload, or it would miss parts of the
-    /// backup. If the quorum needs this follower, the upload cannot end without it. So if the
-    /// earlier state were gone, the cluster would be stuck. That state is therefore written to an
-    /// ordinary snapshot. A capture can be read only once, so there are spare ones for failures.
+    /// A lagging follower must replay the whole series, so it needs a snapshot from before the
+    /// upload. If that state were gone and the quorum needed this follower, the cluster would be
+    /// stuck. A capture can be read only once, so this returns several, for retries.
     pub(super) async fn capture_pre_upload_state(
         &mut self,
         position: LogId,
@@ -167,14 +175,14 @@ impl Applier {
         }
 
         let applied = self.machine.applied().await.ok()?;
-        // A state in memory already has a snapshot from before the upload. If the database has
-        // changed since then, the first change has captured it.
+        // A state in memory reports no position, and already has a snapshot from before the upload.
+        // A database beyond `begun_at` has changed before, and was captured at that first change.
         if applied == LogId::default() || applied > begun_at {
             return None;
         }
 
         let mut states = Vec::new();
-        for _ in 0..MAX_OLD_STATES {
+        for _ in 0..MAX_EXPORT_ATTEMPTS {
             match self.capture_machine().await {
                 Ok(state) => states.push(state),
                 Err(reason) => tracing::warn!(reason, "cannot capture the state"),
@@ -200,24 +208,26 @@ impl Applier {
         }
     }
 
-    /// Starts to export the state that was captured before the current upload changed the database.
-    /// Returns `false` if no such capture is available.
+    /// Starts to export the state from before the current *upload*, in which a backup is being
+    /// restored through the log. A lagging follower needs that state to replay the whole upload.
+    /// Returns `false` if no capture of that state is available.
     ///
     /// The first attempt writes a file, which serves several transfers and survives a restart.
     /// After a failure, the disk may stay full, so later attempts stream the state if they can.
     fn export_old_state(&mut self, meta: &SnapshotMeta, copies: usize) -> bool {
         let Some(upload) = self.uploads.current() else { return false };
 
-        // Each attempt consumes one capture. A backup that reads the state twice must not use up
-        // the captures that a follower needs.
+        // There are `MAX_EXPORT_ATTEMPTS` identical captures at first, and each attempt consumes
+        // one. A stream can be read only once. So without a file, reject a backup that needs
+        // several `copies`, which would use up the captures that a follower needs.
         let mut captures = lock(&upload.old_states);
-        let is_first_attempt = captures.len() == MAX_OLD_STATES;
+        let is_first_attempt = captures.len() == MAX_EXPORT_ATTEMPTS;
         if !is_first_attempt && copies != 1 {
             return false;
         }
         let Some(state) = captures.pop() else { return false };
 
-        // An earlier checkpoint must not follow this file, or the newest snapshot would go back.
+        // The pending checkpoint would be written after this file, but with an older position.
         self.database.pending_checkpoint = None;
 
         let spare_captures = Arc::downgrade(&upload.old_states);
@@ -269,7 +279,7 @@ impl Applier {
 
     /// Records this server as the owner of the database. Stops the node if another server owns it:
     /// two servers that share a database would apply each command twice.
-    pub(super) async fn bind_owner(&mut self) -> Result<(), StopReason> {
+    pub(super) async fn claim_database(&mut self) -> Result<(), StopReason> {
         let id = self.node.shared.id();
         let owner = call_application(self.machine.lock().await.claim(id)).await;
         let owner = owner.map_err(|error| stop_reason("claim", &error))?;
@@ -283,7 +293,7 @@ impl Applier {
     }
 
     /// Warns if the state of the cluster is about to replace what seems to be existing data.
-    pub(super) async fn warn_before_first_restore(&mut self) {
+    pub(super) async fn warn_if_overwriting_existing_data(&mut self) {
         if !self.database.may_be_unreplicated {
             return;
         }
@@ -299,7 +309,7 @@ impl Applier {
     /// file that it came from.
     pub(super) async fn finish_restore(&mut self) -> Result<SnapshotKind, StopReason> {
         self.database = Database::default();
-        self.bind_owner().await?;
+        self.claim_database().await?;
         Ok(match self.sync().await? {
             Durability::Database { .. } => SnapshotKind::Copy,
             Durability::SnapshotFiles => SnapshotKind::State,
@@ -324,4 +334,4 @@ fn stop_reason(method: &str, error: &BoxError) -> StopReason {
 }
 
 /// The number of attempts to export the state from before an upload.
-const MAX_OLD_STATES: usize = 4;
+const MAX_EXPORT_ATTEMPTS: usize = 4;

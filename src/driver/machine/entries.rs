@@ -21,16 +21,19 @@ use crate::state::batch::Batch;
 use crate::storage::{Entry, EntryKind, StorageError};
 
 impl Applier {
-    /// Applies the committed entries of `job`, and responds to their callers.
+    /// Applies the committed entries of `job`, responds to their callers, and returns a summary for
+    /// the event loop.
     ///
-    /// If `kept_responses` is given, it collects the responses for callers that register later.
+    /// If `kept_responses` is given, it also collects the responses. It serves the callers of
+    /// forwarded commands whose positions the leader has not reported yet.
     pub(super) async fn apply(
         &mut self,
         job: ApplyJob,
         mut kept_responses: Option<RecentResponses>,
     ) -> Result<AppliedEntries, StopReason> {
+        // Store this server's id in the database first, so that no second server can share it.
         if !self.database.has_owner {
-            self.bind_owner().await?;
+            self.claim_database().await?;
         }
 
         // The oldest entries may no longer be in memory. Read them from the log, in chunks.
@@ -46,9 +49,10 @@ impl Applier {
             caller.respond(Err(ProposeError::Superseded));
         }
 
-        // Membership changes may have waited for an upload that has ended now.
+        // Membership changes are deferred while the state machine validates a backup that is being
+        // uploaded through the log. Deliver them if these entries have ended that upload.
         if !self.uploads.is_active() && self.callbacks.has_changes() {
-            self.report_changes().await?;
+            self.deliver_membership_changes().await?;
         }
 
         let work = self.progress.finish_job(positions.entry(last.index));
@@ -95,8 +99,9 @@ impl Applier {
         Ok(entries)
     }
 
-    /// Applies consecutive entries. `memberships` has the results of the membership changes among
-    /// them of which the state machine must be informed.
+    /// Applies consecutive entries. `memberships` has the new membership for each change among them
+    /// that the state machine must see. An entry can hold a batch of commands, each with its own
+    /// position, and `positions` maps an entry to the position of its last command.
     ///
     /// Commands are buffered, so that the state machine receives many in one call. To keep the
     /// order of the log, the buffer is flushed before any other entry takes effect.
@@ -118,7 +123,8 @@ impl Applier {
                     let command = iter::once((position, entry.data));
                     self.add_commands(entry.kind, command, &mut buffer, kept_responses).await?;
                 }
-                // A system entry is either a batch of commands, or an internal entry.
+                // A system entry is either a batch of commands, or an entry of the library itself,
+                // such as the registration of a client session.
                 EntryKind::System => match Batch::of(&entry, positions) {
                     Some(batch) => {
                         command_count = batch.len() as u64;
@@ -137,7 +143,7 @@ impl Applier {
                         self.membership_changed(position, membership).await?;
                     }
                 }
-                // Envelopes are always in batches.
+                // An empty entry has no effect. The envelope kinds only occur inside of a batch.
                 EntryKind::Empty | EntryKind::Envelope | EntryKind::SessionEnvelope => {}
             }
 

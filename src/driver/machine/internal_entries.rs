@@ -11,15 +11,18 @@ use crate::error::StopReason;
 use crate::storage::Entry;
 
 impl Applier {
-    /// Applies the internal entry at `position`, and returns its response.
+    /// Applies an entry that the library itself has appended, and returns its response.
     ///
-    /// The response is [`EFFECTIVE`] if the entry has continued or completed the current upload of
-    /// a backup. All other responses are empty.
+    /// Most of these entries belong to an *upload*, which restores a backup through the log: after
+    /// `Begin`, each `Part` carries a chunk, `Check` validates the backup, and `Replace` loads it.
+    /// The response is [`EFFECTIVE`] if the entry has continued or completed the current upload.
+    /// All other responses are empty.
     pub(super) async fn apply_internal(
         &mut self,
         entry: &Entry,
         position: LogId,
     ) -> Result<Bytes, StopReason> {
+        // `index` counts entries, as the log store does, while `position` counts commands.
         let index = EntryIndex(entry.log_id().index);
         // An invalid entry has no effect on any server.
         let Some(content) = InternalEntry::decode(entry.payload().clone()) else {
@@ -27,9 +30,10 @@ impl Applier {
         };
 
         match content {
-            // The upload of a backup. The entries of an interrupted upload have no effect.
+            // `upload` is the id of an upload. The entries of an interrupted upload have no effect.
             InternalEntry::Begin { upload } => {
-                // The state machine cannot be asked for its deadline while it checks the backup.
+                // Cache the state machine's next TTL deadline now, because the state machine will
+                // be locked while it validates the backup.
                 self.refresh_deadline()?;
                 self.uploads.begin(upload, index, position, self.sessions.encode());
             }
@@ -41,7 +45,7 @@ impl Applier {
             }
             InternalEntry::Check { upload } => {
                 if self.uploads.is_current(upload) {
-                    if !self.uploads.is_checked() && self.progress.is_new(index) {
+                    if !self.uploads.is_checked() && self.progress.is_appended_since_start(index) {
                         self.start_check(index, Responder::None).await;
                     }
                     return Ok(EFFECTIVE);
@@ -49,19 +53,20 @@ impl Applier {
             }
             InternalEntry::Replace { upload } => {
                 if let Some(finished) = self.uploads.finish(upload) {
-                    self.report_changes().await?;
+                    self.deliver_membership_changes().await?;
                     self.replace_state(finished, index, position).await?;
-                    self.bind_owner().await?;
+                    self.claim_database().await?;
                     return Ok(EFFECTIVE);
                 }
             }
             InternalEntry::Cancel { upload } => {
+                // Without an id, the entry cancels any upload.
                 if upload.is_none_or(|id| self.uploads.is_current(id)) {
                     self.uploads.cancel();
                 }
             }
 
-            // Time and sessions.
+            // The replicated clocks: one for the state machine's TTLs, and one for client sessions.
             InternalEntry::AdvanceStateTime { step, may_expire } => {
                 self.sessions.state_time += step;
                 if may_expire {
@@ -73,10 +78,10 @@ impl Applier {
                 self.sessions.register(session, limits);
             }
 
-            // The comparison of the states of all servers.
+            // Divergence checks: each server hashes its state, and reports the digest in the log.
             InternalEntry::CompareStates => {
-                if self.progress.is_new(index) && self.digests.are_comparable() {
-                    self.report_changes().await?;
+                if self.progress.is_appended_since_start(index) && self.digests.are_comparable() {
+                    self.deliver_membership_changes().await?;
                     self.start_digest(position.index).await;
                 }
             }

@@ -161,20 +161,23 @@ impl Machine {
         }
     }
 
-    /// Returns the command that appends the digest of this server's state to the log. A failed
-    /// command is not retried, because the next comparison makes up for it.
+    /// Returns the proposal that publishes the digest of this server's state at position `at`, so
+    /// that all servers can check for divergence. Returns `None` if this server skips the check. A
+    /// failed proposal is not retried, because the next check makes up for it.
     pub(super) fn report_state(
         node: &NodeContext,
         at: u64,
         digest: StateDigest,
     ) -> Option<(Bytes, ProposeCaller)> {
+        // During an upgrade, this server's version differs from the cluster's, and releases may
+        // encode equal states differently. A version that only adds a witness has the same data.
         let active = node.core.membership().version();
         if node.env.config.version().without_witness() != active.without_witness() {
-            // During an upgrade, releases may encode equal states differently.
             return None;
         }
 
         let entry = InternalEntry::ReportState { server: node.core.raft_id(), at, digest };
+        // Each proposal needs a permit for its pending bytes. This small entry counts as none.
         let permit = node.shared.budget.take(0).ok()?;
         let caller = ProposeCaller {
             responder: Responder::None,

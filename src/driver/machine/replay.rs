@@ -18,27 +18,32 @@ use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
 use crate::storage::SnapshotMeta;
 
 impl Applier {
-    /// Replays into the sessions the commands that the state machine has applied since the last
-    /// snapshot. Returns their number. Call this before the node starts, because a snapshot from
-    /// the leader could remove these commands from the log.
+    /// Rebuilds the client sessions, which deduplicate commands, for a state machine on disk.
+    ///
+    /// The sessions come from the last snapshot, but the state machine has also applied the later
+    /// commands in `job`. This replays them into the sessions only, and returns their number. Call
+    /// it before the node starts, because a snapshot from the leader could remove them from the
+    /// log.
     pub(crate) async fn restore_sessions(&mut self, job: ApplyJob) -> Result<u64, StartError> {
         // A log entry can hold several commands, and the state machine may have applied only some
-        // of them. Such an entry is split at `next`, so that no command is repeated or
-        // skipped.
-        let next = job.last.index + 1;
-        if job.missing.is_empty() {
-            self.progress.apply_only(next..u64::MAX);
+        // of them. The replay covers the commands before `first_unapplied`, and normal operation
+        // the rest, so that no command is repeated or skipped.
+        let first_unapplied = job.last.index + 1;
+        let has_entries_to_replay = !job.missing.is_empty();
+        if !has_entries_to_replay {
+            self.progress.apply_only(first_unapplied..u64::MAX);
             return Ok(0);
         }
 
+        // Apply the commands as usual, but to a no-op state machine.
         let machine = self.machine.substitute(Box::new(AlreadyApplied));
-        self.progress.apply_only(0..next);
+        self.progress.apply_only(0..first_unapplied);
         let result = self.apply(job, None).await;
-        self.progress.apply_only(next..u64::MAX);
+        self.progress.apply_only(first_unapplied..u64::MAX);
         self.machine = machine;
 
-        // The replay has produced empty placeholders. A client that retries must not receive one as
-        // the response to its command.
+        // The no-op state machine has returned empty responses. A client that retries must not
+        // receive one as the response to its command.
         self.sessions.clear_responses();
 
         match result {

@@ -17,7 +17,8 @@ use crate::state::machine::Snapshot;
 use crate::storage::{SnapshotMeta, StorageError};
 
 impl Applier {
-    /// Captures the state, and starts a job that writes it to a snapshot.
+    /// Takes a point-in-time view of the state, and starts a job that writes it to a snapshot. The
+    /// outcome is reported as `SnapshotTaken`. The result only says that this task is free again.
     pub(super) async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
         let began = self.node.now();
         let state = match self.capture_machine().await {
@@ -46,8 +47,8 @@ impl Applier {
         JobDone::ApplierIdle
     }
 
-    /// Starts a test of the state if one is due.
-    pub(super) async fn test_state(&mut self) {
+    /// Starts to test whether the state can be saved and read back, if such a test is due.
+    pub(super) async fn test_snapshot_if_due(&mut self) {
         // A check of an uploaded state uses the state machine, and this task must not wait for it.
         if self.state_tests.is_due()
             && !self.uploads.is_active()
@@ -78,7 +79,7 @@ impl Applier {
     /// opened at the moment, returns `NotRestored`, and the event loop retries.
     pub(super) async fn restore(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         let began = self.node.now();
-        self.warn_before_first_restore().await;
+        self.warn_if_overwriting_existing_data().await;
         let mut reader = match self.node.snapshots.open(&meta, 0).await {
             Ok(reader) => reader,
             Err(error) if is_transient(&error) => return Ok(JobDone::NotRestored(meta, error)),
@@ -89,7 +90,8 @@ impl Applier {
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
 
-        // Forget what belongs to the old state.
+        // Drop what belongs to the old state: an unfinished restore of a backup, and pending
+        // callbacks. The replicated clock was loaded with the sessions, so publish its new value.
         self.uploads.cancel();
         self.callbacks = Callbacks::default();
         self.publish_time();
@@ -102,7 +104,7 @@ impl Applier {
         let cost = restore_cost(&meta, &self.sessions, time);
         let kind = self.finish_restore().await?;
 
-        // The log begins here now, so older snapshots are useless.
+        // The log now begins at this snapshot, so older ones are useless. Keep only this one.
         prune(&*self.node.snapshots, &self.node.shared, meta.log_id, 1).await;
         Ok(JobDone::Restored { log_id: meta.log_id, kind, cost })
     }

@@ -80,16 +80,20 @@ impl StateComparison {
         self.evaluate(own_id, membership)
     }
 
-    /// Compares the digest of this server, `own_id`, with the digests that the others have sent.
+    /// Checks for divergence by comparing the state digests that the servers have reported so far.
+    ///
+    /// Returns `Wrong` if this server, `own_id`, differs from a majority, and `Undecided` if all
+    /// voters have reported and no majority agrees. `Consistent` means that neither is proven.
     fn evaluate(&self, own_id: RaftId, membership: &Membership) -> ComparisonResult {
         let distinct: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
         if distinct.len() < 2 {
             return ComparisonResult::Consistent;
         }
 
-        // Digests of different formats cannot be compared. They occur while the application changes
-        // its format, and only some servers have been restarted yet.
-        let binary_count = distinct.iter().filter(|digest| digest.starts_with(BINARY)).count();
+        // A prefix marks the digests of states in a binary encoding. Different encodings cannot be
+        // compared. They occur while the application changes its encoding in a rolling restart.
+        let binary_count =
+            distinct.iter().filter(|digest| digest.starts_with(BINARY_PREFIX)).count();
         let has_mixed_formats = 0 < binary_count && binary_count < distinct.len();
         if has_mixed_formats {
             return ComparisonResult::Consistent;
@@ -106,7 +110,8 @@ impl StateComparison {
             };
         }
 
-        // A majority may still form as long as digests are missing.
+        // A majority may still form as long as digests are missing. In joint consensus, `voters`
+        // has only the new voters, so `has_majority` also requires a majority of the old ones.
         let is_complete = membership.has_majority(|id| self.digests.contains_key(&id))
             && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()));
         if is_complete { ComparisonResult::Undecided } else { ComparisonResult::Consistent }
@@ -114,8 +119,11 @@ impl StateComparison {
 }
 
 impl Applier {
-    /// Starts to compute the digest of the current state, which is at `position`. A server that is
-    /// still computing the previous digest skips this comparison.
+    /// Starts to hash the current state, which is at `position`, so that the servers can check for
+    /// divergence. A server that is still computing the previous digest skips this check.
+    ///
+    /// Hashing encodes the state like a snapshot. A failure therefore means that the state cannot
+    /// be saved, and is reported as `StateTested`.
     pub(super) async fn start_digest(&mut self, position: u64) {
         if !self.digests.try_begin() {
             return;
@@ -129,8 +137,8 @@ impl Applier {
             }
         };
 
-        // A state that the decoder cannot read back gets no digest, because a fixed release may
-        // encode it differently.
+        // If the encoded state cannot be decoded again, the application has a bug. Such a state
+        // gets no digest, because the release with the fix may encode it differently.
         let decoder = self.node.shared.snapshot_decoder();
         let digests = self.digests.clone();
         let shared = Arc::clone(&self.node.shared);
@@ -182,12 +190,12 @@ async fn compute_digest(
     // Mark the format in the digest, so that states in different formats are not compared.
     let mut digest: StateDigest = hash.finalize().into();
     if is_binary == Some(true) {
-        digest[..BINARY.len()].copy_from_slice(BINARY);
+        digest[..BINARY_PREFIX.len()].copy_from_slice(BINARY_PREFIX);
     }
     Ok(digest)
 }
 
 /// The beginning of the digest of a state in MessagePack.
-const BINARY: &[u8] = b"msgpack\0";
+const BINARY_PREFIX: &[u8] = b"msgpack\0";
 /// The number of bytes after which the computation lets other tasks run.
 const MAX_BYTES_PER_POLL: usize = 1 << 20;

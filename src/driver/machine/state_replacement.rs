@@ -49,8 +49,9 @@ fn not_restored(position: LogId, error: &BoxError) -> StopReason {
 }
 
 impl Applier {
-    /// Replaces the state and the sessions by an uploaded backup. Its parts are in the log before
-    /// the entry `end`, which is at `position`.
+    /// Replaces the state and the client sessions by a backup that was uploaded through the log in
+    /// parts. `end` is the index of the entry that completes the upload, and `position` is the log
+    /// id that the state machine sees for that entry.
     pub(super) async fn replace_state(
         &mut self,
         upload: Upload,
@@ -61,7 +62,9 @@ impl Applier {
         let mut parts = self.read_parts(&upload, end, &log_failure);
         let meta = SnapshotMeta { log_id: position, ..SnapshotMeta::default() };
 
-        // The check of the backup holds the lock, so this waits for its result.
+        // A background job validates the backup while it holds this lock, so this waits for its
+        // result. A state machine that has accepted the backup may load it without reading it
+        // again.
         let mut machine = self.machine.lock().await;
         let is_accepted = self.uploads.accepted().is(upload.id);
 
@@ -74,19 +77,21 @@ impl Applier {
             Err(error) => Err(error.into()),
         };
 
-        // If the log could not be read, neither the backup nor the state machine is at fault.
+        // The reader of the parts stores its errors in `log_failure`. If the log could not be read,
+        // report that, because neither the backup nor the state machine is at fault.
         restored.map_err(|error| match log_failure.get() {
             Some(log_error) => log_error.clone().into(),
             None => not_restored(position, &error),
         })
     }
 
-    /// Starts to check whether the state machine accepts the current upload, whose parts are before
-    /// the entry `end`. Does not wait for the result.
+    /// Starts a job in which the state machine validates a backup before it replaces the state. The
+    /// backup was uploaded through the log, in parts before the entry `end`. The job holds the lock
+    /// of the state machine, and sends its result to `responder`.
     pub(super) async fn start_check(&mut self, end: EntryIndex, responder: Responder<CheckResult>) {
         self.uploads.mark_checked();
         let Some(upload) = self.uploads.current() else {
-            // The upload was interrupted, so it will have no effect.
+            // The upload was interrupted and will never be loaded, so there is nothing to reject.
             responder.respond_locally(Ok(()));
             return;
         };
@@ -95,6 +100,7 @@ impl Applier {
 
         // An earlier check may hold the lock. It ends soon, because its upload has ended.
         let mut machine = self.machine.lock_owned().await;
+        // This shared cell tells the later restore which upload has passed the validation.
         let accepted = self.uploads.accepted().clone();
         accepted.set(None);
 
@@ -227,25 +233,30 @@ struct AppliedUpload {
 }
 
 impl StateReplacement {
-    /// Records an internal entry that this leader is about to propose. The entries of an upload
-    /// determine how long the leader rejects commands.
+    /// Updates how long this leader rejects commands, before it proposes the internal `entry`.
+    ///
+    /// A backup is restored by an *upload*: the entries `Begin`, many `Part`s, and `Replace`. A
+    /// command in between would abort it, so commands are rejected meanwhile. If no further part
+    /// arrives within `timeout`, the leader cancels the upload and accepts commands again.
     pub(crate) fn proposed(&mut self, entry: &Bytes, now: Instant, timeout: Duration) {
         let (upload, reject_until) = match InternalEntry::decode(entry.clone()) {
             Some(InternalEntry::Begin { upload }) => {
                 self.upload = Some(upload);
-                (Some(upload), self.reject_until.max(Some(now + timeout)))
+                (Some(upload), self.extended_rejection(now + timeout))
             }
-            // The servers may still load the state of an earlier upload.
             Some(InternalEntry::Part { upload, .. }) => {
-                (Some(upload), self.reject_until.max(Some(now + timeout)))
+                (Some(upload), self.extended_rejection(now + timeout))
             }
-            // The new state may be large. All servers restore it, and the leader waits for itself.
+            // Loading a large backup takes long. The rejection ends earlier than this limit, as
+            // soon as this leader has applied the entry.
             Some(InternalEntry::Replace { upload }) => (Some(upload), Some(now + MAX_RESTORE_TIME)),
+            // Accept commands again. A `Cancel` without an id applies to any upload.
             Some(InternalEntry::Cancel { upload }) => (upload, None),
             _ => return,
         };
 
-        // The entry will have no effect if another upload has begun since.
+        // Ignore the entries of a superseded upload. The current upload is the last one that this
+        // leader has begun, or else the one that its state machine has seen in the log.
         let applied_upload = self.applied.map(|applied| applied.id);
         if let Some(current) = self.upload.or(applied_upload)
             && upload.is_some_and(|id| id != current)
@@ -255,6 +266,12 @@ impl StateReplacement {
 
         self.reject_until = reject_until;
         self.cancel_at = self.reject_until;
+    }
+
+    /// Returns the end of the rejection of commands, extended to at least `until`. It must not
+    /// become earlier, because the servers may still be loading the state of an earlier upload.
+    fn extended_rejection(&self, until: Instant) -> Option<Instant> {
+        self.reject_until.max(Some(until))
     }
 
     /// Returns whether this leader must reject commands.

@@ -82,7 +82,7 @@ impl Progress {
 
     /// Returns whether an entry is beyond the log with which the node has started. This server may
     /// have executed the checks and comparisons of earlier entries before its restart.
-    pub(super) fn is_new(&self, entry: EntryIndex) -> bool {
+    pub(super) fn is_appended_since_start(&self, entry: EntryIndex) -> bool {
         entry > self.last_at_start
     }
 }
