@@ -69,7 +69,9 @@ impl Commands {
         }
     }
 
-    /// Returns the commands that this leader proposes next, unless it has reached a limit.
+    /// Takes the commands that this leader proposes next, either from its own callers or from a
+    /// follower that has forwarded them. Returns `None` if the queues are empty, if the leader is
+    /// overloaded, or if the commands exceed `allowance`, the available disk space.
     pub(super) fn next_proposal(
         &mut self,
         node: &mut NodeContext,
@@ -84,6 +86,7 @@ impl Commands {
             let this_server = self.own.has_queued().then_some(node.env.id);
             let server = self.forwarded.next_server(this_server)?;
             let Some(forwarded) = self.forwarded.peek(server) else {
+                // Only this server itself can be selected without having forwarded anything.
                 return self.next_own_proposal(node, allowance);
             };
 
@@ -129,8 +132,10 @@ impl Commands {
         })
     }
 
-    /// Appends commands to the log after the internal `time_entry`. Rejects them if this server
-    /// does not lead.
+    /// Appends commands to the log, and tells their proposer the log position of each. Rejects them
+    /// if this server does not lead.
+    ///
+    /// `time_entry` advances the replicated clock, and is appended before the commands.
     pub(super) fn propose(
         &mut self,
         node: &mut NodeContext,
@@ -146,6 +151,7 @@ impl Commands {
         };
         self.forwarded.proposed(server, &commands);
 
+        // The result is a list of runs of consecutive positions, or `None` if nothing was appended.
         let positions = node.core.handle_commands(time_entry, kind, commands);
         match from {
             // Local callers wait until the state machine has applied these positions.
@@ -157,8 +163,8 @@ impl Commands {
                     }
                 }
             },
-            // Another server only receives the positions. Its callers wait until it has applied
-            // them itself, so do not delay the announcement of their commit.
+            // A follower only receives the positions. It responds to its callers when it has
+            // applied the commands itself, so it must learn of their commit without delay.
             Proposer::Server(id) => {
                 node.core.note_awaited_commit();
                 let result = match positions {
@@ -201,6 +207,7 @@ impl Commands {
 
             // Limit the bytes in flight. The next response of the leader frees capacity.
             let Some(permit) = node.requests.reserve(memory_of(&bundle.commands)) else {
+                // Record that the limit was reached.
                 node.env.config.limits.max_forwarded_bytes.count_if(true);
                 self.own.put_back(bundle);
                 return;
@@ -222,8 +229,12 @@ impl Commands {
         }
     }
 
-    /// Handles the leader's response to forwarded commands. Returns an error if the cluster has
-    /// removed this server.
+    /// Handles the leader's response to the commands in `bundle`, which this server has forwarded.
+    /// Returns an error if the cluster has removed this server.
+    ///
+    /// On success, the response has the position of each command in the log. The callers then wait
+    /// until this server has applied those positions. A position equals the index of the entry
+    /// until the cluster enables batches, which are entries with several commands.
     pub(super) fn handle_response(
         &mut self,
         node: &mut NodeContext,
@@ -233,8 +244,9 @@ impl Commands {
     ) -> Result<(), Removed> {
         let positions = node.core.positions();
         match result {
-            // The index of an entry is the position of its command only until batches are active.
-            // This server may not know of their activation yet, so `start_applying` checks again.
+            // The leader has returned entry indexes, which are usable only without batches. This
+            // server may not know yet that batches are enabled, so it marks the callers, and checks
+            // again before it applies their entries.
             Ok(Reply::Appended { first }) if !positions.may_be_batch(EntryIndex(first.index)) => {
                 for caller in &mut bundle.callers {
                     caller.has_entry_index = true;
@@ -242,6 +254,7 @@ impl Commands {
                 let count = u32::try_from(bundle.callers.len()).unwrap_or(u32::MAX);
                 self.handle_appended(node, request_number, &[Run { first, count }], bundle);
             }
+            // The leader has returned the positions themselves.
             Ok(Reply::Scattered { runs }) => {
                 self.handle_appended(node, request_number, &runs, bundle)
             }
@@ -348,7 +361,8 @@ impl Commands {
     ) {
         self.reject_if_disk_stays_full(node, may_regain_space);
 
-        // Find out why commands are still in the queues.
+        // Find out why commands are still in the queues: the disk is full, or the leader is
+        // overloaded. `overload_limit` is the value of the limit that the leader has reached.
         let lacks_space = self.lacks_space_since.is_some();
         let overload_limit = match reached_limit(node) {
             Some(limit) if node.core.is_leader() => Some(limit),
@@ -366,8 +380,7 @@ impl Commands {
             node.respond_to(id, Err(rejection));
         }
 
-        // Expire the commands of callers in this process. Some committed entries get more time,
-        // unless the state machine hangs.
+        // Expire the commands of callers in this process.
         let queue_error = if lacks_space {
             ProposeError::StorageFull
         } else if let Some(limit) = overload_limit {
@@ -375,6 +388,9 @@ impl Commands {
         } else {
             ProposeError::NoLeader(NoLeader::default())
         };
+
+        // Some callers wait beyond their deadline once their entry is committed, for example for
+        // the restore of a backup. That is pointless if the state machine hangs.
         let is_stalled = node.shared.with_state(|state| state.stalled_at.is_some());
         let will_apply_up_to = if is_stalled { None } else { Some(node.core.commit()) };
         self.own.expire(node.now, will_apply_up_to, &queue_error);

@@ -61,7 +61,8 @@ impl OwnCommands {
     /// Takes as many commands from the queue as fit into one proposal. Returns `None` if the queue
     /// is empty.
     ///
-    /// An atomic batch is never split. A single command counts as a batch of one.
+    /// An atomic batch, whose commands must be applied all or not at all, is never split. A single
+    /// command counts as a batch of one.
     pub(crate) fn next_bundle(&mut self, config: &Config, max_disk_bytes: u64) -> Option<Bundle> {
         let max_commands = config.limits.max_bundle_commands.cap(self.queued.len());
         let max_bytes = config.max_proposal_bytes();
@@ -100,8 +101,8 @@ impl OwnCommands {
         }
     }
 
-    /// Like [`put_back`](Self::put_back), but rejects the atomic batches with a command for which
-    /// `rejection` returns an error.
+    /// Returns commands to the front of the queue for a retry, except those for which `rejection`
+    /// returns an error. Such a command fails together with the rest of its atomic batch.
     pub(crate) fn put_back_unless(
         &mut self,
         bundle: Bundle,
@@ -148,11 +149,12 @@ impl OwnCommands {
         self.respond_late(applied);
     }
 
-    /// Passes the callers of the entries in `job` to the state machine's task, which responds to
-    /// them. Returns the number of their calls.
+    /// Hands the callers that wait for the committed entries in `job` to the state machine's task,
+    /// which responds to them. Returns the number of their calls.
     ///
-    /// `keep_responses` states whether the task returns the responses, for callers that register
-    /// later.
+    /// A follower may apply a forwarded command before the leader has reported its position, so the
+    /// caller is only identified afterwards. For these `late` callers, the responses of the job are
+    /// kept if `keep_responses` is set.
     pub(crate) fn start_applying(&mut self, job: &ApplyJob, keep_responses: bool) -> usize {
         self.last_applying = job.last.index;
         if keep_responses {
@@ -161,19 +163,21 @@ impl OwnCommands {
             self.responses.clear();
         }
 
-        // A committed entry of a new term rules out all entries of older terms after it.
+        // Terms never decrease along the log. So once an entry of a new term is committed, commands
+        // of older terms at later positions can never commit.
         let mut callers = self.appended.take_up_to(job.last.index);
         if self.applying_term != job.last.term {
             self.applying_term = job.last.term;
             self.reject_superseded();
         }
 
-        // The leader may have returned the index of an entry, not knowing that batches are active
-        // there. That index is not the position of the command, so its response cannot be found.
-        let is_misplaced = |(log_id, caller): &mut (LogId, ProposeCaller)| {
+        // A leader that assumed one command per entry has reported an entry index as the position
+        // of the command. If the entry can hold several commands after all, that position is wrong,
+        // and the response of the command cannot be found.
+        let has_wrong_position = |(log_id, caller): &mut (LogId, ProposeCaller)| {
             caller.has_entry_index && job.positions.may_be_batch(EntryIndex(log_id.index))
         };
-        for (_, caller) in callers.extract_if(.., is_misplaced) {
+        for (_, caller) in callers.extract_if(.., has_wrong_position) {
             caller.respond(Err(ProposeError::Unknown));
         }
 
@@ -218,8 +222,9 @@ impl OwnCommands {
     /// Fails the calls whose deadline has passed. Commands that are still in the queue fail with
     /// `queue_error`. The others are in a log, so their outcome is unknown.
     ///
-    /// `will_apply_up_to` is the commit index, or `None` if the state machine hangs. Up to this
-    /// index, the deadline does not apply to entries that are expected to take long.
+    /// `will_apply_up_to` is the commit index, or `None` if the state machine hangs. Entries up to
+    /// this index are exempt from the deadline if their caller expects them to take long, such as
+    /// the restore of a backup.
     pub(crate) fn expire(
         &mut self,
         now: Instant,
@@ -231,15 +236,18 @@ impl OwnCommands {
             _ => caller.is_expired(now),
         };
 
+        // Commands that are in the log, but not with the state machine yet.
         for caller in self.appended.take_if(is_expired) {
             caller.respond(Err(ProposeError::Unknown));
         }
 
+        // Commands that the state machine is applying.
         match will_apply_up_to {
             Some(_) => self.applying.expire(now),
             None => self.applying.expire_while_stalled(now),
         }
 
+        // Forwarded commands whose position became known only while they were being applied.
         for (_, caller) in self.late.extract_if(.., |(id, caller)| is_expired(*id, caller)) {
             caller.respond(Err(ProposeError::Unknown));
         }

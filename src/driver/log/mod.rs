@@ -18,12 +18,16 @@ use crate::results::event::EventKind;
 use crate::storage::{Entry, StorageError};
 
 impl LogWriter {
-    /// Starts the background task of a log in files. The groups of a host share one such task, so a
-    /// group only registers to be woken by it.
+    /// Starts the background task of a file-based log. The task measures the free disk space, and
+    /// fsyncs the watermark, which records how much of the log is durable.
+    ///
+    /// The groups of a multi-group server share one log and one such task. A group therefore only
+    /// registers a callback, which wakes it when it should compact its log.
     pub(super) fn start_maintenance(&mut self, node: &NodeContext) {
         let NodeContext { env, shared, .. } = node;
         let Some(maintenance) = &env.maintenance else { return };
         if env.config.fsync_watermark {
+            // From now on, each write also waits for the fsync of the watermark.
             maintenance.await_watermark();
         }
 
@@ -124,7 +128,8 @@ impl LogWriter {
         }
     }
 
-    /// Checks the disk. Returns an obstacle if the disk does not respond.
+    /// Detects and reports a stalled disk. Call this once per tick. During a stall, returns the
+    /// reason for which a leader should consider stepping down.
     pub(super) fn tick(&mut self, node: &NodeContext) -> Option<Obstacle> {
         self.check_space(node.now);
 

@@ -30,18 +30,23 @@ pub(super) struct LogClock {
 }
 
 impl LogClock {
-    /// Plans the next entries with time, after the state machine has applied `entries`.
+    /// Schedules when the leader next advances the replicated clocks, after `entries` were applied.
+    ///
+    /// Replicas must agree on what has expired, so time advances only through log entries. There
+    /// are two clocks: `sessions` expires client sessions, and `state` serves the deadlines of the
+    /// state machine, such as TTLs.
     pub(super) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
         self.sessions.plan(entries.time_step);
 
-        // The time of the state runs only while the state has a deadline.
+        // The clock of the state machine runs only while the state machine has a deadline.
         let Some(remaining) = entries.time_to_deadline else {
             self.warn_at = None;
             self.stop_state_time();
             return;
         };
 
-        // An older server would ignore the entries, so the deadline must wait for the upgrade.
+        // Some members may run a release that ignores the entries of this clock. The clock stands
+        // still until all are upgraded, and the leader warns if that takes long.
         if node.core.membership().version().kontiki < Version::TIME {
             if self.warn_at.is_none() {
                 self.warn_at = Some(node.now + node.env.config.request_timeout);
@@ -51,9 +56,10 @@ impl LogClock {
         }
         self.warn_at = None;
 
-        // Approach the deadline in several steps. Only the leader counts the time.
+        // Approach the deadline in several steps, because a leader change loses the time since the
+        // last entry. Only the leader measures the time.
         let min_interval = MIN_INTERVAL.max(node.env.config.tick);
-        let interval = (remaining / STEPS).min(MAX_ASLEEP).max(min_interval);
+        let interval = (remaining / STEPS).min(MAX_INTERVAL).max(min_interval);
         self.state.plan(Some(interval));
         self.remaining = remaining;
         if node.core.can_serve() {
@@ -88,7 +94,7 @@ impl LogClock {
             return None;
         }
 
-        let step = self.state.take_after(node.now, self.max_wait(MAX_AWAKE))?;
+        let step = self.state.take_after(node.now, self.max_wait(MAX_INTERVAL_AWAKE))?;
         Some(InternalEntry::AdvanceStateTime { step, may_expire: true })
     }
 
@@ -126,7 +132,7 @@ impl LogClock {
     /// Returns the time until the next entry of a sleeping leader is due, if there is one.
     pub(super) fn time_to_entry(&self, now: Instant) -> Option<Duration> {
         let sessions = self.sessions.time_to(now, Duration::MAX);
-        let state = self.state.time_to(now, self.max_wait(MAX_ASLEEP));
+        let state = self.state.time_to(now, self.max_wait(MAX_INTERVAL));
         [sessions, state].into_iter().flatten().min()
     }
 
@@ -153,7 +159,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum of this interval when a leader begins to count.
 const FIRST_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum of this interval while the leader is awake.
-const MAX_AWAKE: Duration = Duration::from_secs(60);
+const MAX_INTERVAL_AWAKE: Duration = Duration::from_secs(60);
 /// The maximum of this interval while the group sleeps. Each entry wakes all its replicas.
-const MAX_ASLEEP: Duration = Duration::from_secs(3600);
+const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

@@ -185,15 +185,18 @@ impl Reads {
         node.complete_all(local_reads.map(|read| read.fail(removed)));
     }
 
-    /// Fails the responses whose deadline has passed.
+    /// Fails the reads, and the other responses that wait for a ReadIndex round, at their
+    /// deadlines.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
-        // While the state machine checks a backup, its state may lag behind the applied entries.
-        // Nothing has failed then, so local reads wait longer.
+        // While the state machine validates a backup, it is locked, and membership changes count as
+        // applied before it has seen them. Local reads must wait for those changes. That is no
+        // failure as long as there is a leader, so they get more time.
         let applied = node.core.applied().index;
-        let awaits_check = node.shared.readable(applied) < applied && node.core.leader().is_some();
+        let awaits_backup_check =
+            node.shared.readable(applied) < applied && node.core.leader().is_some();
         let extension = node.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
         let has_expired = |pending: &Pending| {
-            if awaits_check && is_local_read(&pending.completion) {
+            if awaits_backup_check && is_local_read(&pending.completion) {
                 pending.deadline + extension <= node.now
             } else {
                 pending.deadline <= node.now
@@ -258,28 +261,31 @@ impl Reads {
         is_stalled.then_some(Obstacle::ReadsUnconfirmed)
     }
 
-    /// Sends the responses that a read round has confirmed. Returns how many of them are reads of
-    /// callers in this process.
+    /// Sends the responses for which a ReadIndex round has confirmed the leader. These are
+    /// linearizable reads, and results of membership changes and transfers that only a current
+    /// leader may give. Returns the number of completed reads of callers in this process.
     pub(super) fn send_confirmed(&mut self, node: &mut NodeContext) -> usize {
         if self.rounds.len() == 0 {
             return 0;
         }
 
-        // The state may lag behind the applied entries while a membership change is deferred.
-        // Another server may already have shown that change, so reads must wait for it.
+        // This is normally the applied index. It is lower while the state machine is busy
+        // validating a backup and has not received an applied membership change yet. A client may
+        // have seen that change on another server, so a linearizable read must wait for it.
         let readable = node.shared.readable(node.core.applied().index);
 
         // Only local reads wait for the state machine. A server that has forwarded a read waits
         // until it has applied the index itself.
-        let mut ready = self.rounds.take_confirmed(|pending| !is_local_read(&pending.completion));
-        ready.extend(self.rounds.take_up_to(readable));
+        let mut ready =
+            self.rounds.take_confirmed_if(|pending| !is_local_read(&pending.completion));
+        ready.extend(self.rounds.take_confirmed_up_to(readable));
 
         let mut local_reads = 0;
         for (index, pending) in ready {
             match pending.completion {
                 Completion::Read(responder, _) if responder.is_local() => {
                     local_reads += 1;
-                    responder.respond_locally(Ok(readable.max(index)));
+                    responder.respond_locally(Ok(readable));
                 }
                 Completion::Read(responder, _) => {
                     // The sender must apply this index, so do not delay announcing its commit.

@@ -107,8 +107,8 @@ impl<T> ReadRounds<T> {
         }
     }
 
-    /// Removes and returns all reads whose index is applied, with that index.
-    pub(crate) fn take_up_to(&mut self, applied: u64) -> Vec<(u64, T)> {
+    /// Removes and returns the confirmed reads whose index is applied, with that index.
+    pub(crate) fn take_confirmed_up_to(&mut self, applied: u64) -> Vec<(u64, T)> {
         let mut taken = Vec::new();
         while let Some(first) = self.confirmed.first_entry()
             && *first.key() <= applied
@@ -122,7 +122,7 @@ impl<T> ReadRounds<T> {
 
     /// Removes and returns confirmed reads for which `is_remote` returns `true`. These reads wait
     /// for the index on another server.
-    pub(crate) fn take_confirmed(&mut self, is_remote: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
+    pub(crate) fn take_confirmed_if(&mut self, is_remote: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
         let mut taken = Vec::new();
         for (&index, callers) in &mut self.confirmed {
             let remote = callers.extract_if(.., |caller| is_remote(caller));
@@ -178,16 +178,16 @@ mod tests {
         reads.push("b");
         assert_eq!(reads.begin(1), None);
         reads.confirm(1, 7);
-        assert_eq!(reads.take_up_to(6), []);
-        assert_eq!(reads.take_up_to(7), [(7, "a")]);
+        assert_eq!(reads.take_confirmed_up_to(6), []);
+        assert_eq!(reads.take_confirmed_up_to(7), [(7, "a")]);
         assert_eq!(reads.begin(1), Some(2));
         reads.abandon_all();
         reads.confirm(2, 8);
-        assert_eq!(reads.take_up_to(9), [], "an abandoned round confirms no reads");
+        assert_eq!(reads.take_confirmed_up_to(9), [], "an abandoned round confirms no reads");
         assert_eq!(reads.begin(1), Some(3));
         reads.abandon(2);
         reads.confirm(3, 8);
-        assert_eq!(reads.take_up_to(9), [(8, "b")], "round 3 was not abandoned");
+        assert_eq!(reads.take_confirmed_up_to(9), [(8, "b")], "round 3 was not abandoned");
     }
 
     #[test]
@@ -201,11 +201,11 @@ mod tests {
         assert_eq!(begin(&mut reads, "b"), Some(2));
         assert_eq!(begin(&mut reads, "c"), None);
         reads.confirm(1, 7);
-        assert_eq!(reads.take_up_to(9), [(7, "a")]);
+        assert_eq!(reads.take_confirmed_up_to(9), [(7, "a")]);
         assert_eq!(reads.begin(2), Some(3));
         reads.confirm(3, 8);
         assert_eq!(
-            reads.take_up_to(9),
+            reads.take_confirmed_up_to(9),
             [(8, "b"), (8, "c")],
             "a later round confirms earlier ones"
         );
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(begin(&mut reads, "e"), Some(5));
         reads.abandon(4);
         reads.confirm(5, 9);
-        assert_eq!(reads.take_up_to(9), [(9, "e")]);
+        assert_eq!(reads.take_confirmed_up_to(9), [(9, "e")]);
         assert_eq!(reads.begin(2), Some(6), "the reads of the abandoned round");
     }
 
@@ -227,8 +227,8 @@ mod tests {
         assert_eq!(reads.take_if(|&n| n == 1 || n == 4).len(), 2);
         reads.confirm(1, 5);
         assert_eq!(reads.len(), 2);
-        assert_eq!(reads.take_confirmed(|&n| n == 2), [(5, 2)]);
-        assert_eq!(reads.take_up_to(5), [(5, 3)]);
+        assert_eq!(reads.take_confirmed_if(|&n| n == 2), [(5, 2)]);
+        assert_eq!(reads.take_confirmed_up_to(5), [(5, 3)]);
         assert_eq!(reads.len(), 0);
     }
 }

@@ -135,10 +135,13 @@ impl SessionTable {
         out
     }
 
-    /// Decodes a table: the time of the state, the sessions, and their stored responses. Each of
-    /// these sections may be absent.
+    /// Decodes the table of client sessions, with which each snapshot begins. It has three optional
+    /// sections: the replicated clock of the state machine, the sessions, and the responses that
+    /// are stored for retries.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let mut table = Self::default();
+
+        // The marker `HAS_TIME`, a `u64` of zero, precedes the clock.
         if bytes.starts_with(&HAS_TIME) {
             let (_marker, nanos): (u64, u64) = read(&mut bytes)?;
             table.state_time = LogTime::from_nanos(nanos);
@@ -147,11 +150,12 @@ impl SessionTable {
             return Ok(table);
         }
 
-        // The sessions begin with their timeout, which must not be zero like the marker.
+        // The sessions begin with their timeout. Zero is invalid, because it looks like the marker.
         if bytes.starts_with(&HAS_TIME) {
             return Err(DecodeError::Invalid { field: "the timeout of sessions" });
         }
         table.limits = read(&mut bytes)?;
+        // Sessions expire by their own clock.
         table.now = read(&mut bytes)?;
         let session_count: u64 = read(&mut bytes)?;
         for _ in 0..session_count {
@@ -168,6 +172,7 @@ impl SessionTable {
                 return Err(DecodeError::Truncated);
             }
             let response = bytes.split_to(len);
+            // A stored response already includes its header, so none is prepended.
             table.responses.push(id, &[], &response);
         }
         Ok(table)
