@@ -26,8 +26,11 @@ struct Round {
 }
 
 impl CatchUpRounds {
-    /// Returns whether a server keeps up: its last complete round, and the current one so far, are
-    /// at most `max_duration` long. Call this once per tick.
+    /// Returns whether the server `id` replicates the log fast enough. Call this once per tick.
+    ///
+    /// This is measured in rounds. A round lasts until the server has all entries that were
+    /// committed when the round began. The server keeps up if its last complete round, and the
+    /// current one so far, are at most `max_duration` long.
     pub(crate) fn keeps_up(
         &mut self,
         id: NodeId,

@@ -1,4 +1,4 @@
-//! The context of a node, which all features of the event loop use.
+//! The context of a node, which all components of the event loop use.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,8 +16,8 @@ use crate::core::witness::WitnessVote;
 use crate::error::StopReason;
 use crate::storage::EntryKind;
 
-/// The only part of the node that a feature receives. The methods that send are in `peers/mod.rs`,
-/// and those that publish the status in `report/mod.rs`.
+/// The only part of the node that a component receives. The methods that send are in
+/// `peers/mod.rs`, and those that publish the status in `report/mod.rs`.
 pub(crate) struct NodeContext {
     pub(super) core: Core,
     pub(super) env: Env,

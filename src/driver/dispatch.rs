@@ -1,4 +1,5 @@
-//! Passes each event to the feature that it concerns, and what a feature returns to the next one.
+//! Passes each event to the component that it concerns, and what a component returns to the next
+//! one.
 
 mod features;
 mod messages;
@@ -28,9 +29,11 @@ use crate::transport::health::SurveyRequest;
 use crate::transport::{MessageBody, Rejection, RequestBody};
 
 impl Driver {
-    /// Passes a call of the application to the feature that executes it.
+    /// Passes a call of the application to the component that executes it.
     pub(super) fn handle_call(&mut self, call: Call) {
+        // Each call wakes a node that has paused its ticks because it was idle.
         self.note_use();
+
         let node = &mut self.node;
         let default_deadline = node.now + node.env.config.request_timeout;
 
@@ -75,13 +78,15 @@ impl Driver {
             }
             Call::Snapshot(responder) => self.snapshots.request(node, responder),
 
-            // Inquiries about other servers.
+            // Inquiries about other servers. A probe is a message whose response the event loop
+            // does not track, and a survey is a report on the health of the members.
             Call::Probe(to, probe) => node.send_probe(to, MessageBody::Probe(probe.encode())),
             Call::Progress(responder) => self.request_progress(responder),
             Call::Query(query) => node.send_probes(query, |_| true),
-            Call::Survey(number, request) => self.survey(self.node.env.id, number, request),
-            Call::TestPeer(since, responder) => {
-                self.witness.peer_test.request(node, since, responder);
+            Call::Survey(query_id, request) => self.survey(self.node.env.id, query_id, request),
+            // Lets the other server of a pair test its access to the witness, their tiebreaker.
+            Call::TestPeer(series, responder) => {
+                self.witness.peer_test.request(node, series, responder);
             }
 
             Call::Shutdown => {
@@ -105,6 +110,7 @@ impl Driver {
         }
     }
 
+    /// Responds to the query `number` of `requester` with a report on the health of the members.
     fn survey(&mut self, requester: NodeId, number: u64, request: SurveyRequest) {
         let is_log_full = self.snapshots.full_log(&self.node).is_some();
         HealthExchange::survey(&mut self.node, requester, number, request, is_log_full);
@@ -134,7 +140,7 @@ impl Driver {
         }
     }
 
-    /// Passes the result of work outside the event loop to the features that wait for it.
+    /// Passes the result of work outside the event loop to the components that wait for it.
     pub(super) fn handle_job(&mut self, job: JobDone) {
         self.wake_up();
         let Self { node, commands, forming, machine, snapshots, .. } = self;
@@ -143,6 +149,7 @@ impl Driver {
             // The state machine.
             JobDone::Applied(entries) => self.handle_applied(entries),
             JobDone::ApplierIdle => machine.queue.finished(),
+            // The entries to apply were compacted before the state machine could read them.
             JobDone::Compacted(error) => {
                 machine.entries_compacted(node, error);
                 commands.own.entries_compacted();
@@ -158,12 +165,14 @@ impl Driver {
                 machine.state_reported(node, server, at, digest);
             }
 
-            // Saving and sending the state.
+            // Saving and sending the state. A new cluster begins with a snapshot, so a server that
+            // is forming one waits for this result.
             JobDone::SnapshotTaken(result) if forming.is_founding() => {
                 self.handle_first_snapshot(result);
             }
             JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
             JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(node, taken),
+            // A checkpoint must wait until the database has fsynced its last change.
             JobDone::NotSynced { synced, last_change } => {
                 snapshots.not_synced(node, synced, last_change);
             }
@@ -266,11 +275,14 @@ impl Driver {
         self.space.log_written(self.log.is_full());
 
         match write {
+            // This server has stored which cluster it belongs to. If it has formed that cluster
+            // itself, its log begins after an initial snapshot.
             Write::Initialization => {
-                if let Some(first) = self.forming.initialized(&mut self.node) {
-                    self.commands.own.skip_to(first.index, first.index);
+                if let Some(snapshot) = self.forming.initialized(&mut self.node) {
+                    self.commands.own.skip_to(snapshot.index, snapshot.index);
                 }
             }
+            // The Raft core has requested this write, which may install a snapshot of the leader.
             Write::Job(job) => {
                 if job.installs.is_some() {
                     self.handle_installed(job.number);
@@ -283,6 +295,7 @@ impl Driver {
                     self.node.send(message);
                 }
             }
+            // An empty write, which only lets the store manage its disk space.
             Write::SpaceCheck => {}
         }
     }
@@ -310,7 +323,8 @@ impl Driver {
             return;
         }
 
-        // Until the activation of batches is committed, the positions of new commands are unknown.
+        // The cluster is enabling batches (several commands in one entry), which changes how
+        // commands are numbered. The positions of new commands are unknown until that is committed.
         if node.core.awaits_batches() {
             return;
         }
@@ -342,15 +356,16 @@ impl Driver {
                 }
             }
 
-            // Internal entries may begin or end the restore of a backup.
+            // A backup is restored through internal entries. They begin and end the period in which
+            // commands are rejected above.
             if proposal.kind == EntryKind::System {
                 for entry in &proposal.commands {
                     machine.replacement.proposed(entry, node.now, node.env.config.request_timeout);
                 }
             }
 
-            // Advance the replicated clock before the commands, so that earlier time does not count
-            // against the TTLs that they set.
+            // TTLs run on a replicated clock, which only log entries advance. Bring it up to date
+            // before the commands, or the TTLs that they set would start in the past.
             let mut time_entry = None;
             if is_first_proposal {
                 time_entry = log_time.before_commands(node).map(|entry| entry.encode());
@@ -360,8 +375,8 @@ impl Driver {
             commands.propose(node, time_entry, proposal);
         }
 
-        if let Some(bytes) = allowance.refused {
-            space.proposal_refused(node, bytes);
+        if let Some(refused_bytes) = allowance.refused {
+            space.proposal_refused(node, refused_bytes);
         }
     }
 
@@ -372,8 +387,8 @@ impl Driver {
             return;
         }
 
-        // The entries after an installed snapshot cannot be applied before it is restored. If the
-        // snapshot store has failed, all work therefore waits for the retry.
+        // A snapshot from the leader comes first, because later entries build on it. If the
+        // snapshot store has failed, all work therefore waits until the restore is retried.
         if machine.queue.has_restore() && snapshots.must_wait(node) {
             return;
         }
@@ -386,13 +401,14 @@ impl Driver {
             return machine.queue.start(task);
         }
         if machine.allows_snapshot(node) {
+            // An idle node stops its ticks ("sleeps"), and may take a snapshot before that.
             let sleeps_soon = sleep.is_near(node.env.ticks.election);
             if let Some(meta) = snapshots.start_due(node, sleeps_soon) {
                 return machine.queue.start(ApplyTask::Capture(meta));
             }
         }
 
-        // Continue with the check of an uploaded backup.
+        // While a backup is being restored, the state machine validates it before loading it.
         if let Some(task) = machine.take_upload_task() {
             return machine.queue.start(task);
         }
@@ -419,7 +435,7 @@ impl Driver {
         self.reads.reject_local(&mut self.node, removed);
     }
 
-    /// Passes the request of one feature to the feature that executes it, which may return a
+    /// Passes the request of one component to the component that executes it, which may return a
     /// further request. This takes at most four steps: `Change`, `Leave`, `Propose`, `Confirm`.
     pub(super) fn pass(&mut self, mut next: Next) {
         let Self { node, leadership, members, reads, .. } = self;

@@ -28,9 +28,12 @@ pub(crate) enum ExistingData {
 }
 
 impl ExistingData {
-    /// Asks the state machine whether it has such data, and also returns its applied position.
-    /// Returns an error if the node could erase protected data by joining a cluster on its own.
-    pub(super) async fn examine(
+    /// Finds out at startup whether the state machine has data from before it was replicated, and
+    /// also returns its applied position.
+    ///
+    /// Joining a cluster replaces the state. So this returns an error if the data must not be
+    /// erased (`Protected`), and the node could join without a further call of the application.
+    pub(super) async fn detect_and_check(
         parts: &mut Parts,
         companion: Option<&dyn Companion>,
         recovered: &Recovered,
@@ -39,16 +42,17 @@ impl ExistingData {
         let applied = applied.map_err(StartError::state_machine)?;
         let existing_data = Self::ask(parts, companion, applied).await?;
 
-        // If the server has a state of its cluster, the restore compares protected data to it.
+        // This server has already formed or joined a cluster. The restore that follows compares
+        // protected data with the state of that cluster.
         let has_cluster_state = recovered.base.log_id.index > 0;
         if has_cluster_state {
             return Ok((existing_data, applied));
         }
 
         let config = &parts.config;
-        let is_accepted = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());
+        let has_cluster_id = recovered.identity.is_some_and(|identity| !identity.cluster.is_nil());
         let lists_peers = config.cluster.iter().any(|address| *address != config.address);
-        let may_join = is_accepted || lists_peers;
+        let may_join = has_cluster_id || lists_peers;
         if existing_data == Self::Protected && may_join {
             return Err(DatabaseMismatch::NotEmpty.into());
         }

@@ -39,8 +39,12 @@ use crate::transport::{
     Response, StreamRejected, Transport,
 };
 
-/// Returns the removal of this server, if its database does not belong to its log and the cluster
-/// has removed it. `membership` is the last committed one in the log.
+/// Detects at startup that this server was replaced, and that its replacement has taken over its
+/// database. Returns the removal from the cluster in that case, and `None` for a normal start.
+///
+/// This happens if the disk with the log is mounted late: the server starts with an empty
+/// directory, joins under a new id, and overwrites the database on another disk. The next start
+/// finds the log of the old id again. `membership` is the last committed one in that log.
 pub(super) async fn find_removal(
     parts: &mut Parts,
     recovered: &Recovered,
@@ -50,8 +54,8 @@ pub(super) async fn find_removal(
 
     // A server that has not joined a cluster yet does not use its database.
     let has_state = recovered.base.log_id.index > 0;
-    // A configured id, such as the id of a replica in a host, stays the same with an empty
-    // directory. So no other id can have used the database.
+    // An id from the configuration stays the same even if the directory is empty. So no other id
+    // can have used the database.
     let has_fixed_id = parts.config.id.is_some();
     if !has_state || has_fixed_id {
         return Ok(None);
@@ -118,6 +122,8 @@ async fn is_database_foreign(
 
 /// Asks the other servers whether the cluster has removed this server. Returns `None` if none of
 /// them reports a removal in time.
+///
+/// This runs before the node has an event loop, so it attaches a temporary inbox to the transport.
 async fn ask_cluster(
     config: &Config,
     runtime: &dyn Runtime,
@@ -139,6 +145,7 @@ async fn ask_cluster(
 
     // The peers that have not responded yet, by the number of their request.
     let mut pending: BTreeMap<u64, Peer> = (0..).zip(peers).collect_tree();
+    // Distinguishes these requests from those of an earlier start of this process.
     let incarnation = runtime.random();
     let mut removal = None;
     'rounds: for _ in 0..MAX_DISCOVERY_ROUNDS {
@@ -148,7 +155,7 @@ async fn ask_cluster(
             let _ = transport.send(peer, discovery_request(config, identity.group, id));
         }
 
-        // Collect responses for one election timeout. Those to an earlier start do not count.
+        // Collect responses for one election timeout.
         let deadline = runtime.now() + config.election_timeout;
         while let Some(responses) = next_items(&inbox.received, runtime, deadline).await {
             for response in responses {
@@ -222,7 +229,8 @@ fn reported_removal(
     (removed.index >= stored_membership.index()).then_some(removed)
 }
 
-/// Rejects all calls until the shutdown. `log` keeps the data directory locked until then.
+/// Takes the place of the event loop on a server that has learned of its removal at startup, and
+/// rejects all calls until the shutdown. `log` keeps the data directory locked until then.
 async fn reject_calls(
     shared: Arc<SharedNode>,
     runtime: Arc<dyn Runtime>,
@@ -233,14 +241,16 @@ async fn reject_calls(
     let reason = loop {
         let next_check = runtime.now() + MOUNT_CHECK_INTERVAL;
         let calls = next_items(&shared.calls, &*runtime, next_check).await.unwrap_or_default();
+        // The wait returns no calls only if it has reached `next_check`.
         let is_check_due = calls.is_empty();
         let is_shut_down = calls.iter().any(|call| matches!(call, Call::Shutdown));
         for call in calls {
             reject(call, removed);
         }
 
-        // After a clean shutdown, the application calls `join_again`. If a disk was mounted since
-        // the start, that would move aside the data of another id, so the node stops with an error.
+        // After a clean shutdown, the application calls `join_again`, which sets the data in the
+        // directory aside. If a disk was mounted over the directory since the start, that data
+        // belongs to another node id. Stop with an error then, so that it stays in place.
         if (is_check_due || is_shut_down)
             && let Some(directory) = &directory
         {

@@ -1,4 +1,4 @@
-//! What the features of the driver, its handles and its tasks pass to each other.
+//! What the components of the driver, its handles and its tasks pass to each other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -180,9 +180,9 @@ impl Call {
                     caller.respond(Err(reason.clone().into()));
                 }
             }
-            // The caller watches the status.
+            // The caller learns of the stop from the status of the node.
             Self::Query(_) => {}
-            // The callers have timeouts.
+            // These calls have no responder. Their callers time out.
             Self::Probe(..) | Self::Survey(..) => {}
             Self::Read(responder) => responder.fail(reason),
             // The caller waits until the stores are released.
@@ -372,7 +372,7 @@ impl<T, E> Responder<Result<T, E>> {
     }
 }
 
-/// A result and its receiver. Components return it, and their feature sends it.
+/// A result and its receiver. It is sent at once, or after a ReadIndex round.
 #[derive(Debug)]
 pub(super) enum Completion {
     /// Boxed, because the result contains a whole membership. Reads are far more frequent.
@@ -406,7 +406,7 @@ impl Completion {
     }
 }
 
-/// What a feature wants from another one. `dispatch.rs` passes it on before the next event.
+/// What a component wants from another one. `dispatch.rs` passes it on before the next event.
 #[must_use]
 pub(super) enum Next {
     /// Starts a membership change, on this server or through the leader.
@@ -423,7 +423,7 @@ pub(super) enum Next {
     Propose(ChangeRequest),
 }
 
-/// What keeps a leader from serving requests. A feature returns it, and `leadership/step_down.rs`
+/// What keeps a leader from serving requests. A component returns it, and `leadership/step_down.rs`
 /// decides whether the leader steps down.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Obstacle {

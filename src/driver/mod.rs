@@ -8,11 +8,11 @@
 //! I/O that the core has requested, once for the whole turn: commands share one proposal, entries
 //! share one write, and reads share one round.
 //!
-//! Each feature is a struct in its own folder. It owns its state, and receives only the
-//! [`NodeContext`], which includes the services of `peers` and `report`. It knows no other feature:
-//! `dispatch.rs` passes it events and facts as arguments, and passes on what it returns, such as a
-//! [`Next`](messages::Next). Operations that many features have share a name: `expire` fails
-//! operations whose deadline has passed, `is_busy` prevents sleep, and `fail_all` fails all
+//! Each component is a struct in its own folder. It owns its state, and receives only the
+//! [`NodeContext`], which includes the services of `peers` and `report`. It knows no other
+//! component: `dispatch.rs` passes it events and facts as arguments, and passes on what it returns,
+//! such as a [`Next`](messages::Next). Operations that many components have share a name: `expire`
+//! fails operations whose deadline has passed, `is_busy` prevents sleep, and `fail_all` fails all
 //! operations because the node stops.
 
 use std::collections::VecDeque;
@@ -102,7 +102,7 @@ pub(crate) use self::witness::object::Store as WitnessStore;
 use crate::error::StopReason;
 use crate::runtime::yield_now;
 
-/// Connects the core of a node with its features.
+/// Connects the core of a node with its components.
 struct Driver {
     node: NodeContext,
     commands: Commands,
@@ -122,7 +122,7 @@ struct Driver {
     event_loop: EventLoop,
 }
 
-/// The state that belongs to no feature.
+/// The state that belongs to no component.
 struct EventLoop {
     clock: Clock,
     deduplicator: RequestDeduplicator,
@@ -198,8 +198,8 @@ impl Driver {
             || self.node.shared.calls.len() > 0
     }
 
-    /// Processes the available events, and executes their effects. Returns `Pending` if there are
-    /// no events.
+    /// Runs one iteration (a *turn*) of the event loop: processes the available events, and
+    /// executes their effects. Returns `Pending` if there are no events.
     fn take_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.node.now = self.node.env.runtime.now();
 
@@ -310,8 +310,10 @@ impl Driver {
         has_calls
     }
 
-    /// Executes the effects of this turn's events.
+    /// Ends an iteration (a *turn*) of the event loop by executing the effects of all its events
+    /// together, so that they share proposals, log writes and messages.
     fn execute(&mut self, cx: &mut Context<'_>) {
+        // Start the next request to the witness, the external tiebreaker of a two-server cluster.
         self.witness.start_operation(&mut self.node, cx);
 
         // A new leader, or the removal of this server, affects the pending requests.

@@ -25,16 +25,17 @@ impl Driver {
         let reason = self.directory.check_shutdown(&self.node, reason).await;
         let start = self.node.env.runtime.now();
 
-        // On a clean shutdown, save the time that this leader has counted: without a successor, it
-        // continues from there after its restart. Then inform the other servers.
+        // On a clean shutdown, a leader appends the time since it last advanced the replicated
+        // clock. That time would otherwise be lost, and TTLs would end late. Then inform the
+        // others.
         if reason == StopReason::Shutdown {
             append_final_time(&mut self.node, &mut self.log_time);
             self.node.announce_shutdown().await;
         }
 
-        // After data loss, the last write forbids further starts. It comes first, because the
-        // application may end its process as soon as it sees the reason. For a slow disk, `finish`
-        // waits again below.
+        // A server that has detected data loss records that in its log, which prevents it from
+        // starting again. Write this before the reason is published, because the application may
+        // exit as soon as it sees the reason. If the disk is slow, `finish` waits again below.
         if matches!(reason, StopReason::DataLoss(_)) {
             let timeout = self.node.env.config.election_timeout;
             let mut deadline = self.node.env.runtime.timer(start + timeout);
@@ -87,8 +88,10 @@ impl Driver {
         }
     }
 
-    /// Waits for the tasks of the node and for `protect_data`, at most for one request timeout from
-    /// `start` on.
+    /// Completes a shutdown: detaches the transport, finishes the log writes, and waits for the
+    /// tasks of the node. Gives up one request timeout after `start`.
+    ///
+    /// After data loss, `protect_data` marks the data directory so that it is not deleted.
     async fn finish(
         &mut self,
         start: Instant,
@@ -97,8 +100,8 @@ impl Driver {
     ) {
         let timeout = self.node.env.config.request_timeout;
 
-        // The transport gets only half of the time, which leaves time for the last write if it
-        // hangs. Its tasks may then still run.
+        // The transport gets only half of the time, so that a hanging transport leaves time for the
+        // last log write. Its tasks may then outlive the shutdown.
         let mut deadline = self.node.env.runtime.timer(start + timeout / 2);
         let detach = self.node.network.transport().detach(self.node.env.group);
         select(join(detach, protect_data), &mut deadline).await;
@@ -112,6 +115,9 @@ impl Driver {
         self.snapshots.cancel_transfers();
         self.machine.queue.stop();
         finish_jobs(&self.node.shared, &mut deadline).await;
+
+        // Stragglers are threads of cancelled snapshots, which keep the database open until they
+        // end.
         if self.node.env.runtime.now() < start + timeout {
             select(pin!(self.node.shared.stragglers.wait()), deadline).await;
         }

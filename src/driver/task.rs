@@ -74,7 +74,8 @@ impl Driver {
         let timeout = self.node.env.config.request_timeout;
 
         let Err(panic) = caught(self.run_loop()).await else {
-            // Another node may start at this address as soon as the stop is known.
+            // The node has shut down without a panic. Release the transport first, because another
+            // node may start at this address as soon as the stop is published.
             drop(transport);
             return shared.publish_stop();
         };

@@ -186,18 +186,21 @@ fn has_caught_up(node: &NodeContext) -> bool {
     is_current && server.check_groups(|groups| groups.are_fully_replicated())
 }
 
-/// Deletes the old data, unless it is protected or the directory was replaced.
+/// Deletes the data that this server has set aside when it rejoined the cluster under a new id.
+/// `groups` is given on a multi-group server, whose groups may have their own databases.
 async fn delete_old_data(
     directory: Arc<DataDir>,
     log_directory: Option<Arc<dyn Files>>,
     groups: Option<Weak<dyn Groups>>,
 ) -> Result<Deletion, StorageError> {
-    // After a mount, the path leads to another disk, whose old data this node has never checked.
+    // If a disk was mounted over the directory since the start, the path now leads to other data,
+    // which this node has never checked.
     if let Some(log_directory) = log_directory
         && log_directory.is_replaced().await
     {
         return Ok(Deletion::Postponed);
     }
+    // After data loss, a marker file forbids the deletion, because this may be the last copy.
     if directory.is_protected().await? {
         return Ok(Deletion::Postponed);
     }

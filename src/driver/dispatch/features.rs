@@ -1,6 +1,6 @@
-//! What every feature must handle: a tick has passed, may the node sleep, and the node stops.
+//! What every component must handle: a tick has passed, may the node sleep, and the node stops.
 //!
-//! Each of these three functions names all fields of the [`Driver`], without `..`. A new feature
+//! Each of these three functions names all fields of the [`Driver`], without `..`. A new component
 //! therefore does not compile before it has a place in each of them.
 
 use std::time::Duration;
@@ -17,14 +17,15 @@ use crate::error::StopReason;
 use crate::transport::Rejection;
 
 impl Driver {
-    /// Advances the clock of the core, and runs the periodic work of all features.
+    /// Advances the clock of the core, and runs the periodic work of all components.
     pub(crate) fn handle_tick(&mut self) {
         if self.sleep.is_asleep() {
-            // A sleeping node only gets a tick when `max_sleep` has ended.
+            // An idle node sleeps without regular ticks. This tick means that timed work is due.
             self.wake_up();
         }
 
-        // No `..`, so that the compiler reminds us to add a new feature to one of the phases below.
+        // No `..`, so that the compiler reminds us to add a new component to one of the phases
+        // below.
         #[rustfmt::skip]
         let Self {
             node, snapshots,
@@ -38,7 +39,8 @@ impl Driver {
         }
 
         node.core.handle_tick();
-        // The commit index usually travels with the next command, which may be late or never come.
+        // Followers usually learn the commit index with the next command. There may be none, so let
+        // the core announce it without waiting any longer.
         node.core.note_awaited_commit();
         // Requests that the leader has rejected may be retried now.
         node.requests.resume();
@@ -161,8 +163,11 @@ impl Driver {
         node.publish_progress(progress, &event_loop.timings);
     }
 
-    /// Returns whether something is in progress or due on this server, so that it must stay awake.
-    /// Only ticks fail calls at their deadlines, and repeat lost messages.
+    /// Returns whether something is in progress or due on this server, so that it must not sleep.
+    ///
+    /// An idle Raft group of a multi-group server sleeps, which means that it stops its ticks.
+    /// Pending work needs them, because only ticks fail calls at their deadlines and repeat lost
+    /// messages.
     ///
     /// Add a case for each new condition to `src/driver/tests/sleep/conditions.rs`.
     pub(crate) fn has_pending_work(&self) -> bool {
@@ -170,9 +175,9 @@ impl Driver {
         let Self {
             node, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
             health, space,
-            // `max_sleep` wakes the node for its next entry.
+            // A timer wakes the node when it must advance the replicated clock.
             event_loop: _, log_time: _,
-            // Only groups sleep, and their host watches the directory. They have no witness.
+            // The multi-group server watches the directory for its groups, which have no witness.
             directory: _, witness: _,
         } = self;
 

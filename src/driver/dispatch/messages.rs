@@ -1,4 +1,4 @@
-//! Passes the messages of other servers to the core, or to the feature that they concern.
+//! Passes the messages of other servers to the core, or to the component that they concern.
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
@@ -7,18 +7,24 @@ use crate::transport::probe::{AppliedMessage, CheckMessage, Probe, ShutdownMessa
 use crate::transport::{Message, MessageBody, RaftKind, Response};
 
 impl Driver {
-    /// Records that another server is alive, and passes its message to the core or to a feature.
+    /// Records that another server is alive, and passes its message to the Raft core or to the
+    /// component that handles it.
+    ///
+    /// The inbox has already checked the cluster id. A server that has not joined yet sends a nil
+    /// id, with which only the requests and responses for discovery and joining get this far.
     pub(super) fn handle_message(&mut self, message: Message) {
         let from = message.from;
 
-        // Remember the address of the sender only if it knows the id of the cluster. Any other
-        // server could use the id of a member, and would then receive that member's messages.
-        let knows_cluster = !message.cluster.is_nil();
-        if knows_cluster {
+        // Remember the address of the sender only if it has the cluster id. Otherwise, an outsider
+        // could claim the node id of a member, and would then receive that member's messages.
+        let has_cluster_id = !message.cluster.is_nil();
+        if has_cluster_id {
             let membership = self.node.core.membership();
-            let has_unique_id =
+            let is_id_unambiguous =
                 self.node.network.note_sender(membership, from, &message.from_address);
-            if !has_unique_id {
+            if !is_id_unambiguous {
+                // Raft uses only a part of each node id, and would mistake this sender for a member
+                // whose id has the same part. Drop the message.
                 self.node.shared.count(|counters| counters.misdirected += 1);
                 return;
             }
@@ -26,8 +32,9 @@ impl Driver {
         }
 
         match message.body {
-            // Such messages are for a `Host` and its groups, not for this node.
+            // A multi-group server handles these messages itself, outside of this node.
             MessageBody::Host(_) => {}
+            // A one-way message outside of Raft, such as a health report.
             MessageBody::Probe(content) => {
                 if let Some(probe) = Probe::decode(content) {
                     self.handle_probe(from, probe);
@@ -45,7 +52,8 @@ impl Driver {
             }
             MessageBody::Request(request) => self.handle_request(from, request),
             MessageBody::Response(response) => {
-                if knows_cluster || self.expects_response_from_outside(from, response.id.number) {
+                // An outsider must not be able to complete a request that was sent to a member.
+                if has_cluster_id || self.may_outsider_respond(from, response.id.number) {
                     self.handle_response(from, response);
                 }
             }
@@ -67,18 +75,20 @@ impl Driver {
 
     /// Returns whether a server outside of the cluster may respond to a request. It must not be
     /// able to end the requests that were sent to members.
-    fn expects_response_from_outside(&self, from: NodeId, request_number: u64) -> bool {
+    fn may_outsider_respond(&self, from: NodeId, request_number: u64) -> bool {
         let is_uninitialized = self.node.shared.local().cluster.is_nil();
         is_uninitialized
             || self.node.requests.is_discovery(request_number)
             || self.members.admission.has_contacted(from, request_number)
     }
 
-    /// Passes a probe, which is a message without a tracked response, to its feature.
+    /// Passes a probe to the component that handles it. A probe is a one-way message outside of
+    /// Raft. If it needs a response, that is another probe.
     fn handle_probe(&mut self, from: NodeId, probe: Probe) {
         let Self { node, health, leadership, log, members, witness, .. } = self;
         match probe {
-            // Another server wants to know how far this one has applied the log, or the reverse.
+            // A leader whose state machine hangs asks the voters how far they have applied the log,
+            // in order to find a successor.
             Probe::Applied(AppliedMessage::Request) => {
                 let applied = node.core.applied().index;
                 node.send_probe(from, AppliedMessage::Response { applied, sends_reports: true });
@@ -93,11 +103,13 @@ impl Driver {
 
             // Health checks, which only members may request.
             Probe::Check(_) if node.core.membership().member(from).is_none() => {}
+            // Can these Raft groups of a multi-group server continue if `server` stops?
             Probe::Check(CheckMessage::Groups { number, server, groups }) => {
                 if let Some(host) = node.env.server.groups() {
                     host.check_stop_for((from, number), server, groups);
                 }
             }
+            // How healthy are the members, as far as this server knows?
             Probe::Check(CheckMessage::Survey { number, request }) => {
                 self.survey(from, number, request);
             }
@@ -113,7 +125,7 @@ impl Driver {
                 members.autopilot.shutdown_announced(node, id);
             }
 
-            // Each of the remaining probes belongs to the protocol of one feature.
+            // Each of the remaining probes belongs to the protocol of one component.
             Probe::Failover(message) => node.handle_failover_message(from, &message),
             Probe::Health(message) => {
                 health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
@@ -131,7 +143,7 @@ impl Driver {
         }
     }
 
-    /// Passes a response to the feature that has sent the request.
+    /// Passes a response to the component that has sent the request.
     fn handle_response(&mut self, from: NodeId, response: Response) {
         let Self { node, commands, forming, members, reads, .. } = self;
         let Response { id, result } = response;
@@ -141,7 +153,8 @@ impl Driver {
             return;
         }
 
-        // Any response of a joining server proves that this leader can reach it.
+        // Before a leader admits a new server, it sends a request to test the server's address. Any
+        // response proves that the server is reachable.
         if let Some(joiner) = members.admission.take_contacted(from, id.number) {
             let next = members.admit(node, joiner);
             self.pass(next);
@@ -152,10 +165,13 @@ impl Driver {
         let Some(request) = node.requests.take(id.number) else { return };
         match request {
             RequestKind::Call(_) => request.respond(result),
+            // While forming or joining a cluster, the response may let this server store which
+            // cluster it belongs to. That is the "first write" here and for `Join`.
             RequestKind::Discover { round, address } => {
                 let write = forming.handle_introduction(node, round, &address, result);
                 self.start_first_write(write);
             }
+            // The commit index that this server must apply after a restart before it is ready.
             RequestKind::FirstCommit => node.reporter.catch_up.handle_response(&result),
             RequestKind::Join => {
                 let write = forming.handle_join_response(node, result);

@@ -13,12 +13,14 @@ use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, Requ
 impl Driver {
     /// Checks whether another server may send a request, and executes or forwards it.
     ///
-    /// `src/transport/request.rs` defines who may send each request. The connection alone proves
-    /// too little: a server that knows the id of the cluster can connect before it is a member.
+    /// Each kind of request has a route, which says who may send it and who executes it. Being
+    /// connected is no permission: a server that knows the cluster id can connect before it is a
+    /// member. `from` is the last hop, and `request.id.origin` has created the request.
     pub(super) fn handle_request(&mut self, from: NodeId, request: Request) {
         let id = request.id;
 
-        // A server that wants to join must prove that it knows the join secret, if there is one.
+        // A server that wants to join must prove that it knows the join secret, if there is one. If
+        // the check fails without a rejection to send, the request is dropped silently.
         if let Err(response) = self.members.admission.check_secret(&self.node, &request) {
             if let Some(rejection) = response
                 && let Some(address) = joiner_address(&request.body)
@@ -33,12 +35,13 @@ impl Driver {
 
         match request.body.properties().route {
             Route::AnyToAny => self.execute_request(id, request.body, deadline),
-            // Not deduplicated, so that unknown hosts cannot evict the requests of members.
+            // The deduplicator remembers a limited number of requests. These requests bypass it, so
+            // that outsiders cannot evict those of members.
             Route::AnyToLeader => self.handle_request_for_leader(from, request, deadline),
             Route::MemberToLeader => {
-                // Only members may forward requests, or an unknown server could use the id of a
-                // member. Send no rejection: this may be a duplicate of an executed request, which
-                // a server forwarded before its removal.
+                // Only members may forward requests, or an outsider could name a member as the
+                // origin. Drop the request silently: it may be a duplicate that a server forwarded
+                // before its removal, and a rejection would wrongly claim that it had no effect.
                 let is_forwarded = from != id.origin;
                 if is_forwarded && !self.is_member(from) {
                     self.members.admission.report_unknown(&self.node, from);
@@ -56,6 +59,7 @@ impl Driver {
     /// Executes a request if this server leads, and forwards it to the leader otherwise.
     fn handle_request_for_leader(&mut self, from: NodeId, request: Request, deadline: Instant) {
         let id = request.id;
+        // This server may have executed the request in an earlier term, and no longer remember it.
         if self.may_be_forgotten_duplicate(&request) {
             return self.node.respond_to(id, Err(Rejection::Unknown));
         }
@@ -63,6 +67,7 @@ impl Driver {
         if !self.node.core.is_leader() {
             return self.forward_request(request);
         }
+        // A request with side effects is valid only in the term for which it was sent.
         if request.is_outdated(self.node.core.term()) {
             return self.node.respond_to(id, Err(Rejection::NotLeader));
         }
@@ -82,7 +87,8 @@ impl Driver {
             }
         }
 
-        // A read needs no ReadIndex round if its sender and this leader form a quorum.
+        // A request of the current term shows that its sender still follows this leader. If the two
+        // form a quorum, that confirms the leadership, and a read needs no round of heartbeats.
         if matches!(request.body, RequestBody::ReadIndex)
             && from == id.origin
             && let Some(index) = self.node.core.short_read(from.to_raft(), request.term)
@@ -111,7 +117,8 @@ impl Driver {
         self.node.core.membership().all_members().any(|member| member.id == id)
     }
 
-    /// Passes a request that has passed all checks to the feature that executes it.
+    /// Passes a validated request of another server to the component that executes it. A component
+    /// may return a follow-up step for another component, which `pass` then runs.
     fn execute_request(&mut self, id: RequestId, body: RequestBody, deadline: Instant) {
         let Self { node, commands, leadership, members, reads, snapshots, .. } = self;
         match body {
@@ -125,8 +132,10 @@ impl Driver {
                 let next = members.change(node, request);
                 self.pass(next);
             }
+            // The sender looks for a cluster to form or join.
             RequestBody::Discover { sender, .. } => self.introduce(id, sender),
             RequestBody::Join { member, .. } => {
+                // A new server needs a snapshot. This is the reason if the state cannot be saved.
                 let unreadable_state = snapshots.unreadable_state();
                 let next = members.add_joiner(node, id, member, deadline, unreadable_state);
                 self.pass(next);
@@ -178,14 +187,16 @@ impl Driver {
             // The request has been forwarded too often.
             Some(_) => {}
             None => {
-                // The joiner may be a voter whose lost disk has caused the quorum loss.
+                // A voter that has lost its disk requests to join as a new server. If that loss has
+                // cost the quorum, only an operator can help, so the status must show it.
                 if let RequestBody::Join { member, .. } = &request.body {
                     self.members.replacements.note_without_leader(&self.node, member);
                 }
             }
         }
 
-        // The request cannot reach the leader, so reject it.
+        // The request cannot reach the leader, so reject it. A joining server is not in the
+        // membership, so the response goes to the address in its request.
         match joiner {
             Some(address) => {
                 self.node.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));

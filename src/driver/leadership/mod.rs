@@ -1,4 +1,4 @@
-//! Transfers the leadership, or gives it up. No other feature does that, and `step_down.rs` lists
+//! Transfers the leadership, or gives it up. No other component does that, and `step_down.rs` lists
 //! all causes. At the end of each turn, the event loop checks whether a transfer has ended.
 
 use std::time::{Duration, Instant};
@@ -57,8 +57,8 @@ impl Leadership {
         Next::Nothing
     }
 
-    /// Starts to transfer the leadership to `target`. If no transfer is possible or needed, returns
-    /// the response instead.
+    /// Starts to transfer the leadership to `target`, and keeps `responder` until the transfer
+    /// ends. If no transfer is possible or needed, returns the response for the event loop to send.
     pub(super) fn transfer(
         &mut self,
         node: &mut NodeContext,
@@ -66,6 +66,8 @@ impl Leadership {
         responder: Responder<TransferResult>,
         deadline: Instant,
     ) -> Next {
+        // The response depends on the membership. So this leader must have committed an entry of
+        // its term, and the application must already be able to see that membership.
         if !node.core.can_serve() || !node.is_membership_published() {
             let result = Err(NoLeader::default().into());
             return Next::Complete(Completion::Transfer(responder, result));
@@ -84,7 +86,8 @@ impl Leadership {
             }
         };
 
-        // The result is only true if this server still leads, which a read round must confirm.
+        // A deposed leader could have an outdated membership. So the result is sent only after a
+        // ReadIndex round has confirmed that this server still leads.
         Next::Confirm(Completion::Transfer(responder, result), deadline)
     }
 
@@ -182,7 +185,8 @@ impl Leadership {
     }
 
     /// Checks whether the leadership transfer has ended, and continues with what has triggered it:
-    /// the removal or demotion of this server, a request, or a shutdown.
+    /// a membership change that removes or demotes this server, an explicit request, or a shutdown.
+    /// Returns the step that the event loop must run next.
     pub(super) fn finish_transfer(&mut self, node: &mut NodeContext) -> Next {
         // A former leader that has delayed its shutdown (see below) stops when that time is over.
         if self.stop_at.is_some_and(|stop_at| stop_at <= node.now) {
@@ -197,7 +201,7 @@ impl Leadership {
         }
 
         match trigger {
-            // No other server can lead. This leader commits its own removal and steps down.
+            // The transfer has failed, so this leader proposes its own removal or demotion.
             Trigger::Change(request) if node.core.is_leader() => Next::Propose(request),
             // This server sends the change of a local caller to the new leader.
             Trigger::Change(request) if request.responder.is_local() => Next::Change(request),
@@ -223,7 +227,8 @@ impl Leadership {
         }
     }
 
-    /// Returns the purpose and the result of a transfer that has ended.
+    /// Removes the leadership transfer if it has ended, and returns its trigger and its result.
+    /// Returns `None` if there is no transfer, or if it is still in progress.
     fn take_ended(&mut self, now: Instant, core: &Core) -> Option<(Trigger, TransferResult)> {
         let transfer = self.transfer.as_ref()?;
         if !transfer.has_begun {
@@ -239,6 +244,7 @@ impl Leadership {
         } else if core.leader() == Some(transfer.target.to_raft()) {
             Ok(())
         } else if core.leader().is_some() || transfer.deadline <= now {
+            // A server other than the target has won, or no server has won in time.
             Err(TransferError::TimedOut)
         } else {
             // The election is still in progress.

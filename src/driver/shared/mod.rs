@@ -135,8 +135,8 @@ impl SharedNode {
             commands: Gate::default(),
             budget,
             max_command_bytes: config.max_command_bytes,
-            // Two lists of responses share the limit: one in the state machine's task, and one in
-            // the event loop.
+            // The state machine's task and the event loop each keep a list of recent responses, so
+            // each list gets half of the limit.
             max_response_bytes: config.max_pending_bytes / 2,
             status,
             limits: Arc::clone(&config.limits),

@@ -55,8 +55,8 @@ pub(super) fn start_core(
     let mut core = Core::start(start).map_err(StartError::Inconsistent)?;
     shorten_first_election(&mut core, &parts.config, is_in_memory);
 
-    // A restarted member may apply the entry that has added it again. That must not count as
-    // joining the cluster.
+    // After a restart, a member may replay the entry that once added it. Record that it was a
+    // member already, so that the replay does not count as joining the cluster.
     let was_member = membership.member(identity.node).is_some();
     let mut state = NodeState::at_start(identity.node, identity.cluster, &core);
     state.note_start(was_member);
@@ -77,7 +77,7 @@ pub(super) fn start_removed(
     let Parts { config, runtime, log, snapshots, .. } = parts;
     let Identity { cluster, node, group } = stored.identity;
 
-    // The core only provides the status.
+    // The Raft core never runs. It only derives the status from the log, so any seed will do.
     let snapshot = stored.snapshots.into_iter().next();
     let applied = snapshot.as_ref().map(|meta| meta.log_id).unwrap_or_default();
     let start = Start {
@@ -95,7 +95,9 @@ pub(super) fn start_removed(
 
     let local = Local { cluster, group, node };
     let budget = Budget::new(config.max_pending_bytes);
-    let shared = SharedNode::new(&config, local, status, snapshots, runtime.clone(), None, budget);
+    let decoder = None;
+    let shared =
+        SharedNode::new(&config, local, status, snapshots, runtime.clone(), decoder, budget);
     let shared = Arc::new(shared);
 
     spawn_removed(&shared, &runtime, log, removed);

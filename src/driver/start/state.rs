@@ -32,18 +32,22 @@ pub(super) async fn restore_state(
     let StoredData { recovered, snapshots, membership, .. } = stored;
     parts.state_machine.attach(Arc::clone(&parts.runtime));
 
-    // The restore rejects the database of another server. A removed server must start anyway, so
-    // that the application learns of the removal.
+    // `restore` below fails if another server has taken over the database. If the cluster has
+    // removed this server, it must start anyway, so that the application learns of the removal.
     if let Some(removed) = find_removal(parts, recovered, membership).await? {
         return Ok(InitialState::Removed(removed));
     }
 
+    // The companion is an optional part of the state machine that prepares commands before they are
+    // proposed. It may reject the version or the settings of the cluster.
     let companion = settings.companion.as_deref();
     if let Some(companion) = companion {
         check_companion(companion, &parts.config, membership)?;
     }
 
-    let (existing_data, applied) = ExistingData::examine(parts, companion, recovered).await?;
+    // Data from before the application was replicated must not be overwritten by accident.
+    let (existing_data, applied) =
+        ExistingData::detect_and_check(parts, companion, recovered).await?;
     let positions = membership.positions();
     let restored = restore(parts, snapshots, recovered, positions, existing_data, applied).await?;
     Ok(InitialState::Restored(Box::new(restored)))

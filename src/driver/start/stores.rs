@@ -37,7 +37,8 @@ pub(super) struct StoredData {
 
 /// Recovers the log, and finds the identity, the snapshots and the membership of this node.
 ///
-/// The stores in the returned `Parts` can also read data of format version 0.
+/// The stores in the returned `Parts` are wrapped if necessary, so that they can also read the
+/// oldest on-disk format (`format_0`).
 pub(super) async fn recover_stores(
     mut parts: Parts,
     settings: &Settings,
@@ -45,8 +46,8 @@ pub(super) async fn recover_stores(
     let is_in_memory = parts.log.is_in_memory();
     let mut recovered = parts.log.recover().await?;
 
-    // Check that the data is still in its place. The groups of a host share one log, whose
-    // directory only the node of the catalog watches.
+    // Check that no disk was mounted over the directory, and that no other process has moved the
+    // data. A group of a multi-group server (`host`) leaves the mount check to that server.
     let log_directory = match settings.host {
         Some(_) => None,
         None => parts.log.directory(),
@@ -57,6 +58,7 @@ pub(super) async fn recover_stores(
     settings.server.check_not_moved().await?;
 
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
+    // A server that has stopped because of data loss must be recovered before it starts again.
     check_data_loss(&parts.config, settings, &recovered)?;
 
     // The first start creates the identity of the server, and each later one must match it.
@@ -67,6 +69,9 @@ pub(super) async fn recover_stores(
         }
         None => create_identity(&mut parts).await?,
     };
+
+    // A server that rejoins under a new id must be able to read its old data, which names the
+    // cluster. Otherwise, it could form a new, empty one.
     settings.server.check_old_data(identity.cluster)?;
     recovered.identity = Some(identity);
     warn_of_dropped_write(&parts, &recovered);

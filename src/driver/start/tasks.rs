@@ -39,7 +39,7 @@ pub(super) async fn spawn_tasks(
     node: StartingNode,
 ) -> Result<Arc<SharedNode>, StartError> {
     let StartingNode { mut core, shared, seed, restored, log_directory } = node;
-    let first_state = FirstState::of(&restored);
+    let summary = RestoreSummary::of(&restored);
 
     // Collect what both tasks need.
     let maintenance = parts.log.maintenance().map(|maintenance| maintenance.0);
@@ -47,6 +47,7 @@ pub(super) async fn spawn_tasks(
     let log = LogWriter::new(parts.log, Arc::clone(&parts.runtime));
     let log_reader = log.reader();
     let now = parts.runtime.now();
+    // Identifies this start, so that responses to the requests of an earlier one are ignored.
     let incarnation = parts.runtime.random();
     let env = Env {
         config: parts.config,
@@ -64,8 +65,8 @@ pub(super) async fn spawn_tasks(
     };
     let witness = load_witness(&env, log_directory.clone()).await?;
 
-    // Prepare the state machine's task. The replay reads the log, so it must end before a snapshot
-    // from the leader can replace the log.
+    // Prepare the state machine's task, and rebuild its client sessions from the log. That must end
+    // before the node is reachable, because a snapshot from the leader can replace the log.
     let mut applier = Applier::new(
         parts.state_machine,
         log_reader,
@@ -79,9 +80,9 @@ pub(super) async fn spawn_tasks(
 
     // Prepare the event loop. From here on, other servers can reach this node.
     let context = connect(parts.transport, core, env, &shared, now);
-    let mut driver = new_driver(context, log, log_directory, apply_queue, witness, first_state);
-    // A state on disk may be in the middle of the upload of a backup, if the membership has changed
-    // during that upload.
+    let mut driver = new_driver(context, log, log_directory, apply_queue, witness, summary);
+    // The replay may have ended amid the entries that restore a backup (an upload). The event loop
+    // must know that, because a snapshot would compact the parts that have arrived so far.
     driver.machine.replacement.set_applied(applier.current_upload(), now);
 
     driver.spawn(applier);
@@ -89,20 +90,21 @@ pub(super) async fn spawn_tasks(
 }
 
 /// What the event loop needs to know of the [`Restored`] state.
-struct FirstState {
+struct RestoreSummary {
     position: u64,
     kind: SnapshotKind,
     cost: Cost,
-    orphan: Option<LogId>,
+    /// The position of a database whose log is lost.
+    database_without_log: Option<LogId>,
 }
 
-impl FirstState {
+impl RestoreSummary {
     fn of(restored: &Restored) -> Self {
         Self {
             position: restored.replayed.last.index,
             kind: restored.kind,
             cost: restored.cost,
-            orphan: restored.orphan,
+            database_without_log: restored.orphan,
         }
     }
 }
@@ -172,18 +174,20 @@ fn connect(
     }
 }
 
-/// Creates the event loop with all its components.
+/// Creates the event loop with all its components. `summary` describes the state that the state
+/// machine has restored at startup.
 fn new_driver(
     mut node: NodeContext,
     mut log: LogWriter,
     log_directory: Option<Arc<dyn Files>>,
     apply_queue: ApplyQueue,
     witness: Witnessing,
-    first_state: FirstState,
+    summary: RestoreSummary,
 ) -> Box<Driver> {
     log.start_maintenance(&node);
-    let snapshots = Snapshots::new(&node, first_state.position, first_state.kind, first_state.cost);
+    let snapshots = Snapshots::new(&node, summary.position, summary.kind, summary.cost);
 
+    // The status shows if this server still keeps data from before it rejoined under a new id.
     let directory = Directory::new(&node, log_directory);
     node.report_lost_disks(Source::Directory, directory.lost_disks(&node));
 
@@ -191,7 +195,13 @@ fn new_driver(
     Box::new(Driver {
         commands: Commands::new(&node),
         directory,
-        forming: Forming::new(shared.local().cluster, first_state.orphan, core, env, *now),
+        forming: Forming::new(
+            shared.local().cluster,
+            summary.database_without_log,
+            core,
+            env,
+            *now,
+        ),
         health: HealthExchange::default(),
         leadership: Leadership::default(),
         log,
