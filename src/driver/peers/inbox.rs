@@ -173,6 +173,7 @@ impl SharedNode {
             return matches!(message.body, MessageBody::Response(_));
         }
 
+        // The only other message from a server without a cluster is its response to discovery.
         if message.cluster.is_nil() {
             return is_introduction(&message.body);
         }

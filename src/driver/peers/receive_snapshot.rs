@@ -15,25 +15,30 @@ use crate::storage::SnapshotMeta;
 use crate::transport::{ReceivedPart, StreamRejected};
 
 impl SharedNode {
-    /// Stores a snapshot, of which `body` contains the bytes from `from` on. `None` means that the
-    /// sender starts at the beginning, but would continue after an earlier part.
+    /// Stores a snapshot from the leader, and resumes an interrupted transfer if possible.
+    ///
+    /// A first attempt has no `offset`, and `body` is the whole snapshot. If this server still has
+    /// a part of it, it rejects the attempt, and offers the length and hash of that part. The
+    /// sender retries with the `offset` at which `body` begins: after the part if it matches, or
+    /// else 0.
     pub(super) async fn receive_snapshot(
         &self,
         sender: NodeId,
         meta: &SnapshotMeta,
-        from: Option<u64>,
+        offset: Option<u64>,
         body: ByteReader,
     ) -> Result<(), StreamRejected> {
         let earlier = self.reception.take().filter(|part| part.meta == *meta);
         let part = match earlier {
-            // The sender has compared the part of an interrupted transfer, and resumes after it.
-            Some(part) if from.is_some_and(|from| part.is_offered_to(sender, from)) => part,
-            // The sender does not know of that part yet.
-            Some(part) if from.is_none() && part.bytes > 0 && part.offers() < MAX_OFFERS => {
+            // The sender has accepted the offer.
+            Some(part) if offset.is_some_and(|offset| part.is_offered_to(sender, offset)) => part,
+            // Offer the part, unless the sender keeps ignoring the offers.
+            Some(part) if offset.is_none() && part.bytes > 0 && part.offers() < MAX_OFFERS => {
                 let received = self.offer_part(sender, part);
                 return Err(StreamRejected::Partial(received));
             }
-            _ if from.is_some_and(|from| from > 0) => {
+            // The sender resumes, but this server has no matching part.
+            _ if offset.is_some_and(|offset| offset > 0) => {
                 return Err(StreamRejected::Failed("the beginning is missing".to_owned()));
             }
             // The sender starts over, so the earlier part must not keep its disk space.

@@ -8,8 +8,8 @@ use crate::results::operations::ProposeError;
 use crate::transport::{MessageBody, Peer, Rejection, Reply, Request, RequestBody, RequestId};
 
 impl NodeContext {
-    /// Sends a request. Returns `kind` if the request was certainly not sent, for example because
-    /// too many are pending, or because the active version does not permit it.
+    /// Sends a request, and keeps `kind`, which says how to handle the response. Gives `kind` back
+    /// as the error if the request was certainly not sent.
     pub(crate) fn send_request(
         &mut self,
         peer: &Peer,
@@ -17,10 +17,13 @@ impl NodeContext {
         kind: RequestKind,
         deadline: Instant,
     ) -> Result<(), RequestKind> {
+        // During an upgrade, the receiver may not understand a newer type of request.
         if !body.properties().is_known_in(self.core.membership().version()) {
             return Err(kind);
         }
 
+        // If too many requests are pending or the send fails, pause the forwarding of commands and
+        // reads until the next tick. An immediate retry would become a busy loop.
         let request = self.new_request(body, deadline);
         if !self.requests.has_room_for(&kind) {
             self.requests.pause();

@@ -21,7 +21,7 @@ pub(super) struct Costs {
     /// The size of the commands at the last turn, and when that size last changed.
     observed_log: Option<ObservedBytes>,
     /// Whether the next snapshot is due because commands have paused.
-    has_paused: bool,
+    is_due_to_pause: bool,
     /// The number of such snapshots in a row that have found no smaller state.
     futile_pauses: u32,
 }
@@ -43,26 +43,29 @@ impl Costs {
         let has_shrunk = new_state.bytes < old_state.bytes / 4 * 3;
         if has_shrunk {
             self.futile_pauses = 0;
-        } else if self.has_paused {
+        } else if self.is_due_to_pause {
             self.futile_pauses = (self.futile_pauses + 1).min(MAX_FUTILE_PAUSES);
         }
-        self.has_paused = false;
+        self.is_due_to_pause = false;
     }
 
-    /// Returns whether a postponed snapshot should be taken although its log is cheap. Only a
-    /// snapshot shows the size of the state, so deleted data would otherwise stay on the disk until
-    /// the log is as large. `new_commands` have followed the last snapshot, which has this `age`.
+    /// Returns whether to take a snapshot because commands may have deleted much of the state.
+    ///
+    /// By default, a large state gets its next snapshot only when the log is about as large, so
+    /// deleted data could stay on disk for a long time. Only a snapshot shows the size of the
+    /// state, so one is also taken when commands pause, or when the last one is old.
+    /// `last_snapshot` and `age` describe that last one, and `new_commands` have followed it.
     pub(super) fn may_have_shrunk(
         &mut self,
         new_commands: u64,
-        state: Cost,
+        last_snapshot: Cost,
         age: Duration,
         now: Instant,
         config: &Config,
     ) -> bool {
         let min_commands = config.limits.max_commands_after_snapshot.max() as u64;
-        if new_commands < min_commands || config.snapshot_after_entries != DEFAULT_SNAPSHOT_ENTRIES
-        {
+        let has_default_schedule = config.snapshot_after_entries == DEFAULT_SNAPSHOT_ENTRIES;
+        if new_commands < min_commands || !has_default_schedule {
             return false;
         }
 
@@ -70,19 +73,23 @@ impl Costs {
         log.update(self.log.bytes, now);
         let is_idle = now >= log.changed_at() + MIN_PAUSE;
 
-        // Each futile snapshot doubles the required number of commands. Without this backoff, each
-        // burst of commands would cause a snapshot.
-        self.has_paused = is_idle && (new_commands >> self.futile_pauses) >= min_commands;
-        if self.has_paused {
+        // Each snapshot in a pause that found no smaller state doubles the required number of
+        // commands. Without this backoff, each burst of commands would cause a snapshot.
+        self.is_due_to_pause = is_idle && (new_commands >> self.futile_pauses) >= min_commands;
+        if self.is_due_to_pause {
             return true;
         }
 
-        age >= MIN_AGE.max(state.time.saturating_mul(AGE_FACTOR))
+        // The longer a snapshot takes, the older it may become.
+        age >= MIN_AGE.max(last_snapshot.time.saturating_mul(AGE_FACTOR))
     }
 
-    /// Returns whether the log is still so cheap that a snapshot should wait. `state` is the
-    /// expected cost of that snapshot, `snapshot_bytes` is the size of the newest snapshot with its
-    /// sessions, and `log_bytes` that of the later entries as `max_log_bytes` counts them.
+    /// Returns whether keeping and replaying the log is still cheaper than a snapshot of a large
+    /// state, so that the snapshot should wait.
+    ///
+    /// `state` is the size of the application's state and the time to save it, and `snapshot_bytes`
+    /// is the size of the whole newest snapshot. For the log after it, `self.log` measures only the
+    /// commands, and `log_bytes` the entries as `max_log_bytes` counts them.
     pub(super) fn is_log_cheap(
         &self,
         state: Cost,
@@ -90,26 +97,28 @@ impl Costs {
         log_bytes: u64,
         config: &Config,
     ) -> bool {
-        // The stored responses of sessions take megabytes even beside an empty state. They have a
-        // limit, and need no encoding, so they do not make a state large.
+        // A small state never waits. This ignores the client sessions in the snapshot: they can
+        // take megabytes even beside an empty state, but are bounded and need no encoding.
         let is_state_large = config.limits.max_small_state_bytes.is_exceeded(state.bytes);
         if !is_state_large {
             return false;
         }
 
-        // If all commands add data, the next snapshot has twice their size.
-        let is_smaller = self.log.bytes < snapshot_bytes;
+        // Wait until the commands are as large as the last snapshot. Even if all of them add data,
+        // the next snapshot then writes only twice their size.
+        let is_log_smaller = self.log.bytes < snapshot_bytes;
         let replays_quickly = self.log.time <= state.time.saturating_mul(REPLAY_FACTOR);
 
         // Half of the limit is left for the commands that arrive until the snapshot is complete.
         let fits_log_limit = log_bytes < config.max_log_bytes / 2;
 
-        // An older snapshot is useless without all entries after it.
+        // Each older snapshot that is kept as a fallback needs all entries after it, so about this
+        // much log stays on disk for each one.
         let older_snapshots = config.snapshots_to_keep as u64 - 1;
         let trailing_bytes = log_bytes.saturating_mul(older_snapshots);
         let fits_trailing_limit = trailing_bytes <= config.max_trailing_bytes / 2;
 
-        is_smaller && replays_quickly && fits_log_limit && fits_trailing_limit
+        is_log_smaller && replays_quickly && fits_log_limit && fits_trailing_limit
     }
 }
 

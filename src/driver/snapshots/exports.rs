@@ -149,11 +149,12 @@ impl Snapshots {
     ) {
         let Some(peer) = node.network.peers.find(node.core.membership(), to) else {
             self.live.cancel(to);
-            node.core.handle_snapshot_sent(to, false);
+            let arrived = false;
+            node.core.handle_snapshot_sent(to, arrived);
             return;
         };
 
-        // A snapshot file supersedes any state that was captured for this follower.
+        // The follower gets a snapshot file, so drop any view of the live database kept for it.
         if matches!(body, TransferBody::Stored(_)) {
             self.live.cancel(to);
         }
@@ -178,7 +179,8 @@ impl Snapshots {
         });
     }
 
-    /// Handles the end of the transfer `number` to `peer`.
+    /// Handles the end of the snapshot transfer `number` to `peer`, unless it was cancelled or
+    /// superseded. A transfer reads either a snapshot file, or the live database.
     pub(in crate::driver) fn sent(
         &mut self,
         node: &mut NodeContext,

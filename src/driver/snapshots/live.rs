@@ -216,6 +216,8 @@ struct LiveReader {
 }
 
 impl AsyncRead for LiveReader {
+    /// Reads a snapshot that the state machine produces only once. Each attempt to send it has a
+    /// reader of its own, and all share a buffer of recent bytes, from which a retry can resume.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -226,8 +228,8 @@ impl AsyncRead for LiveReader {
         };
         let mut buffer = lock(&buffer);
 
-        // A superseded reader could evict chunks that the current reader still needs. After a read
-        // error, the stream would appear to end normally, although it is incomplete.
+        // Only the newest reader may continue, because an older one could evict bytes that it
+        // needs. A read error is final, or the incomplete stream would appear to end normally.
         if buffer.current_reader != self.id || buffer.cannot_resume {
             return Poll::Ready(Err(transfer_ended()));
         }

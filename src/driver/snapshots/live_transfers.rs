@@ -91,8 +91,8 @@ impl LiveTransfers {
         }
     }
 
-    /// Drops the captured states that can no longer help their followers. Each of them keeps the
-    /// database from reusing space, so its files would grow without a limit.
+    /// Drops the snapshot transfers that can no longer help their followers. Each one holds a
+    /// point-in-time view of the database, which keeps the database from reusing disk space.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
         self.transfers.retain(|&to, transfer| {
             transfer.progress.update(transfer.state.written(), node.now);
@@ -108,7 +108,8 @@ impl LiveTransfers {
                 node.shared.record(EventKind::SnapshotFailed { reason });
             }
 
-            // A paused transfer ends at its deadline, or when the follower no longer needs it.
+            // An interrupted transfer is paused until the next attempt. Give it up at its deadline,
+            // or if the follower has caught up, and stop retaining log entries for it.
             let is_needed =
                 node.core.progress(to).is_some_and(|progress| progress.matched < at.index);
             let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);

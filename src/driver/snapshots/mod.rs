@@ -235,7 +235,8 @@ impl Snapshots {
 
         Source::compact_log(node, taken);
 
-        // The leader's snapshot may have been installed since this one was started.
+        // Base the schedule on this snapshot, unless a newer one from the leader was installed
+        // while this one was being written.
         let newest = node.core.snapshot().map(|meta| meta.log_id);
         if newest == Some(log_id) {
             let old_cost = self.source.snapshot_cost();
@@ -243,7 +244,8 @@ impl Snapshots {
             self.schedule.costs.taken(old_cost, cost);
         }
 
-        // Drop the transfers that can no longer help, and serve those who wait for a snapshot.
+        // Drop the transfers that the compaction has made useless. Then serve the followers,
+        // backups and callers that wait for a snapshot.
         self.expire_transfers(node);
         self.export_file(node);
         self.complete_requests(node);
@@ -253,6 +255,7 @@ impl Snapshots {
             if let Some(newest) = newest {
                 state.snapshot = newest;
             }
+            // Notify the watchers of the status.
             true
         });
     }

@@ -40,7 +40,8 @@ pub(super) async fn check_written(
     checked.map_err(SaveError::State)
 }
 
-/// Sends the state in chunks until it ends, or until the decoder stops reading.
+/// Feeds a written snapshot to the decoder that verifies it, until the snapshot ends or the decoder
+/// stops reading.
 async fn copy(
     mut state: ByteReader,
     to: &mut mpsc::Sender<io::Result<Vec<u8>>>,
@@ -52,6 +53,7 @@ async fn copy(
             return Err(io::Error::other("the node is shutting down"));
         }
 
+        // Mark the read as pending while it runs, so that a hanging store is detected.
         let mut chunk = vec![0; CHUNK_BYTES];
         shared.note_store_call(true);
         let read = state.read(&mut chunk).await;

@@ -19,20 +19,25 @@ use crate::driver::pressure::{Pressure, Shortage, SnapshotUse};
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore};
 
 impl Snapshots {
-    /// Estimates the disk space that the next snapshot needs, and that older snapshots occupy.
+    /// Estimates the disk space to reserve for the next snapshot, and the space of older snapshots.
+    ///
+    /// The next snapshot has an expected size, plus the growth that newer commands cause. If it is
+    /// being written, its bytes count against the expected size first, and the rest is
+    /// `written_growth`. That field is `None` if no space must be reserved for growth.
     pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
         let config = &node.env.config;
         let is_log_shared = node.env.host.is_some();
 
-        // Checkpoints replace the copy of a database, and fit in the margin of the disk.
+        // A state machine with its own database only writes small checkpoints, which need no
+        // reservation. A full copy of the database that they are about to replace counts as older.
         if let Some(older_bytes) = self.source.copy_bytes(node) {
             let written_growth = is_log_shared.then_some(0);
             return SnapshotUse { needed_bytes: 0, written_growth, older_bytes };
         }
 
-        // Reserve space for growth, because each command may add its size to the state. A log that
-        // took this space during a slow snapshot could never be compacted. A host also needs the
-        // space to copy entries.
+        // Each command may add its size to the state. If the log took that space, the snapshot
+        // would not fit, and the log could never be compacted. The log that the groups of a `Host`
+        // share also needs the space, to copy entries.
         let is_automatic = config.snapshot_after_entries > 0;
         let may_grow = is_automatic && (is_log_shared || self.source.has_state_in_file(node));
         let growth = if may_grow { node.core.bytes_after_snapshot() } else { 0 };
@@ -51,7 +56,8 @@ impl Snapshots {
         }
     }
 
-    /// Takes the next step towards a shorter log, if one is needed. Call this once per tick.
+    /// Compacts the log ahead of schedule if the disk is short of space, or to get rid of corrupt
+    /// files. Call this once per tick.
     pub(in crate::driver) fn reclaim(&mut self, node: &mut NodeContext, pressure: Pressure) {
         let Pressure { max_kept_bytes, shortage, .. } = pressure;
         node.core.limit_kept_log(max_kept_bytes);
@@ -62,14 +68,15 @@ impl Snapshots {
         }
         self.upkeep.was_short = shortage.is_some();
 
-        // Remove what the newest snapshot already replaces.
+        // First remove the older snapshots and the entries that the newest snapshot covers.
         let is_log_corrupt = node.env.maintenance.as_ref().is_some_and(|log| log.blocks_healing());
         self.upkeep.must_compact = is_log_corrupt || shortage == Some(Shortage::UntilCompaction);
         if self.upkeep.must_compact || self.upkeep.corrupt.is_some() {
             self.drop_older(node);
         }
 
-        // Only another snapshot can free the later entries.
+        // Only another snapshot can free the later entries. If automatic snapshots are disabled (a
+        // threshold of 0), only corruption justifies one.
         let is_permitted = is_log_corrupt || node.env.config.snapshot_after_entries > 0;
         self.upkeep.wants_snapshot = self.is_early_snapshot_due(node, pressure)
             && is_permitted
@@ -94,12 +101,15 @@ impl Snapshots {
         }
     }
 
-    /// Records that no snapshot before `kept` exists, and compacts the log if that is still needed.
+    /// Continues after the snapshots before `kept` were deleted because of a full disk or a corrupt
+    /// file. Also removes the log entries up to `kept`, if that is still needed.
     fn older_removed(&mut self, node: &mut NodeContext, kept: LogId) {
+        // If only space is short, deleting snapshots that were larger than the log may be enough.
         let may_have_freed_enough = self.upkeep.has_older
             && !self.upkeep.reports_corruption
             && self.disk_use(node).older_bytes > node.core.log_bytes();
 
+        // Forget the deleted files. If a snapshot was taken meanwhile, `kept` is now an older one.
         if self.upkeep.corrupt.is_some_and(|corrupt| corrupt <= kept) {
             self.upkeep.corrupt = None;
         }

@@ -48,8 +48,8 @@ pub(crate) struct Restored {
 /// Returns the snapshots that belong to the history of this log, newest first. A snapshot that was
 /// received but never installed does not.
 ///
-/// Returns an error if a snapshot belongs to another cluster, because it may have been copied there
-/// to restore it.
+/// Returns an error if a snapshot belongs to another cluster. An operator may have copied it here
+/// in an attempt to restore a backup, so it must not be ignored silently.
 pub(crate) async fn usable_snapshots(
     store: &dyn SnapshotStore,
     recovered: &Recovered,
@@ -57,10 +57,13 @@ pub(crate) async fn usable_snapshots(
 ) -> Result<Vec<SnapshotMeta>, StartError> {
     let mut usable = Vec::new();
     for meta in store.list().await? {
+        // A snapshot's id numbers commands, and one log entry can hold several. Convert the id to
+        // that of the entry before looking it up.
         let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
         let last_entry = membership.positions().entry_id(meta.log_id);
         let is_in_log = recovered.contains(last_entry);
 
+        // The membership in the snapshot shows which cluster it comes from.
         let is_of_this_cluster = if is_in_log {
             membership_at(recovered, last_entry.index) == Ok(membership)
         } else {
@@ -94,8 +97,10 @@ pub(crate) async fn usable_snapshots(
 
 /// Brings the state machine to the state with which the node starts.
 ///
-/// `usable` lists the snapshots, newest first. `applied` is the position of the state that the
-/// state machine has stored by itself. If that state is newer than the snapshot, it stays as it is.
+/// `usable` lists the snapshots, newest first. `applied` is the last command in the state that the
+/// state machine has stored by itself, as a database does. If that state is newer than the
+/// snapshot, it stays as it is. `existing_data` says whether the state machine has data from before
+/// it was replicated, which loading a snapshot would erase.
 pub(crate) async fn restore(
     parts: &mut Parts,
     usable: &[SnapshotMeta],
@@ -220,8 +225,9 @@ impl StartAttempt<'_> {
         Ok(())
     }
 
-    /// Tries the `usable` files from the newest on, and starts from the first one that works: a
-    /// readable snapshot, or a checkpoint that the database has reached.
+    /// Restores the state at startup from the newest of the `usable` files that works. A file is
+    /// either a snapshot, which must be readable, or a checkpoint, which only names a log id that
+    /// the state machine's own database must have reached.
     ///
     /// After a success, removes the corrupt files that were skipped. `usable` must not be empty.
     async fn start_from_newest(&mut self, usable: &[SnapshotMeta]) -> Result<Restored, StartError> {
@@ -261,6 +267,7 @@ impl StartAttempt<'_> {
             }
         };
 
+        // The database seemed to have data from before it was replicated.
         if self.may_lose_data && self.is_database {
             warn_of_unprotected("and a snapshot has replaced it");
         }
@@ -283,8 +290,8 @@ impl StartAttempt<'_> {
         DatabaseMismatch::TooOld { applied: self.applied, needed }.into()
     }
 
-    /// Returns the state with which the node continues at a snapshot or a checkpoint. If the file
-    /// cannot be read, also records the cause in `failure`.
+    /// Restores the state at startup from one file: a full snapshot, or a checkpoint for a state
+    /// machine with its own database. If the file cannot be read, records the cause in `failure`.
     async fn start_from(
         &mut self,
         meta: &SnapshotMeta,
@@ -298,7 +305,8 @@ impl StartAttempt<'_> {
         match last_change {
             // A checkpoint contains no state, only the position that the database must have.
             Some(needed) => self.check_reached(needed)?,
-            // A snapshot replaces a stored state that is older, or that belongs to a previous id.
+            // Load a snapshot if the state machine's own state is older, or is left over from an
+            // earlier node id of this server.
             None => {
                 let is_state_older = self.applied.index < meta.log_id.index;
                 if is_state_older || self.is_of_previous_server(meta).await? {
@@ -307,6 +315,7 @@ impl StartAttempt<'_> {
             }
         }
 
+        // A database must belong to this server, and have no commands that the log lacks.
         self.bind_owner().await?;
         self.check_in_log(meta, last_change)?;
 

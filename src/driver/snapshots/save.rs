@@ -71,8 +71,10 @@ pub(crate) async fn write_checkpoint(
     write_file(store, shared, meta, head, None, SnapshotKind::Checkpoint).await
 }
 
-/// Makes captured states of a database readable like snapshots. Writes a file instead if they do
-/// not tell their size.
+/// Turns point-in-time views of a database into streams in the format of a snapshot file, for a
+/// follower or a backup. Writes a snapshot file instead if their size is unknown.
+///
+/// Each view can be read only once, so `states` has one for each reader, and at least one.
 pub(crate) async fn export(
     store: &dyn SnapshotStore,
     shared: &SharedNode,
@@ -127,8 +129,10 @@ async fn size_until_stop(
     watched.await
 }
 
-/// Writes and commits a snapshot file that consists of `head` and the state, if there is one.
-/// Then removes the snapshots that are no longer needed.
+/// Writes and commits a snapshot file, and then removes the snapshots that are no longer needed.
+///
+/// `head` is the header and the client sessions. `state` is `None` for a checkpoint, whose state
+/// stays in the state machine's database.
 async fn write_file(
     store: &dyn SnapshotStore,
     shared: &SharedNode,
@@ -137,6 +141,7 @@ async fn write_file(
     state: Option<Box<dyn Snapshot>>,
     kind: SnapshotKind,
 ) -> Result<TakenSnapshot, SaveError> {
+    // Each call of the store is marked as pending while it runs, so that a hanging one is detected.
     shared.note_store_call(true);
     let created = store.create(meta).await;
     shared.note_store_call(false);
@@ -178,8 +183,10 @@ pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<Sessi
     }
 }
 
-/// Like [`read_sessions`]. For a checkpoint, also returns the position that the database must have
-/// reached.
+/// Reads the client sessions at the beginning of a snapshot file.
+///
+/// The file may be a checkpoint, whose state stays in the state machine's database. Only then is a
+/// log id returned: the last change that this database must contain.
 pub(super) async fn read_head(
     snapshot: &mut ByteReader,
 ) -> io::Result<(SessionTable, Option<LogId>)> {
@@ -187,7 +194,8 @@ pub(super) async fn read_head(
     snapshot.read_exact(&mut prefix).await?;
     let mut sessions_len = u64::from_le_bytes(prefix);
 
-    // A checkpoint has a marker in place of the length, which then follows its other fields.
+    // A snapshot begins with the length of the sessions. A checkpoint has a marker there, followed
+    // by a format version, the log id, and then that length.
     let mut last_change = None;
     if sessions_len == IS_CHECKPOINT {
         let mut fields = vec![0; CHECKPOINT_FIELDS_BYTES];
@@ -243,7 +251,7 @@ pub(crate) async fn prune(
         shared.count_snapshot_failure();
     }
 
-    // If the position is unknown, the whole log stays.
+    // If the snapshots could not be listed, return position 0, so that the whole log stays.
     oldest.unwrap_or_default()
 }
 
@@ -266,10 +274,14 @@ struct WatchedSink<'a> {
 }
 
 impl WatchedSink<'_> {
-    /// Writes and checks the state, which begins at byte `from`. A failed write is only recorded.
+    /// Writes the state, which begins at byte `from` of the file. If the application has a decoder,
+    /// also checks that the written bytes can be decoded.
+    ///
+    /// If the sink fails, this returns `Ok`, and the caller must check `self.failure`.
     async fn write_state(&mut self, state: Box<dyn Snapshot>, from: u64) -> Result<(), SaveError> {
-        // Prefer to check the state after the write, if the store can read it back. A check during
-        // the write needs a third copy of the state, and a second CPU core.
+        // Prefer to decode after the write, if the store can read an uncommitted file. Decoding
+        // during the write needs a second CPU core, and memory for a third copy of the state beside
+        // the live one and the one being written.
         let mut concurrent_decoder = None;
         let mut later_decoder = None;
         if let Some(decoder) = self.shared.snapshot_decoder() {

@@ -85,20 +85,22 @@ impl SnapshotSchedule {
         let new_commands = core.commands_since_snapshot();
 
         let is_requested = self.take_request(node, need, new_commands);
+        // A server gets its first snapshot by forming or joining a cluster.
         let is_initialized = core.snapshot().is_some_and(|meta| meta.log_id.index > 0);
         if !is_initialized || !self.can_capture(node) {
             return None;
         }
 
-        // All servers reach the threshold together. Restart the random delay until then, so that
-        // they do not write their snapshots at the same moment.
+        // A snapshot becomes due on all servers at once, but they should not all write at the same
+        // moment. So keep `not_before` a random delay ahead until the snapshot is due.
         let is_due = self.check_due(node, source, need, new_commands);
         if !is_due {
             let jitter = self.jitter(core, config);
             self.not_before = self.not_before.max(node.now + jitter);
         }
 
-        // Only a requested snapshot skips that delay, and the wait for transfers.
+        // A scheduled snapshot waits for that delay, and while a follower is receiving the previous
+        // snapshot. A requested one starts at once.
         let is_postponed = self.is_postponed(need, core, config);
         let is_scheduled = is_due && !is_postponed && node.now >= self.not_before;
         if !is_requested && !is_scheduled {
@@ -290,7 +292,7 @@ impl SnapshotSchedule {
 
     /// Returns whether the log since the newest snapshot has enough commands or bytes for another
     /// snapshot. A configured threshold is exact. A default threshold is only a minimum: a large
-    /// state also waits until its log is no longer cheap in comparison.
+    /// state also waits for as long as replaying the log is cheaper than a snapshot.
     fn is_threshold_reached(
         &self,
         new_commands: u64,
@@ -302,6 +304,7 @@ impl SnapshotSchedule {
             // Zero disables both thresholds.
             0 => return false,
             DEFAULT_SNAPSHOT_ENTRIES => {
+                // With the `+ 1`, reaching the limit is enough.
                 config.limits.max_commands_after_snapshot.is_exceeded(new_commands + 1)
                     && !self.is_log_cheap(source, core, config)
             }
@@ -314,7 +317,7 @@ impl SnapshotSchedule {
         match config.snapshot_after_bytes {
             0 => false,
             DEFAULT_SNAPSHOT_BYTES => {
-                // This runs in each turn, so check the total size first, which needs no search.
+                // This is a hot path, so first check the size of the whole log, which is cheaper.
                 core.log_bytes() >= DEFAULT_SNAPSHOT_BYTES
                     && core.bytes_since_snapshot() >= DEFAULT_SNAPSHOT_BYTES
                     && !self.is_log_cheap(source, core, config)

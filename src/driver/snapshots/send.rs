@@ -381,7 +381,8 @@ impl Sender<'_> {
     }
 }
 
-/// Returns whether a snapshot begins with the part that its receiver already has.
+/// Returns whether an interrupted transfer can resume: the stored snapshot must begin with the
+/// `part` that the receiver already has. Returns `false` after an error or a cancellation.
 async fn begins_with(
     store: &dyn SnapshotStore,
     meta: &SnapshotMeta,
@@ -391,7 +392,8 @@ async fn begins_with(
     let Ok(snapshot) = store.open(meta, 0).await else { return false };
     let mut prefix = snapshot.take(part.bytes);
 
-    // The first attempt has sent bytes that the receiver has ignored.
+    // Restart the progress counter. The receiver has ignored the bytes that were sent before it
+    // reported its part.
     transfer.sent.store(0, Ordering::Relaxed);
 
     let mut hash = Sha256::new();
@@ -400,7 +402,8 @@ async fn begins_with(
         match prefix.read(&mut chunk).await {
             Ok(0) => return hash.finalize() == part.digest.into(),
             Ok(read) => {
-                // This counts as progress, so that no newer snapshot replaces this one.
+                // Count hashed bytes as progress. The transfer would otherwise seem stalled, and a
+                // newer snapshot could replace this one.
                 transfer.sent.fetch_add(read as u64, Ordering::Relaxed);
                 hash.update(&chunk[..read]);
             }

@@ -139,19 +139,21 @@ impl Space {
         }
     }
 
-    /// Reports the space of this server, and returns how its log must shrink. No snapshot is
-    /// possible while the log `is_restoring` a backup.
+    /// Measures and reports the free disk space, and returns how far the log must be compacted.
+    /// `is_restoring` states whether a backup is being restored, which prevents snapshots.
     pub(super) fn tick(
         &mut self,
         node: &mut NodeContext,
         snapshots: SnapshotUse,
         is_restoring: bool,
     ) -> Pressure {
+        // Update the space to reserve for the next snapshot.
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
         self.is_restoring = is_restoring;
 
-        // Measure the space for commands, now and after a full compaction.
+        // Measure what is left for commands, now and after a full compaction. It is negative if the
+        // reservation does not fit. `room` is `None` if the log knows of no limit.
         let room = self.claim_room(node);
         let free_bytes = room.map_or(i64::MAX, |room| room.for_commands);
         let reclaimable_bytes = self.reclaimable_bytes(node, room, snapshots);
@@ -298,7 +300,8 @@ impl Space {
         self.refusal = Some(Refusal { bytes, origin, expires_at });
     }
 
-    /// Records and returns why commands have no space, or `None` if they have.
+    /// Records and returns whether the disk lacks space for new commands, and whether a log
+    /// compaction would help. Returns `None` if there is enough space.
     fn update_shortage(
         &mut self,
         now: Instant,
@@ -311,13 +314,13 @@ impl Space {
         {
             self.refusal = None;
         }
-        let wanted_bytes = self.refusal.map_or(1, |refusal| refusal.bytes.max(1));
-        if free_bytes >= wanted_bytes {
+        let required_bytes = self.refusal.map_or(1, |refusal| refusal.bytes.max(1));
+        if free_bytes >= required_bytes {
             self.shortage = None;
             return None;
         }
 
-        let shortage = if free_after_compaction < wanted_bytes {
+        let shortage = if free_after_compaction < required_bytes {
             Shortage::Lasting
         } else {
             Shortage::UntilCompaction
@@ -355,8 +358,10 @@ impl Space {
         node.shared.status.publish(|state, status| {
             state.is_disk_full = is_full;
             status.disk_space = level;
+            // Notify the watchers of the status.
             true
         });
+        // The Raft groups of a `Host` share one disk, so they do not each record an event.
         if node.env.host.is_none() {
             node.shared.record(EventKind::DiskSpace(level));
         }
