@@ -72,7 +72,8 @@ enum ResponseCause {
 }
 
 impl HealthExchange {
-    /// Updates and sends the report of this server, and starts the tests that are due.
+    /// Updates this server's health report and sends it to the leader. Also starts the active tests
+    /// that are due: an fsync tests a disk, and a round trip tests a link between two members.
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
         let now = node.core.now();
         self.readiness.tick(node, disk);
@@ -89,6 +90,8 @@ impl HealthExchange {
         self.update_report(node, disk);
         self.send_report(node);
 
+        // Drop the tests that no member awaits anymore, and ask the members for the test results
+        // that the core is missing.
         self.tests.retain(|test| now < test.expires_at);
         if let Some(request) = node.core.observe().take_wanted() {
             self.request_tests(node, &request);
@@ -113,9 +116,11 @@ impl HealthExchange {
         }
     }
 
-    /// Handles a health probe of another member, or a response to a probe of this server.
+    /// Handles a health check from another member, or a response to a check by this server.
     ///
-    /// Each response repeats the stamp of its request, which says when the request was sent.
+    /// A request and its response each carry the health report of their sender. A request can also
+    /// ask for tests: an fsync of the log, and a round trip to each of `peers`. Each response
+    /// repeats the `stamp` of its request, which encodes when the request was sent.
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -129,7 +134,7 @@ impl HealthExchange {
 
         match message {
             HealthMessage::Request { stamp, report, tests_disk, peers } => {
-                // Exchange the reports at once.
+                // Exchange the reports at once. Only a current release of kontiki sends any.
                 let now = node.core.now();
                 self.note_report(node, from, report, Release::Current, now);
                 self.update_report(node, disk);
@@ -151,7 +156,9 @@ impl HealthExchange {
                 let is_newest = node.core.observe().handle_answer(from, asked_at);
                 if is_newest {
                     self.note_report(node, from, report, Release::Current, asked_at);
+                    // A leader also says whether a quorum has much faster disks than this server.
                     self.readiness.handle_verdict(node, from, is_outpaced);
+                    // The response proves this link to the members that have asked for its test.
                     self.complete_tests(node, Subject::Link(from));
                 }
 
@@ -185,8 +192,11 @@ impl HealthExchange {
         }
     }
 
-    /// Responds to the query `number` of a member, or of a handle of this server. The leader knows
-    /// most, so a follower runs a survey itself only if its leader is too old for that.
+    /// Answers a query for the health of all members (a survey), or forwards it to the leader.
+    ///
+    /// The leader knows most, so a follower forwards the queries of its own application. It answers
+    /// them itself only if the leader runs an old release without surveys. Any other query to a
+    /// follower is dropped. `number` matches the response to the query.
     pub(super) fn survey(
         node: &mut NodeContext,
         requester: NodeId,
@@ -243,8 +253,9 @@ impl HealthExchange {
         self.readiness.handle_report(from, report, as_of);
     }
 
-    /// Sends the regular report to the leader. Without a leader, finds out whether silent members
-    /// respond again.
+    /// Sends this follower's health report to the leader, twice per election timeout and after each
+    /// leader change. Without a leader, sends it to the members that are heard but have not
+    /// answered the last request, to find out whether they respond again.
     fn send_report(&mut self, node: &mut NodeContext) {
         let now = node.core.now();
         let leader = node.core.leader();
@@ -263,7 +274,8 @@ impl HealthExchange {
             return;
         };
 
-        // Expect a response, except from the first release, which responds to no probe.
+        // Record the attempt, so that a leader that does not respond is reported as silent. kontiki
+        // 0.1.0 (`Release::First`) never responds to health reports, so it is exempt.
         if node.core.health().release(leader) != Release::First {
             node.core.observe().handle_attempt(leader);
         }

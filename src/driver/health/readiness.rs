@@ -71,7 +71,8 @@ impl Readiness {
         }
     }
 
-    /// Checks what impairs this server, if anything, and shows the result in the status.
+    /// Shows in the status why this server is not ready for requests, if there is a reason: a fault
+    /// (a slow disk or an unreachable leader), or a state machine that lags behind the others.
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState) {
         let now = node.core.now();
         let election_ticks = node.env.ticks.election as u64;
@@ -87,7 +88,7 @@ impl Readiness {
         }
 
         // A server without contact to a leader must catch up again, because the others may have
-        // committed much in the meantime.
+        // committed much in the meantime. `leaderless_ticks` is `None` before the first leader.
         if node.core.leader().is_some() {
             self.leaderless_ticks = Some(0);
         } else if let Some(ticks) = &mut self.leaderless_ticks {

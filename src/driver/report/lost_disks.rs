@@ -8,8 +8,11 @@ use crate::membership::{LostDisk, LostDiskStep};
 use crate::results::event::EventKind;
 
 impl NodeContext {
-    /// Replaces the entries of the status that the feature `source` has reported before. Records an
-    /// event if a server reaches another step, but not if only its remaining time has changed.
+    /// Updates the status with the servers that have lost their disks, and with the step that the
+    /// replacement of each has reached.
+    ///
+    /// Several components report such servers, and `lost` replaces only the earlier list of
+    /// `source`. Records an event for each new step, but not if only a remaining time has changed.
     pub(crate) fn report_lost_disks(&mut self, source: Source, lost: Vec<LostDisk>) {
         let reports = &mut self.reporter.lost_disks;
         let previous = reports.iter().filter(|(from, _)| *from == source).map(|(_, disk)| disk);
@@ -30,7 +33,8 @@ impl NodeContext {
         reports.extend(lost.into_iter().map(|disk| (source, disk)));
         reports.sort_by_key(|(from, _)| *from);
 
-        // Publish the reports of all sources.
+        // Publish the reports of all sources. A multi-group `Host` also needs to know which of the
+        // servers cannot be removed because its Raft groups still depend on them.
         self.shared.status.publish(|node, status| {
             let disks = reports.iter().map(|(_, disk)| disk);
             let waiting = disks.clone().filter(|disk| disk.step == LostDiskStep::GroupsNeedIt);

@@ -110,7 +110,8 @@ impl Metrics {
     ) {
         self.publish_counters(shared);
 
-        // The groups of a host share their labels, so they have no gauges.
+        // The Raft groups of a `Host` share their labels, so their gauges would overwrite each
+        // other.
         if self.is_shared {
             return;
         }
@@ -128,7 +129,8 @@ impl Metrics {
             gauge!(name, Arc::clone(&self.labels)).set(value);
         }
 
-        // A counter that first appears with the value 1 would hide the first election.
+        // Export the counters of role changes from 0 on. If one first appeared with the value 1,
+        // monitoring would see no increase, and miss the first election.
         for name in [FOLLOWER, LEADER] {
             counter!(name, Arc::clone(&self.labels)).increment(0);
         }

@@ -31,8 +31,8 @@ struct RoundTrip {
 type Values = BTreeMap<(&'static str, String), f64>;
 
 impl PeerGauges {
-    /// Returns the current values. `is_in_contact` states whether a member has sent a message
-    /// recently.
+    /// Returns the gauges for each other member: whether it is silent, and its round-trip time in
+    /// milliseconds. `is_in_contact` states whether a member has sent a message recently.
     pub(super) fn measure(
         &mut self,
         now: Instant,

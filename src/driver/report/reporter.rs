@@ -164,11 +164,14 @@ fn membership_changed(membership: &Membership) -> EventKind {
     }
 }
 
-/// Publishes the status. If the membership is new, returns the members that have left or changed.
+/// Copies the state of the Raft core to the state that handles read (`node`), and to the status
+/// that users see. `newly_malformed` counts the malformed messages since the last call.
+///
+/// If the membership is new, returns the members that have left or changed.
 pub(crate) fn publish_status(
     core: &Core,
     leader: Option<NodeId>,
-    malformed: u64,
+    newly_malformed: u64,
     now: Instant,
     shared: &SharedNode,
 ) -> Option<Vec<NodeId>> {
@@ -181,7 +184,7 @@ pub(crate) fn publish_status(
         copy_log_positions(core, shared, node, status);
         node.cluster = shared.local().cluster;
         status.counters.elections = core.elections();
-        status.counters.malformed += malformed;
+        status.counters.malformed += newly_malformed;
 
         // Publish a membership only when this server would remember it after a restart.
         let is_new = node.membership.index() != core.membership().index();
@@ -192,7 +195,7 @@ pub(crate) fn publish_status(
         }
         node.update_joined();
 
-        // Progress of the log alone does not count as a change for watchers.
+        // Return whether to notify watchers. Progress of the log alone does not wake them.
         changed_members.is_some() || before != WatchedFields::of(node, status)
     });
 

@@ -33,7 +33,8 @@ impl Timings {
         metrics.write_time.record(duration);
     }
 
-    /// Records which entries were appended and committed in this turn.
+    /// Measures the leader's latency from append to commit. Call this after each iteration of the
+    /// event loop.
     pub(crate) fn turn_ended(&mut self, core: &Core, now: Instant, metrics: &Metrics) {
         if !core.is_leader() {
             self.uncommitted.clear();

@@ -129,7 +129,8 @@ impl Driver {
         }
     }
 
-    /// Starts an attempt of this leader to let its group sleep, by asking the other members.
+    /// Asks the other members to let this idle Raft group sleep, which stops its ticks and
+    /// heartbeats. This leader falls asleep when all of them have agreed.
     fn ask_members(&mut self) {
         let membership = self.node.core.membership();
         let last = self.node.core.last();

@@ -43,10 +43,12 @@ struct Retirement {
 }
 
 impl Exchange {
-    /// Begins or ends the preparation of a new witness, the successor.
+    /// Decides whether this leader prepares a new witness (the successor), because the cluster
+    /// wants one or has lost its current one. A witness is an object in shared storage that acts as
+    /// the tiebreaker of two servers.
     ///
     /// `problem` is the reason why the current witness cannot be used, and `is_tested` states
-    /// whether the store has passed its test.
+    /// whether compare-and-swap was found to work in that storage.
     pub(super) fn select_successor(
         &mut self,
         node: &NodeContext,
@@ -66,7 +68,8 @@ impl Exchange {
             return;
         }
 
-        // A retired witness is not replaced, because that would let its outdated voters continue.
+        // `Retired` means that the cluster has continued with other voters, so this membership is
+        // outdated. A new witness would let it continue too, so that does not count as a failure.
         let problem = problem.filter(|problem| **problem != Problem::Retired);
         let has_failed = members.has_witness() && problem.is_some();
         let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
@@ -95,11 +98,12 @@ impl Exchange {
         self.successor.map(|successor| successor.id)
     }
 
-    /// Creates the object of the successor, or reads it again if the other server has not found it
-    /// yet.
+    /// Returns the next storage operation for a new witness (the tiebreaker object of two servers),
+    /// if one is due. The leader first creates the object, and then reads it periodically until the
+    /// other server has found it too. `failures` counts the recently failed operations.
     pub(super) fn prepare_successor(&self, node: &NodeContext, failures: u32) -> Option<Pending> {
-        // The reads of a lost object fail and repeat without end. Its successor is prepared after
-        // every second failure, so that neither operation starves the other one.
+        // Only one operation runs at a time, and the reads of a lost current witness fail and
+        // repeat without end. Take every second turn, so that neither starves the other.
         let may_run = node.core.membership().witness().is_none() || failures % 2 == 1;
         let successor = self.successor?;
         if !may_run || successor.is_found {
@@ -116,11 +120,13 @@ impl Exchange {
             });
         };
 
-        // A later mount may hide the object that this leader has created.
+        // Check that the object is still there. If it was created before a network share was
+        // mounted, the mount hides it, and the other server can never find it.
         let is_due = node.core.now() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
         if !is_due {
             return None;
         }
+        // The object is new, so there is no earlier record number that the read must reach.
         let highest_number = 0;
         let read = async move { store.execute(id, Operation::Read, highest_number).await };
         Some(Pending { purpose: Purpose::RereadSuccessor(successor.id), future: read.boxed() })

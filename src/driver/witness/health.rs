@@ -34,8 +34,9 @@ impl Health {
         self.problem = result.as_ref().err().cloned();
     }
 
-    /// Delays the next operation on the store after a failure, with exponential backoff. The pause
-    /// is at most one election timeout, unless the store has failed the test of compare-and-swap.
+    /// Delays the next operation on the witness's store after a failure, with exponential backoff.
+    /// The pause is at most one election timeout, unless the store has failed its test by ignoring
+    /// the condition of a compare-and-swap.
     pub(super) fn update_backoff(
         &mut self,
         result: &Result<Outcome, Problem>,
@@ -51,8 +52,8 @@ impl Health {
             Err(Problem::IgnoresConditions) => {
                 self.problem = Some(Problem::IgnoresConditions);
 
-                // A correct network share also fails if it is unmounted during the test. There is
-                // no failover during a pause, so the first pause is short.
+                // Even a correct network share fails the test if it is unmounted meanwhile. The
+                // witness cannot vote during a pause, so begin with a single election timeout.
                 let timeouts = 2_u64.saturating_pow(self.failed_tests).min(QUIET_TIMEOUTS);
                 self.resume_at = now + timeouts * election_ticks;
                 self.failed_tests = self.failed_tests.saturating_add(1);

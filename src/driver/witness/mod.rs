@@ -119,16 +119,19 @@ impl Witnessing {
         select(Box::pin(operations), timeout).await;
     }
 
-    /// Advances the timers and the status of the witness. Returns the next membership change that
-    /// concerns the witness, if this leader should make one.
+    /// Maintains the witness, an object in a shared store that acts as the tiebreaker of two
+    /// servers. Returns the membership change that adds or removes one, if this leader should make
+    /// it.
     pub(super) fn tick(&mut self, node: &mut NodeContext) -> Next {
         let witness = node.core.membership().witness();
         let has_store = node.env.config.witness.is_some();
+        // Without a witness or a store, only a pending request for a witness needs cancelling.
         if witness.is_none() && self.current.is_none() && !has_store {
             return cancel_without_store(node);
         }
 
-        // If the store has passed its test, a problem concerns only the previous witness.
+        // When the witness changes, forget the problem of the previous one. Keep it if the store
+        // has not passed its compare-and-swap test, because the store itself may be at fault.
         if self.current != witness && self.is_tested {
             self.health.clear_problem();
         }
@@ -142,12 +145,14 @@ impl Witnessing {
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
 
+        // The record is unknown while the leader refreshes it, which must not make the status flap.
         if self.stays_ready_during_operation(node) {
             return Next::Nothing;
         }
         self.update_status(node);
 
-        // The leader tells the other servers about the new witness, or else about the current one.
+        // The leader announces the new witness, or else the current one. It includes the nonce that
+        // it has written there, so that the other server can check that it sees the same object.
         if let Some(next) = self.exchange.add_successor(node, &mut self.sharing) {
             return next;
         }
@@ -241,7 +246,7 @@ impl Witnessing {
 
     /// Returns the read with which a follower looks for the nonce that the leader has reported.
     fn find_nonce(&mut self, node: &NodeContext) -> Option<Pending> {
-        let (witness, nonce) = self.sharing.take_wanted()?;
+        let (witness, nonce) = self.sharing.take_nonce_to_find()?;
         if node.core.is_leader() {
             // A leader discards a report that it has received before its election.
             return None;
@@ -279,7 +284,10 @@ impl Witnessing {
         Some(Pending { purpose, future })
     }
 
-    /// Handles the end of an operation on the store.
+    /// Handles the end of an operation on the witness, the tiebreaker object of two servers.
+    ///
+    /// When a cluster removes its witness, it retires the object: it writes a final record, which
+    /// grants no more votes and lists the remaining voters.
     fn handle_result(
         &mut self,
         node: &mut NodeContext,
@@ -293,10 +301,10 @@ impl Witnessing {
             return;
         }
 
-        // The final record of a retired witness normally stops a voter, because its data is
-        // outdated. But a server that was removed while it was cut off has only missed its removal.
-        // It gets no vote, and waits until a member tells it. A solo leader must still stop,
-        // because it commits without any vote.
+        // A voter that reads a final record normally shuts down, because its data is outdated. But
+        // if the record does not list it, it has only missed its own removal. It then just gets no
+        // vote, and waits until a member tells it. A leader that commits without the other server
+        // (`Solo`) needs no vote to continue, so it must still shut down.
         let may_wait = is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
         if may_wait
             && let Ok(Outcome::Read(record, _)) = &result
@@ -334,25 +342,29 @@ impl Witnessing {
         }
     }
 
-    /// Passes the result of an operation on the store to the component that has requested it.
+    /// Passes the result of an operation on the witness (the tiebreaker object of two servers) to
+    /// the component that has requested it.
     fn deliver_result(
         &mut self,
         node: &mut NodeContext,
         purpose: Purpose,
         result: Result<Outcome, Problem>,
     ) {
-        // Each error counts as an unknown outcome. Even a missing object is never created again:
-        // the new one would not know that a server has committed alone.
+        // Each error counts as an unknown outcome, even a missing object. Creating that again would
+        // forget that one server has committed alone, and could elect the other one.
         let has_succeeded = result.is_ok();
         let outcome = result.unwrap_or(Outcome::Unknown);
 
         match purpose {
+            // The leader prepares a new witness.
             Purpose::Create(witness) | Purpose::RereadSuccessor(witness) => {
                 self.exchange.successor_prepared(node, witness, has_succeeded);
             }
+            // The Raft core votes and acknowledges on behalf of the witness.
             Purpose::ProxyRead(witness) | Purpose::ProxyWrite { witness, .. } => {
                 node.core.handle_witness_outcome(witness, outcome);
             }
+            // A follower checks that it sees the record that the leader has written.
             Purpose::FindNonce { witness, nonce } => {
                 let record_number = match outcome {
                     Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
@@ -361,14 +373,16 @@ impl Witnessing {
                 self.sharing.handle_read(node, witness, nonce, record_number);
             }
             Purpose::HealthRead(witness) => {
-                // The core makes its own reads, so it does not need a normal record. But a leader
-                // must not rely on a failed witness for a membership change, and must stop at a
-                // final record.
+                // Of this periodic check, the core needs only bad news. A leader must not rely on a
+                // failed witness for a membership change, and must stop if the record is final,
+                // which means that the witness was taken out of service.
                 let is_healthy = matches!(&outcome, Outcome::Read(record, _) if !record.is_final());
                 if !is_healthy && node.core.is_leader() {
                     node.core.handle_witness_outcome(witness, outcome);
                 }
             }
+            // The test of compare-and-swap. After a failure, tell a waiting leader that this server
+            // cannot see its record.
             Purpose::Test if has_succeeded => self.is_tested = true,
             Purpose::Test => self.sharing.report_not_found(node),
             // `handle_result` has handled this case.
@@ -376,7 +390,8 @@ impl Witnessing {
         }
     }
 
-    /// Updates the reported problem of the store and the backoff with the result of an operation.
+    /// Updates the reported problem and the retry backoff with the result of an operation on the
+    /// witness, the tiebreaker object of two servers.
     fn note_health(
         &mut self,
         node: &NodeContext,
@@ -387,6 +402,8 @@ impl Witnessing {
 
         // An operation on an earlier or a future witness says nothing about the current one.
         if purpose.concerns(node.core.membership().witness()) {
+            // A full or read-only store still serves reads, so writes are tracked separately. A
+            // passed test of compare-and-swap proves that they work.
             let is_write = match purpose {
                 Purpose::ProxyWrite { .. } => true,
                 Purpose::Test => result.is_ok(),
@@ -394,6 +411,7 @@ impl Witnessing {
             };
             self.health.update_problem(result, is_write);
             self.used_at = now;
+            // This server must check again that it sees the same object as the leader.
             if result.is_err() {
                 self.sharing.handle_failure();
             }

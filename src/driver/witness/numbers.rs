@@ -66,7 +66,9 @@ impl RecordNumbers {
         }
     }
 
-    /// Stores new numbers. After a failure, the next write begins `pause` ticks later.
+    /// Saves the highest record number seen for each witness to a local file, without blocking. A
+    /// restarted server needs it to recognize an old copy of the witness's object. After a failure,
+    /// the next write begins `pause` ticks later.
     pub(super) fn tick(&mut self, now: Tick, pause: u64) {
         let is_due =
             self.known != self.stored && self.retry_at.is_none_or(|retry_at| now >= retry_at);

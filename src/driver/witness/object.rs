@@ -35,8 +35,8 @@ pub(crate) enum Problem {
 }
 
 impl Store {
-    /// Checks that compare-and-swap works: a write with an outdated tag must fail. Some proxies
-    /// strip the condition, and both servers could then win a vote.
+    /// Checks that compare-and-swap works in the witness's store: a write with an outdated tag
+    /// (ETag) must fail. Some proxies strip the condition, and both servers could then win a vote.
     ///
     /// The test writes random bytes to a separate object. If it wrote a copy of a record, a store
     /// that ignores conditions could overwrite a newer record with it.

@@ -27,7 +27,7 @@ pub(crate) struct PeerTest {
     /// The number of the last request of this server.
     sent: u64,
     /// The highest number that the other server has confirmed.
-    received: u64,
+    acknowledged: u64,
     /// The newest result of the other server, with the number of the request that has caused it.
     result: Option<(u64, Result<(), String>)>,
     /// The test that this server runs for the other one. There is at most one.
@@ -57,13 +57,21 @@ impl PeerTest {
                     process: node.env.incarnation,
                     number: self.sent,
                 });
-                if self.received >= since { PeerTestState::Running } else { PeerTestState::Ignored }
+                if self.acknowledged >= since {
+                    PeerTestState::Running
+                } else {
+                    PeerTestState::Ignored
+                }
             }
         };
         responder.respond_locally((since, state));
     }
 
-    /// Handles the other voter's request to test the store, or its response to such a request.
+    /// Handles a request to test the witness's store, or a response to such a request.
+    ///
+    /// Before one of two servers stops, it asks the other one to prove that it can use the witness
+    /// as a tiebreaker. It repeats the request with increasing numbers. The other server
+    /// acknowledges each one (`Received`), and later sends a result (`Tested`).
     pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -83,13 +91,13 @@ impl PeerTest {
                 }
             }
             TestMessage::Received { process, number } if process == own_process => {
-                self.received = self.received.max(number);
+                self.acknowledged = self.acknowledged.max(number);
             }
             TestMessage::Tested { process, number, result } if process == own_process => {
                 // Keep the result of the request with the highest number.
-                let received = Some((number, result));
-                if received > self.result {
-                    self.result = received;
+                let new_result = Some((number, result));
+                if new_result > self.result {
+                    self.result = new_result;
                 }
             }
             // A late response to a request from before a restart. The numbers begin at 1 again.

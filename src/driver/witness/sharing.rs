@@ -13,14 +13,14 @@ use crate::transport::probe::WitnessMessage;
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
     /// The last report of this leader, and its tick.
-    sent: Option<(WitnessMessage, Tick)>,
+    sent_report: Option<(WitnessMessage, Tick)>,
     /// The last response to a report of this leader.
     response: Option<Response>,
     /// The witness and the nonce that this follower has to look for.
-    wanted: Option<(RaftId, u64)>,
-    found: Option<Found>,
+    nonce_to_find: Option<(RaftId, u64)>,
+    found_record: Option<Found>,
     /// The last report that this server has received from a leader.
-    reported: Option<ReceivedReport>,
+    received_report: Option<ReceivedReport>,
 }
 
 /// Whether another server has found the reported nonce in the object of a witness.
@@ -58,14 +58,14 @@ impl Sharing {
     ) {
         let report = WitnessMessage::Report { witness, nonce, is_ready };
         let now = node.core.now();
-        if let Some((last_report, sent_at)) = &self.sent
+        if let Some((last_report, sent_at)) = &self.sent_report
             && *last_report == report
             && now < *sent_at + node.env.ticks.election as u64
         {
             return;
         }
 
-        self.sent = Some((report.clone(), now));
+        self.sent_report = Some((report.clone(), now));
         node.send_to_voters(report);
 
         // A learner needs only the status. Without a nonce, it does not read or respond.
@@ -73,8 +73,10 @@ impl Sharing {
         node.send_probes(status, |member| member.role == Role::Learner);
     }
 
-    /// Handles a report of the leader, or the response to a report. `check_ticks` is the time
-    /// between two of the leader's regular checks.
+    /// Handles a message of the check that both servers see the same witness (tiebreaker) object.
+    ///
+    /// The leader reports a nonce that it has written to the object. The follower reads the object,
+    /// and responds whether it has found the nonce. `check_ticks` is the interval of that check.
     pub(super) fn handle_message(
         &mut self,
         node: &mut NodeContext,
@@ -91,10 +93,12 @@ impl Sharing {
                     return;
                 }
 
-                self.reported = Some(ReceivedReport { received_at: node.core.now(), is_ready });
+                self.received_report =
+                    Some(ReceivedReport { received_at: node.core.now(), is_ready });
                 match nonce {
                     Some(nonce) => self.look_for_nonce(node, witness, nonce, check_ticks),
-                    None => self.wanted = None,
+                    // Learners get no nonce, nor does a voter unless the record is in sync.
+                    None => self.nonce_to_find = None,
                 }
             }
         }
@@ -108,25 +112,27 @@ impl Sharing {
         nonce: u64,
         check_ticks: u64,
     ) {
-        // A recent read is enough even if the nonce has changed, which saves a read after each
-        // election and resync. It must have found a number above `FIRST`, because only then can
-        // this server recognize a copy of the first record.
-        let is_found = self.found.is_some_and(|record| {
-            let is_recent = record.number > FIRST && node.core.now() - record.tick < check_ticks;
-            record.witness == witness && (record.nonce == nonce || is_recent)
+        // A recent successful read is enough even if the nonce has changed, which saves a read
+        // after each election and resync. The exception is a read of the object's initial record
+        // (`FIRST`): a server recognizes an old copy of the object by its lower record number, so
+        // it must have seen a later record.
+        let is_found = self.found_record.is_some_and(|record| {
+            let is_still_valid =
+                record.number > FIRST && node.core.now() - record.tick < check_ticks;
+            record.witness == witness && (record.nonce == nonce || is_still_valid)
         });
 
         let has_store = node.env.config.witness.is_some();
         if is_found || !has_store {
             node.send_to_voters(WitnessMessage::Found { witness, is_found });
         } else {
-            self.wanted = Some((witness, nonce));
+            self.nonce_to_find = Some((witness, nonce));
         }
     }
 
     /// Returns the witness whose object this follower has to read, and the expected nonce.
-    pub(super) fn take_wanted(&mut self) -> Option<(RaftId, u64)> {
-        self.wanted.take()
+    pub(super) fn take_nonce_to_find(&mut self) -> Option<(RaftId, u64)> {
+        self.nonce_to_find.take()
     }
 
     /// Reports to the leader whether the object had the wanted `nonce`. If so, `number` is the
@@ -139,18 +145,18 @@ impl Sharing {
         number: Option<u64>,
     ) {
         let tick = node.core.now();
-        self.found = number.map(|number| Found { witness, nonce, number, tick });
+        self.found_record = number.map(|number| Found { witness, nonce, number, tick });
         node.send_to_voters(WitnessMessage::Found { witness, is_found: number.is_some() });
     }
 
     /// Forgets what this server has found, because an operation has failed since.
     pub(super) fn handle_failure(&mut self) {
-        self.found = None;
+        self.found_record = None;
     }
 
     /// Reports the nonce as not found, because this server cannot use the store.
     pub(super) fn report_not_found(&mut self, node: &mut NodeContext) {
-        if let Some((witness, nonce)) = self.wanted.take() {
+        if let Some((witness, nonce)) = self.nonce_to_find.take() {
             self.handle_read(node, witness, nonce, None);
         }
     }
@@ -165,12 +171,12 @@ impl Sharing {
 
     /// Returns whether this follower has found a record of the leader in the object of `witness`.
     pub(super) fn has_found(&self, witness: RaftId) -> bool {
-        self.found.is_some_and(|found| found.witness == witness)
+        self.found_record.is_some_and(|found| found.witness == witness)
     }
 
     /// Returns whether the witness is ready, if the leader has just reported it.
     pub(super) fn reported_readiness(&self, node: &NodeContext) -> Option<bool> {
-        let report = self.reported?;
+        let report = self.received_report?;
         let expires_at =
             report.received_at + MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
         let is_valid = node.core.leader().is_some() && node.core.now() < expires_at;

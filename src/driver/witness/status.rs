@@ -11,7 +11,8 @@ use crate::membership::WitnessStatus;
 use crate::results::event::EventKind;
 
 impl Witnessing {
-    /// Derives and publishes the status. Records an event if the variant has changed, but not if
+    /// Publishes the status of the witness, and since when this leader has committed without the
+    /// other server (solo). Records an event if the variant of the status has changed, but not if
     /// only the text of an error has.
     pub(super) fn update_status(&mut self, node: &NodeContext) {
         let new_status =
@@ -30,6 +31,7 @@ impl Witnessing {
         node.shared.status.publish(|state, status| {
             state.witness.clone_from(&self.status);
             status.alone_since = self.solo_since;
+            // Notify the watchers of the status.
             true
         });
 
@@ -86,16 +88,17 @@ impl Witnessing {
         }
     }
 
-    /// Returns the status of the witness on a voter that knows of no problem with the store: the
-    /// first reason why the witness is not ready, or else `Ready`.
+    /// Returns whether the witness (the tiebreaker object of two servers) is ready for a failover,
+    /// or else the first reason why not. Called on a voter that knows of no problem with the store.
     fn status_with_healthy_store(&self, node: &NodeContext) -> WitnessStatus {
+        // While this leader commits without the other server, that server cannot take over.
         let state = node.core.witness_state();
         if matches!(state, State::Solo { .. }) {
             return WitnessStatus::Alone;
         }
 
-        // Both voters must see the same object in the store. The leader checks this, also for a
-        // new witness that it has not added yet.
+        // Both voters must see the same object in the store. The leader checks this, also for a new
+        // witness that it has not added yet. `None` means that the result is not known here.
         let witness = node.core.membership().witness();
         let is_shared = match witness.or_else(|| self.exchange.successor()) {
             Some(id) if node.core.is_leader() => self.sharing.is_shared(node, id),
@@ -112,7 +115,8 @@ impl Witnessing {
         }
 
         // `Ready` tells an operator that a restart is safe. A server that restarts before its
-        // network share is mounted needs a stored number to recognize an old copy of the object.
+        // network share is mounted may find a stale copy of the object's first record. To reject
+        // that copy, it must have saved the number of a later record.
         if !self.numbers.rejects_first_record(witness) {
             return WitnessStatus::NotReady;
         }
