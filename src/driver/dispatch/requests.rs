@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
+use crate::driver::forming::DiscoveryResponse;
 use crate::driver::messages::{ChangeRequest, Completion, Responder};
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
@@ -162,7 +163,7 @@ impl Driver {
     /// Responds to a server that looks for a cluster.
     fn introduce(&mut self, id: RequestId, sender: Member) {
         let Self { node, forming, members, .. } = self;
-        let (reply, needs_approval) = forming.introduce(node, &sender);
+        let DiscoveryResponse { reply, needs_approval } = forming.introduce(node, &sender);
         let approved =
             if needs_approval { members.admission.check_approval(node, &sender) } else { Ok(()) };
         node.network.respond_to_joiner(id, sender.address, approved.map(|()| reply));

@@ -26,16 +26,20 @@ impl Forming {
     ) -> Option<FirstWrite> {
         let config = &node.env.config;
         let deadline = node.now + config.election_timeout.min(config.request_timeout);
-        self.checks += 1;
-        let pending = ask_founders(node, &cluster.membership, self.checks, deadline);
+        self.check_round += 1;
+        let pending = ask_founders(node, &cluster.membership, self.check_round, deadline);
 
         let checking = Checking { cluster, responder, pending, deadline };
         self.state = Phase::Checking(Box::new(checking));
         self.continue_checking(node)
     }
 
-    /// Handles the response of another founder, and fails the call to `bootstrap` if it shows that
-    /// this server has lost its data. Returns the first write if the check has passed.
+    /// Handles a response to the check that precedes `bootstrap` on a server with a configured id.
+    ///
+    /// Such an id survives the loss of the disk, so the server could become a voter again with an
+    /// empty log. It therefore asks the other initial members (founders), and `bootstrap` fails if
+    /// one of them has seen it run. Returns the write that forms the cluster once the check has
+    /// passed.
     pub(super) fn handle_founder(
         &mut self,
         node: &NodeContext,
@@ -44,13 +48,15 @@ impl Forming {
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
         let Phase::Checking(checking) = &mut self.state else { return None };
-        // `Unknown` means that no response has arrived, or that the node stops.
-        if round != self.checks || result == Err(Rejection::Unknown) {
+        // Ignore responses to an earlier check. `Unknown` means that no response has arrived, or
+        // that the node stops.
+        if round != self.check_round || result == Err(Rejection::Unknown) {
             return None;
         }
         checking.pending.remove(address);
 
-        // If this server has announced its version in the same cluster, it has run there before.
+        // Each founder announces its version in the membership after it has stored the initial
+        // state. So if the same cluster knows this server's version, this server once had data.
         if let Ok(Reply::Introduced { introduction }) = result
             && let Ok(Introduction { cluster: Some(reported), .. }) =
                 Introduction::decode(introduction)
@@ -79,7 +85,8 @@ impl Forming {
     }
 }
 
-/// Requests the membership of the other founders. Returns the addresses whose responses to await.
+/// Requests the membership from the other initial members, to find out whether this server has run
+/// in their cluster before. Returns the addresses whose responses to await.
 fn ask_founders(
     node: &mut NodeContext,
     founders: &Membership,
@@ -89,8 +96,8 @@ fn ask_founders(
     let mut pending = BTreeSet::new();
     let Some(own_entry) = founders.member(node.env.id) else { return pending };
 
-    // The check looks for a version that this server has announced in the cluster. It is skipped if
-    // the caller has supplied a version, which would look like an announced one.
+    // The sign of an earlier run is that this server has added its version to the membership. If
+    // the caller of `bootstrap` has supplied a version, that proves nothing, so skip the check.
     if !own_entry.version.is_unknown() {
         return pending;
     }

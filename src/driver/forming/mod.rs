@@ -61,15 +61,25 @@ pub(super) enum FirstWrite {
     Snapshot(SnapshotMeta),
 }
 
+/// The response to a server that looks for a cluster.
+pub(super) struct DiscoveryResponse {
+    pub(super) reply: Reply,
+    /// Whether the join policy must approve that server before it receives the reply.
+    pub(super) needs_approval: bool,
+}
+
 impl Forming {
-    /// Takes the next step into a cluster. `is_applying` states whether the state machine is busy.
+    /// Advances this server's attempt to form or join a cluster. Returns the disk write to start,
+    /// if the next step needs one. `is_applying` states whether the state machine is busy.
     pub(super) fn tick(&mut self, node: &mut NodeContext, is_applying: bool) -> Option<FirstWrite> {
-        // The status shows a pending replacement only while the leader keeps reporting it.
+        // After a lost disk, the status shows that this server waits to replace its old id. Clear
+        // that notice when the leader no longer repeats it.
         let max_age = node.env.config.request_timeout + node.env.config.election_timeout;
         if self.replacement_pending_at.is_some_and(|reported_at| node.now > reported_at + max_age) {
             self.report_replacement(node, None);
         }
 
+        // A restarted single voter checks that its data is no old copy before it elects itself.
         if let Some(check) = &mut self.only_voter {
             let is_still_needed = check.tick(node);
             if !is_still_needed {
@@ -96,7 +106,7 @@ impl Forming {
     fn search(&mut self, node: &mut NodeContext) -> Option<FirstWrite> {
         let search = self.search.as_mut()?;
         let decision = search.next_step(node.now)?;
-        let decision = restrict_founding(node, decision, self.orphan);
+        let decision = restrict_founding(node, decision, self.state_without_log);
 
         let config = &node.env.config;
         let request_deadline = node.now + config.request_timeout;
@@ -109,8 +119,8 @@ impl Forming {
                 }
             }
             Decision::Create(membership) => {
-                // Unknown hosts can learn the ids of the servers, but not the secret. They must
-                // not be able to compute the id of the cluster.
+                // The cluster id lets its holder send requests like a member. Anyone can learn the
+                // membership, so the id also depends on the join secret.
                 let id = cluster_of(&membership, config.join_policy.secret());
                 return Some(self.start_founding(Cluster { id, membership }, Responder::None));
             }
@@ -127,19 +137,19 @@ impl Forming {
         None
     }
 
-    /// Takes the place of a founding member in a cluster that the other founders have formed.
+    /// Enters a cluster that others have formed with this server as one of the initial members.
     fn join_as_founder(&mut self, node: &NodeContext, cluster: Cluster) -> FirstWrite {
         let can_write_first_state = cluster.membership.is_first()
-            && self.orphan.is_none()
+            && self.state_without_log.is_none()
             && node.env.existing_data.may_found(cluster.membership.members().count());
 
         if can_write_first_state {
-            // With the first state, this server can vote immediately, even if all others have
-            // crashed.
+            // By writing the initial snapshot and log itself, this server can vote immediately,
+            // even if all others have crashed.
             self.start_founding(cluster, Responder::None)
         } else {
-            // The leader sends all entries.
-            self.adopt(node, cluster.id, Responder::None, node.now)
+            // Store only the cluster id, and receive the state from the leader.
+            self.start_catching_up(node, cluster.id, Responder::None, node.now)
         }
     }
 
@@ -166,7 +176,7 @@ impl Forming {
         address: &str,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
-        // A founder with a fixed id checks whether it was part of the cluster before.
+        // Before `bootstrap`, a server with a configured id checks whether it has lost its data.
         if matches!(self.state, Phase::Checking(_)) {
             return self.handle_founder(node, round, address, result);
         }
@@ -178,10 +188,10 @@ impl Forming {
             return None;
         }
 
-        // A member looks for members that have moved, or for a newer membership. `Unknown` means
-        // that no response has arrived.
+        // A member asks to find members with new addresses. A restarted single voter also asks
+        // whether a newer membership exists. `Unknown` means that no response has arrived.
         let has_response = result != Err(Rejection::Unknown);
-        let membership = handle_located(node, address, result);
+        let membership = learn_from_member(node, address, result);
         if has_response && let Some(check) = &mut self.only_voter {
             check.handle_response(&node.core, address, membership);
         }
@@ -224,7 +234,7 @@ impl Forming {
         if !matches!(self.state, Phase::Searching) || node.env.server.old_cluster.is_some() {
             return Err(BootstrapError::AlreadyInitialized);
         }
-        if let Some(applied) = self.orphan {
+        if let Some(applied) = self.state_without_log {
             return Err(BootstrapError::StateWithoutLog { applied });
         }
 
@@ -248,6 +258,7 @@ impl Forming {
                 "only a single server can begin with a non-empty database",
             ));
         }
+        // With configured ids, only the token gives clusters with the same members different ids.
         if token.is_empty() && node.env.config.id.is_some() {
             return Err(BootstrapError::MissingToken);
         }
@@ -291,8 +302,8 @@ impl Forming {
             }
         };
 
-        // Each founder writes the first state itself, so data in it is not replicated. If it is
-        // unknown whether the state machine has data, the size of the snapshot is a hint.
+        // Each initial member snapshots its own state machine, so data that was already there does
+        // not reach the others. Warn if the snapshot is too large for an empty state.
         let seems_to_have_data = node.env.existing_data == ExistingData::Unknown
             && snapshot.cost.bytes > MAX_EMPTY_BYTES as u64;
         if seems_to_have_data && founding.cluster.membership.members().count() > 1 {
@@ -399,7 +410,7 @@ impl Forming {
                 let responder = joining.responder.take();
                 let deadline = joining.deadline;
                 self.report_replacement(node, None);
-                return Some(self.adopt(node, cluster, responder, deadline));
+                return Some(self.start_catching_up(node, cluster, responder, deadline));
             }
             // Without a usable response, the requests continue.
             Ok(_) | Err(Rejection::Unknown) => return None,
@@ -415,7 +426,8 @@ impl Forming {
             }
         };
 
-        // If this server must wait to replace a member, the caller finds the reason in the status.
+        // After a lost disk, the leader rejects this server until it has removed the old id. Show
+        // in the status what that removal waits for.
         self.report_replacement(node, ReplacementPending::from_rejection(&rejection));
         let is_id_used =
             matches!(error, JoinError::Rejected { source: MembershipError::UsedId { .. }, .. });
@@ -442,7 +454,7 @@ impl Forming {
         FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
     }
 
-    /// Publishes what this server waits for before it gets the place of a voter.
+    /// Publishes why this server, which has lost its disk, cannot replace its old id yet.
     fn report_replacement(&mut self, node: &mut NodeContext, pending: Option<ReplacementPending>) {
         self.replacement_pending_at = pending.is_some().then_some(node.now);
 
@@ -466,7 +478,7 @@ impl Forming {
 
     /// Stores the id of the cluster that has accepted this server. The caller waits for the state
     /// of the cluster until `deadline`.
-    fn adopt(
+    fn start_catching_up(
         &mut self,
         node: &NodeContext,
         cluster: ClusterId,
@@ -493,8 +505,8 @@ impl Forming {
         None
     }
 
-    /// Starts the core on the first state of a cluster, which is durable now. Returns the position
-    /// of that state, or `None` if the core cannot start, which stops the node.
+    /// Starts the Raft core of a new cluster, whose initial snapshot and log are durable now.
+    /// Returns the log id of that snapshot, or `None` if the core cannot start and the node stops.
     fn finish_founding(&mut self, node: &mut NodeContext) -> Option<LogId> {
         let Phase::Founding(founding) = self.take_state() else { return None };
         let Founding { cluster: Cluster { id, membership }, responder, log_write } = *founding;
@@ -526,8 +538,8 @@ impl Forming {
             }
         }
 
-        // Let this server campaign early if it is the only voter, or the preferred leader. A host
-        // gives one replica of each group a priority.
+        // Skip the first election timeout. `AtOnce` does so only for a single voter. `Preferred` is
+        // for the replica that a multi-group `Host` has chosen as leader by giving it a priority.
         let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
         let head_start = if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce };
         node.core.give_head_start(head_start);
@@ -541,10 +553,11 @@ impl Forming {
         Some(FIRST_LOG_ID)
     }
 
-    /// Gives an accepted server more time while the cluster sends its state, which may be large.
+    /// Extends or enforces the deadline of `join` while an accepted server waits for its snapshot.
     ///
-    /// The leader may need long to write its state, and this server sees only heartbeats until
-    /// then. But the leader may also be unable to write it, so this time is limited.
+    /// The leader may need a long time to write a large snapshot, and sends only heartbeats until
+    /// then, so these extend the deadline. The write may also keep failing, so heartbeats without
+    /// any progress count only for a limited time.
     fn catch_up(&mut self, node: &mut NodeContext, is_applying: bool) {
         let now = node.now;
         let timeout = node.env.config.request_timeout;
@@ -622,20 +635,21 @@ impl Forming {
         }
     }
 
-    /// Returns this server's id, list and cluster for an uninitialized server, and whether the join
-    /// policy must approve that server first.
+    /// Answers a discovery request with this server's id, seed addresses and cluster, if any.
     ///
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
     /// Only members and servers that may join receive it.
-    pub(super) fn introduce(&self, node: &NodeContext, sender: &Member) -> (Reply, bool) {
+    pub(super) fn introduce(&self, node: &NodeContext, sender: &Member) -> DiscoveryResponse {
         let mut cluster = self.known_cluster(node);
         let mut needs_approval = false;
         if let Some(Cluster { membership, .. }) = &mut cluster {
-            // Only a first membership is needed completely. An unknown host must not cause large
-            // responses to any address.
+            // A late founder needs the whole initial membership. Of a later one, send only the
+            // sender's entry, so that a stranger cannot direct large responses at any address.
             if !membership.is_first() {
                 *membership = membership.only(sender.id);
             }
+            // A server gives up its vote when it learns of its automatic removal, so hide the
+            // removal until a quorum knows that it is committed.
             if node.shared.with_state(|state| state.withholds_removal(sender.id)) {
                 membership.tombstones.clear();
             }
@@ -646,16 +660,17 @@ impl Forming {
             needs_approval = entry.is_none_or(|member| member.address != sender.address);
         }
 
-        // Servers form a cluster only if their lists are equal. So a server that must not form one
-        // reports an empty list.
-        let may_form = self.orphan.is_none() && !joins_only(node);
+        // Servers form a cluster only if they report the same seed addresses (`Config::cluster`).
+        // So a server that must not form one reports none.
+        let may_form = self.state_without_log.is_none() && !joins_only(node);
         let addresses = match &self.search {
             Some(search) if may_form => search.formation.addresses().to_vec(),
             _ => Vec::new(),
         };
 
         let introduction = Introduction { id: node.env.id, addresses, cluster };
-        (Reply::Introduced { introduction: introduction.encode() }, needs_approval)
+        let reply = Reply::Introduced { introduction: introduction.encode() };
+        DiscoveryResponse { reply, needs_approval }
     }
 
     /// Returns this server's cluster, even while the server still writes its first state, or has
@@ -699,18 +714,22 @@ impl JoinFailure {
 }
 
 /// Replaces the decision to form a cluster with a reason to wait, if this server must not form one.
-/// `orphan` is the position of a database whose log is lost.
-fn restrict_founding(node: &NodeContext, decision: Decision, orphan: Option<LogId>) -> Decision {
+/// `state_without_log` is the position of a database whose log is lost.
+fn restrict_founding(
+    node: &NodeContext,
+    decision: Decision,
+    state_without_log: Option<LogId>,
+) -> Decision {
     let creates = matches!(decision, Decision::Create(_));
 
-    // A server that only joins reports no list of addresses. So the lists also differ if all
-    // servers only join.
+    // Servers that may only join report an empty list of addresses, which differs from the
+    // configured list. If this server is one of them, report that cause instead of the mismatch.
     let lists_differ = matches!(decision, Decision::Wait(FormationProblem::DifferentLists { .. }));
     if (creates || lists_differ) && joins_only(node) {
         return Decision::Wait(FormationProblem::JoinsOnly);
     }
 
-    if creates && let Some(applied) = orphan {
+    if creates && let Some(applied) = state_without_log {
         return Decision::Wait(FormationProblem::StateWithoutLog { applied });
     }
     decision
@@ -732,7 +751,7 @@ fn warn_if_open(node: &NodeContext) {
 /// Remembers the address of a member that has responded to a request of this member. The response
 /// also reports a removal, which this server cannot learn otherwise if all others have new ids.
 /// Returns the membership in the response, if the sender belongs to this server's cluster.
-fn handle_located(
+fn learn_from_member(
     node: &mut NodeContext,
     address: &str,
     result: Result<Reply, Rejection>,

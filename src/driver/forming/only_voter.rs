@@ -43,13 +43,16 @@ impl OnlyVoter {
         Some(Self { pending, deadline, next_request: now, newer: None })
     }
 
-    /// Holds or releases the campaign, and repeats the requests. Returns whether the check is still
-    /// needed. The first tick is before the earliest campaign of a server with a disk.
+    /// Keeps a restarted single voter from electing itself while its disk may be an old image of a
+    /// cluster that has grown since. Asks the other configured servers for their membership.
+    ///
+    /// Returns whether the check is still needed. The first tick is before the earliest campaign of
+    /// a server with a disk.
     pub(super) fn tick(&mut self, node: &mut NodeContext) -> bool {
         let is_needed = node.core.is_only_voter() && !node.core.is_leader();
 
-        // A silent server holds the campaign until the deadline, and a newer membership until this
-        // server's log has reached it.
+        // Wait for missing responses only until the deadline. If a server has reported a newer
+        // membership, wait until this server's log contains it.
         if node.now >= self.deadline {
             self.pending.clear();
         }

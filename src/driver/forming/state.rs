@@ -22,11 +22,11 @@ pub(crate) struct Forming {
     /// data. `None` once this server is a member, or if there are none.
     pub(super) search: Option<Search>,
     /// The number of times that this server has begun [`Phase::Checking`].
-    pub(super) checks: u64,
+    pub(super) check_round: u64,
     /// The position of a database whose log is lost. Its state must not become the first one of a
     /// cluster: the old cluster may still exist, and the other founders have another state.
-    pub(super) orphan: Option<LogId>,
-    /// When the leader last said that this server waits for the place of a voter.
+    pub(super) state_without_log: Option<LogId>,
+    /// When the leader last said that this server must wait to replace its old id.
     pub(super) replacement_pending_at: Option<Instant>,
     pub(super) only_voter: Option<OnlyVoter>,
 }
@@ -122,10 +122,11 @@ pub(super) struct Search {
 }
 
 impl Forming {
-    /// Returns the state in which a server starts. `cluster` is nil if it is uninitialized.
+    /// Returns the state in which a server starts. `cluster` is nil if it has none yet.
+    /// `state_without_log` is the last applied log id of a database whose Raft log is lost.
     pub(crate) fn new(
         cluster: ClusterId,
-        orphan: Option<LogId>,
+        state_without_log: Option<LogId>,
         core: &Core,
         env: &Env,
         now: Instant,
@@ -135,11 +136,12 @@ impl Forming {
         } else if core.membership().members().next().is_some() {
             Phase::Member
         } else {
+            // A cluster accepted this server before the restart, but its snapshot has not arrived.
             Phase::CatchingUp(CatchingUp::new(cluster, Responder::None, now, now))
         };
 
-        // Until it is a member, the server searches at the addresses in its configuration, and in
-        // its old data.
+        // Until it is a member, the server searches at the configured addresses. If it has set its
+        // data aside to rejoin, it also asks the members of its former cluster.
         let mut formation = Formation::new(env.id, &env.config.address, &env.config.cluster);
         if let Some(former) = &env.server.old_cluster {
             formation = formation.with_former(former);
@@ -148,7 +150,14 @@ impl Forming {
         let search = is_searching.then(|| Search::new(formation, now));
 
         let only_voter = OnlyVoter::new(core, env, now);
-        Self { state, search, checks: 0, orphan, replacement_pending_at: None, only_voter }
+        Self {
+            state,
+            search,
+            check_round: 0,
+            state_without_log,
+            replacement_pending_at: None,
+            only_voter,
+        }
     }
 
     /// Returns whether this server is part of a cluster and has its state.
@@ -271,9 +280,8 @@ impl Search {
         self.formation.start_round()
     }
 
-    /// Returns the error to report after a round: a rejection explains more than the missing
-    /// response that it causes. After a rejection, the next round starts at `retry_at`, because an
-    /// operator has to act first.
+    /// Returns the most helpful error for a round of discovery requests that has ended with
+    /// `problem`. After a rejection, also delays the next round until `retry_at`.
     pub(super) fn explain(
         &mut self,
         problem: FormationProblem,
@@ -281,14 +289,16 @@ impl Search {
         own_address: &str,
         transport: &dyn Transport,
     ) -> JoinError {
+        // In `problem`, a rejection by the join policy only appears as a missing response. An
+        // operator has to fix it, so a quick retry is useless.
         if let Some(rejection) = self.rejection.take() {
             self.ends_at = retry_at;
             return rejection;
         }
         let FormationProblem::NoResponse { addresses } = &problem else { return problem.into() };
 
-        // A transport rejects the connections of its own node. If that has happened, the list
-        // probably has the address of this server in another spelling.
+        // `wrong_node` includes connections of this server to itself. If its own address is not in
+        // the list, the list probably has that address in another spelling.
         let is_listed = self.formation.addresses().iter().any(|listed| listed == own_address);
         if !is_listed && transport.stats().counters.wrong_node > 0 {
             let address = own_address.to_owned();

@@ -54,14 +54,15 @@ impl JoinAdmission {
         let (member, proof) = match &request.body {
             RequestBody::Discover { sender, proof } => (sender, proof),
             RequestBody::Join { member, proof } => (member, proof),
+            // Requests that only members may send need no secret.
             body if body.properties().route == Route::MemberToLeader => return Ok(()),
-            // A request that any host may send must have a proof, or it would bypass the secret.
+            // Drop anything else: it is open to non-members, but has no proof of the secret.
             _ => return Err(None),
         };
 
         if !member.is_valid() {
-            // `Raft::join` never sends such a member. A response could go to an address of any
-            // length.
+            // `Raft::join` validates the member, so this request is malformed. Do not respond,
+            // because even its address may have any length.
             node.shared.count(|counters| counters.rejected_joins += 1);
             return Err(None);
         }

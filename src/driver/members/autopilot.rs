@@ -56,8 +56,8 @@ impl Autopilot {
 
     /// Returns the change that promotes learners that have caught up.
     ///
-    /// If some members are to leave at the same time, all learners are promoted in one change.
-    /// Otherwise, the settings of autopilot may let a learner wait.
+    /// Normally, learners are promoted one at a time. If they are to replace members that are
+    /// marked as `leaving`, one change (`ReachTarget`) promotes and removes all of them together.
     fn next_promotion(&mut self, node: &NodeContext) -> Option<Change> {
         let core = &node.core;
         let membership = core.membership();
@@ -70,7 +70,8 @@ impl Autopilot {
             return None;
         }
 
-        // Find out which of these learners keep up with the log.
+        // Find out which of these learners keep up with the log. Skip the standbys, which are
+        // spares that stay learners until a voter leaves.
         let has_leaving_members = !membership.leaving.is_empty();
         let mut caught_up = Vec::new();
         let mut lagging = Vec::new();
@@ -86,8 +87,8 @@ impl Autopilot {
         }
         self.warn_if_late(&lagging, node.now);
 
-        // Normally, learners are promoted one at a time. An unhealthy one is skipped, because the
-        // core may reject its promotion, which would then hold up all other changes.
+        // Promote one learner, if the settings of autopilot permit it. Skip an unhealthy one,
+        // because the core may reject its promotion, which would then hold up all other changes.
         if !has_leaving_members {
             let learner = caught_up.into_iter().find(|&id| {
                 self.observations.may_promote(membership, id)

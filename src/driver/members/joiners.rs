@@ -18,8 +18,8 @@ use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
 impl Members {
-    /// Adds a server that wants to join, if the join policy approves. `save_error` is the reason
-    /// why the state cannot be saved, if there is one.
+    /// Handles a request to join on the leader. `save_error` is the reason why no snapshot can be
+    /// taken, if any. A new server needs a snapshot, so it is rejected in that case.
     pub(crate) fn add_joiner(
         &mut self,
         node: &mut NodeContext,
@@ -33,6 +33,7 @@ impl Members {
             return Next::Nothing;
         }
 
+        // This error is sent only after a quorum has confirmed that this server still leads.
         if let Err(error) = check_joiner(node, member.id, save_error) {
             let responder = Responder::joiner(id, member.address);
             return Next::Confirm(Completion::change(responder, Err(error)), deadline);
@@ -45,6 +46,7 @@ impl Members {
             return self.admit(node, joiner);
         }
 
+        // Check that the new server is reachable at its address. It is admitted when it responds.
         self.contact(node, joiner);
         Next::Nothing
     }
@@ -70,12 +72,13 @@ impl Members {
         node.network.send(&peer, MessageBody::Request(request));
     }
 
-    /// Adds a joining server that this leader can reach.
+    /// Proposes to add a joining server, after this leader has checked that it is reachable.
     pub(crate) fn admit(&mut self, node: &mut NodeContext, joiner: Joiner) -> Next {
         let Joiner { id, member, deadline } = joiner;
         let responder = Responder::joiner(id, member.address.clone());
 
-        // Another member may still have the address or the name of the joining server.
+        // Another member may still have the address or the name of the joining server, typically
+        // its own old id from before a lost disk. That member must be removed or updated first.
         match self.resolve_conflict(node, &member) {
             Conflict::NoAction => {}
             Conflict::AwaitsReplacement(old, step) => {
@@ -84,21 +87,22 @@ impl Members {
                 return Next::Nothing;
             }
             Conflict::Clearing(next) => {
-                // The joining server repeats its request.
+                // The conflict is being resolved, and the joining server retries.
                 node.respond(responder, Err(MembershipError::InProgress));
                 return next;
             }
         }
 
-        // An operator may have added the server with another role before.
+        // If an operator has already added the server, keep the role that was intended for it.
         let membership = node.core.membership();
         let role = match membership.target().member(member.id) {
             Some(entry) => entry.role,
             None => member.role,
         };
 
-        // Until `Version::WITNESS` is active, the entry omits that version. A server that is
-        // configured with a witness announces the version itself after it has joined.
+        // The cluster upgrades to the data version that all members announce. `Version::WITNESS`
+        // only adds the tiebreaker for two servers, and should stay inactive unless one is used. So
+        // leave it out here; a server with a witness announces it itself after it has joined.
         let has_witness_version = membership.version().kontiki >= Version::WITNESS;
         let version =
             if has_witness_version { member.version } else { member.version.without_witness() };
@@ -124,8 +128,9 @@ impl Members {
 
     /// Removes the learner that has the address or the name of a joining server.
     ///
-    /// No quorum of this cluster depends on a learner, so there is no waiting time. On a `Host`,
-    /// however, the learner's server can run voters of groups, which must be able to do without it.
+    /// No quorum of this cluster depends on a learner, so it is normally removed at once. On a
+    /// multi-group `Host`, however, the same server can be a voter in other Raft groups, and each
+    /// of them must keep a quorum without it. Without a `Host`, `check_groups` always passes.
     fn remove_learner(
         &mut self,
         node: &mut NodeContext,
@@ -150,8 +155,8 @@ impl Members {
             return Conflict::AwaitsReplacement(learner, LostDiskStep::GroupsNeedIt);
         }
 
-        // On a host, an entry that is not applied yet may assign a replica of a group to the
-        // learner.
+        // On a `Host`, this log assigns the groups to servers. An entry that is not applied yet may
+        // give the learner another group, which the check above has missed.
         let is_applied = node.core.applied().index == node.core.last().index;
         if !node.env.server.check_groups(|_| is_applied) {
             return Conflict::Clearing(Next::Nothing);

@@ -86,8 +86,9 @@ impl Members {
             return request.reject(MembershipError::InProgress);
         }
 
-        // The caller may delete a server as soon as its removal succeeds. So a repeated removal
-        // must also wait until the voters have confirmed the membership.
+        // The caller may delete a server as soon as its removal succeeds, which is safe only when a
+        // quorum has stored that the removal is committed. A retry finds the server already
+        // removed, and would succeed at once, so it must wait for the same confirmation.
         if is_repeated_removal(&request, node.core.membership())
             && !node.core.is_membership_confirmed()
         {
@@ -130,6 +131,8 @@ impl Members {
             return self.finish_without_entry(request, Err(MembershipError::InProgress));
         }
 
+        // An update may have failed only because its new address or name is still listed for a
+        // member that has moved away. `Ok(None)` means that the change has no effect.
         let record = match replan_if_holder_moved(node, &mut request, plan) {
             Ok(Some(record)) => record,
             Ok(None) => {
@@ -139,8 +142,9 @@ impl Members {
             Err(error) => return self.finish_without_entry(request, Err(error)),
         };
 
-        // A quorum must confirm a change of the voters. A forced change is exempt, because a quorum
-        // may not respond for a long time.
+        // After a change of the voters, the caller also waits until a quorum has stored that the
+        // change is committed. A forced change is exempt, because a quorum may not respond for a
+        // long time.
         let changes_voters = !node.core.membership().has_voters_of(&record.after);
         let needs_confirmation = changes_voters && !request.options.is_forced;
 

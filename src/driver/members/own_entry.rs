@@ -31,8 +31,9 @@ impl OwnEntry {
         Self { next_attempt: now, pending: None, rejection: None }
     }
 
-    /// Returns the next change, if one is due, and the receiver of its result. Call this once per
-    /// tick.
+    /// Returns the change that updates this server's entry in the membership (address, name,
+    /// version and so on) to match its configuration, and the responder for the result. Returns
+    /// `None` if the entry matches, or no attempt is due. Call this once per tick.
     pub(crate) fn next_change(
         &mut self,
         node: &NodeContext,

@@ -75,8 +75,10 @@ struct SilenceReport {
 }
 
 impl PendingReplacements {
-    /// Handles a request to join from a server that this leader has reached at the address of the
-    /// voter `old`. Returns whether `old` may be removed now, so that the server can replace it.
+    /// Handles a request to join from a server with a new id at the address of the voter `old`.
+    ///
+    /// That voter has probably lost its disk, but the disk may also just not be mounted yet. So the
+    /// server must keep asking for a waiting time. Returns whether `old` may be removed now.
     pub(super) fn handle_join(
         &mut self,
         node: &NodeContext,
@@ -93,8 +95,9 @@ impl PendingReplacements {
             .entry(old)
             .or_insert_with(|| ReplacementRequest::new(joiner.id, term, now));
 
-        // Each server must wait for the whole time itself. Otherwise, a server that has just
-        // started, and whose disk is mounted seconds later, would replace its own old id.
+        // Restart the wait if another server has started it, or if the server was not eligible so
+        // far. Otherwise, a server that has just started, and whose disk is mounted seconds later,
+        // could inherit an elapsed wait and replace its own old id.
         let was_unsuitable =
             matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
         if request.joiner != joiner.id || was_unsuitable {
@@ -102,6 +105,8 @@ impl PendingReplacements {
         }
         request.last_join_at = now;
 
+        // The server is eligible if it has the name of `old`, and would become a voter in its
+        // stead. If not, the two other cases differ only in the reason that is reported.
         let membership = node.core.membership();
         let verdict = if membership.can_replace(old, joiner) {
             request.decide(node, old)
@@ -111,7 +116,7 @@ impl PendingReplacements {
             Verdict::Wait(LostDiskStep::Unsuitable)
         };
 
-        // The status and the probes show what the replacement waits for.
+        // Remember what the replacement waits for, which all members show in their status.
         request.step = match verdict {
             Verdict::Replace => LostDiskStep::Waiting { remaining: Duration::ZERO },
             Verdict::Wait(step) => step,
@@ -172,8 +177,10 @@ impl PendingReplacements {
         }
     }
 
-    /// Handles the leader's probe about an old member, or the response to such a probe. Returns the
-    /// message to send back, if any.
+    /// Handles a message about the member `old`, which seems to have lost its disk.
+    ///
+    /// Before the leader removes that member, it asks the others for how long they have not heard
+    /// from it. Returns the response to send back, if any.
     pub(crate) fn handle_message(
         &mut self,
         node: &NodeContext,
@@ -189,7 +196,8 @@ impl PendingReplacements {
                 let received_at = node.core.now();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
 
-                // Tell the leader what this server knows about the old member and its groups.
+                // Report the silence. A multi-group `Host` also reports whether its own replica has
+                // failed in any Raft group that it shares with `old`.
                 let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
                 let has_failed_replica =
                     !node.env.server.check_groups(|groups| groups.replicas_work_beside(old));
@@ -204,7 +212,7 @@ impl PendingReplacements {
                 }
                 None
             }
-            // Ignore probes about servers that are not members, and responses from such servers.
+            // Ignore requests about non-members, and responses from non-members.
             ReplacementMessage::Request { .. } | ReplacementMessage::Response { .. } => None,
         }
     }
@@ -312,7 +320,9 @@ impl ReplacementRequest {
         let last_heard_at = core.now().saturating_sub(silent_ticks(node, old));
         self.waiting_since = self.waiting_since.max(last_heard_at);
 
-        // Both the configuration and an old version of the cluster can switch replacements off.
+        // Check whether the rest of the cluster permits a replacement. If replacements are switched
+        // off, by the configuration or by an old data version, say so at once. Any other obstacle
+        // is reported after the waiting time.
         let responds = |id| id != old.to_raft() && core.responds(id);
         let obstacle = core.membership().replacement_obstacle(responds);
         if config.replace_lost_after.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
@@ -345,6 +355,7 @@ impl ReplacementRequest {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
 
+        // On a multi-group `Host`, each Raft group must keep a quorum without the old server.
         if !self.groups_can_lose(node, old) {
             return Verdict::Wait(LostDiskStep::GroupsNeedIt);
         }
