@@ -160,8 +160,9 @@ impl Index {
         Ok(take_bytes(locations, max_bytes, |(_, location)| location.entry_bytes()).collect())
     }
 
-    /// Returns the state of the log without its membership changes, and the indexes of these
-    /// changes.
+    /// Summarizes the log for a starting node, and returns the indexes of its membership changes.
+    /// This index has only the locations of entries, so the caller must read these changes, and
+    /// fill in `changes`.
     pub(crate) fn recovered(&self, metadata: &Metadata) -> (Recovered, Vec<u64>) {
         // Find the first entry of each term.
         let mut terms: Vec<LogId> = Vec::new();

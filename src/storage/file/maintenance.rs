@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use futures::future::select;
 
 use super::reader::LogFileReader;
-use super::reserve::Reserve;
+use super::recycled::RecycledSegments;
 use super::scrub::Scrubber;
 use super::segment::Format;
 use super::space::Space;
@@ -27,7 +27,7 @@ pub(crate) struct LogMaintenance {
     files: Arc<dyn Files>,
     pub(super) watermark: Watermark,
     pub(super) scrubber: Scrubber,
-    pub(super) recycled: Arc<Reserve>,
+    pub(super) recycled: Arc<RecycledSegments>,
     /// Unfinished snapshots on the same disk.
     pub(super) snapshots: UnfinishedSnapshots,
     space: Mutex<Space>,
@@ -53,7 +53,7 @@ impl LogMaintenance {
         Arc::new(Self {
             watermark,
             scrubber: Scrubber::new(Arc::clone(&files), format),
-            recycled: Reserve::new(Arc::clone(&files), segment_bytes),
+            recycled: RecycledSegments::new(Arc::clone(&files), segment_bytes),
             snapshots: UnfinishedSnapshots::default(),
             space: Mutex::new(Space::new(segment_bytes)),
             has_backlog: false.into(),
@@ -118,13 +118,19 @@ impl LogMaintenance {
         self.scrubber.is_current_corrupt() || self.space().is_current_too_long()
     }
 
-    /// Fsyncs the watermark and measures the disk in the background, until the log is stopped.
+    /// Fsyncs the watermark and measures the free disk space in the background, until the log is
+    /// stopped.
+    ///
+    /// The watermark is a small file with the number of the last fsynced record, with which
+    /// recovery tells corruption from a torn write. Appends update it, and normally leave its fsync
+    /// to this task.
     async fn run(&self, runtime: &dyn Runtime) -> Result<(), StorageError> {
         let has_changed = &self.watermark.has_changed;
         let mut pressure = Pressure::default();
 
         while !self.stopped.is_set() {
-            // Wait for a new watermark, the stop, or the time of the next measurement.
+            // Wait for a new watermark, the stop, or the time of the next measurement. A full disk
+            // is measured more often, because writes may be waiting for space.
             let pause = if self.space().is_full() { WATERMARK_DELAY } else { MEASURE_INTERVAL };
             let mut timer = runtime.timer(runtime.now() + pause);
             poll_fn(|cx| {
@@ -151,6 +157,8 @@ impl LogMaintenance {
                 }
             }
 
+            // Wake idle nodes to compact their logs, if space has become short or a segment
+            // corrupt.
             self.measure().await;
             pressure = self.wake_nodes(pressure);
         }

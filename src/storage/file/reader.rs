@@ -40,7 +40,9 @@ struct OpenState {
 #[async_trait]
 impl LogReader for LogFileReader {
     async fn read(&self, indexes: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        // Count the released segments first, so that no location below is in one of them.
+        // A compaction may release (remove or recycle) a segment during this read, and its file
+        // must then not be cached. `segments.read` notices that by a change of this counter, so the
+        // counter must be read before the locations.
         let released = self.segments.released();
         let locations = self.lock().locations(indexes, max_bytes)?;
 

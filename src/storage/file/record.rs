@@ -82,7 +82,8 @@ pub(crate) fn encode(batch: &WriteBatch) -> Payload {
     Payload::new(out)
 }
 
-/// Adds a batch that [`fits`] to a payload.
+/// Appends the encoding of a write batch to the payload of a log record. The caller must have
+/// checked its length with [`fits`].
 pub(crate) fn put_batch(out: &mut Encoder, batch: &WriteBatch) {
     // The first byte states which of the optional parts follow.
     let mut flags: u8 = 0;
@@ -104,6 +105,7 @@ pub(crate) fn put_batch(out: &mut Encoder, batch: &WriteBatch) {
         out.put(identity);
     }
     for base in [&batch.reset_to, &batch.compact_to].into_iter().flatten() {
+        // The entry after which the log now begins, and the encoded membership at that entry.
         out.put(&base.log_id).put(&base.system);
     }
     if let Some(hard_state) = &batch.hard_state {
@@ -116,6 +118,7 @@ pub(crate) fn put_batch(out: &mut Encoder, batch: &WriteBatch) {
         let head = entry.head();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), entry.payload());
         out.count(entry.encoded_len()).put(&checksum);
+        // Large payloads are referenced instead of copied.
         out.put(&head).share(entry.payload(), COPY_BELOW);
     }
 }
@@ -239,18 +242,20 @@ pub(super) fn unverified_head(segment: &Bytes, offset: usize) -> Option<RecordHe
     (head.payload_len > 0).then_some(head)
 }
 
-/// Finds the first valid record at or after the `expected` one in the segment `number`.
+/// Searches the segment file `number` for a valid record at or after `expected`, where recovery
+/// could not continue. Such a record indicates corruption, because nothing follows a torn write.
 ///
-/// Its sequence number may exceed the expected one by the number of records that fit in between,
-/// plus `max_lost`.
+/// Records have consecutive sequence numbers. `max_lost` is the number of records that may be
+/// missing before `expected.offset`, in an earlier segment.
 pub(super) fn find(
     segment: &Bytes,
     number: u64,
     expected: RecordPosition,
     max_lost: u64,
 ) -> Option<RecordPosition> {
-    // If a client can guess sequence numbers, it can write a command that looks like a valid
-    // record. So skip whatever lies within another record, beginning with an incomplete one.
+    // If the sequence numbers began at 1 instead of a random value, a client can guess them, and
+    // write a command whose bytes look like a valid record. In such a log, skip the inside of other
+    // records, beginning with the torn record at `expected`.
     let is_guessable = is_guessable(expected.sequence);
     let mut skipped = 0..0;
     if is_guessable && let Some(end) = torn_end(segment, number, expected) {
@@ -264,16 +269,17 @@ pub(super) fn find(
         let Some(head) = unverified_head(segment, offset) else { continue };
 
         if head.sequence >= expected.sequence {
-            // The number excludes most data that only looks like a record, because only a limited
-            // number of records fits in between.
+            // The sequence number cannot have advanced by more records than fit in between. This
+            // rejects most arbitrary bytes before `read` verifies the checksum.
             let max_between = max_lost + ((offset - expected.offset) / LEN_MIN) as u64;
             let is_plausible = head.sequence - expected.sequence <= max_between;
             if is_plausible && read(segment, number, offset).is_some() {
                 return Some(RecordPosition { offset, sequence: head.sequence });
             }
         } else if is_guessable {
-            // This may be a record from an earlier use of the file. Its own checksum needs the
-            // former number of the segment, but the checksums of its entries do not.
+            // Segment files are recycled, so this may be an old record, whose inside must be
+            // skipped too. Its checksum covers the former segment number and cannot be verified, so
+            // recognize it by decoding its entries, which have their own checksums.
             let is_old_record = unverified_payload(segment, offset).and_then(decode).is_some();
             if is_old_record {
                 skipped = offset..offset + head.record_len() as usize;

@@ -44,7 +44,8 @@ pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
 ) -> Result<OpenedLog, StorageError> {
-    // Check the whole log before the repair, so that corrupt segments stay as they are.
+    // Check the whole log before the repair, so that corrupt segments stay as they are. The
+    // watermark file names a record that was fsynced, so the log must not end before that record.
     let listed = list_files(&*files).await?;
     let log = LogScan::read(&*files, &listed).await?;
     scan::check_watermark(&*files, log.next_record()).await?;
@@ -56,7 +57,7 @@ pub(super) async fn open(
 
     // Remove what a crash has left unfinished, and make the rest durable.
     let LogScan { metadata, index, segments, closed, last, unfinished } = log;
-    let Repaired { current, dropped_bytes, leftovers } =
+    let Repaired { current, dropped_bytes, leftover_files } =
         scan::repair(&*files, &listed, last, unfinished).await?;
 
     // Continue in the last segment, or create the first segment of a new log.
@@ -64,7 +65,7 @@ pub(super) async fn open(
     let mut writer =
         SegmentWriter::open(files, Format::Single, config.segment_bytes, current, next_sequence)
             .await?;
-    writer.leftovers = leftovers;
+    writer.leftover_files = leftover_files;
     for segment in closed {
         writer.add_closed(segment.number, segment.len, Some(segment.offset));
     }
@@ -72,7 +73,8 @@ pub(super) async fn open(
         writer.create(&record::encode(&metadata.batch())).await?;
     }
 
-    // The node also needs the membership changes, of which the index has only the locations.
+    // Summarize the log for the starting node. The summary includes all membership changes, which
+    // must be read from the segments.
     let (mut recovered, change_indexes) = reader.lock().recovered(&metadata);
     recovered.changes = read_each(&reader, change_indexes).await?;
     recovered.dropped_bytes = dropped_bytes;
@@ -111,7 +113,8 @@ impl LogScan {
         Ok(log)
     }
 
-    /// Applies the records of the next segment, which becomes the last segment of the log.
+    /// Replays the next segment file while the log is opened, and makes it `self.last`. Segments
+    /// are added oldest first. `start` is the content of the segment's header.
     async fn add_segment(
         &mut self,
         files: &dyn Files,
@@ -137,16 +140,18 @@ impl LogScan {
         let is_oldest = self.segments.older.is_empty();
         let mut end = segment.replay(start, |record| {
             self.apply(&record, segment.number)?;
-            // The entries before the oldest segment are gone. A later record must remove them from
-            // the log, which `check_entries` verifies.
+            // The entries before the oldest segment were in deleted files, so mark them as missing.
+            // That is fine if a later record compacts or replaces them. `check_entries` reports
+            // those that remain.
             if is_oldest && record.is_first {
                 self.index.mark_missing_until(start.last_index);
             }
             Ok(())
         })?;
 
-        // Old commands in a recycled file may look like records after the end.
-        end.ignore_content(files).await?;
+        // A valid record after the end normally means corruption. But in a recycled file, the bytes
+        // of an old command may merely look like a record.
+        end.ignore_lookalike(files).await?;
         self.last = Some(segment.into_last(end));
         Ok(())
     }

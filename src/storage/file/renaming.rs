@@ -4,10 +4,12 @@ use super::segment;
 use crate::runtime::{FileOp, Files};
 use crate::storage::StorageError;
 
-/// Completes the renaming of new segments, if a crash has interrupted it. Returns whether it did.
+/// Completes a replacement of the end of the log that a crash has interrupted. Returns whether any
+/// file was renamed.
 ///
-/// Segments are removed from the first one on, so only this renaming leaves a gap that spare
-/// segments fill exactly.
+/// A replacement writes its segments under temporary (spare) names, and then renames them, the last
+/// one first. A crash in between leaves a gap in the segment numbers that spare files fill exactly.
+/// Compaction leaves no such gap, because it removes the oldest segment first.
 pub(super) async fn complete(
     files: &dyn Files,
     listed: &[(String, u64)],

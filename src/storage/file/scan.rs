@@ -43,9 +43,9 @@ pub(crate) struct SegmentEnd {
     /// The number of a valid record after the end.
     later: Option<u64>,
     /// Whether the `later` record may be a part of a command whose own record has lost its header.
-    may_be_content: bool,
+    later_may_be_lookalike: bool,
     /// Whether bytes follow the end that a client may have chosen to look like later records.
-    has_unsafe_rest: bool,
+    rest_may_have_lookalikes: bool,
 }
 
 /// The newest segment with a valid start that was read. Its file is still open.
@@ -69,7 +69,7 @@ pub(crate) struct Repaired {
     /// The length of an incomplete record at the end.
     pub(crate) dropped_bytes: u64,
     /// The spare segments that cannot be removed now.
-    pub(crate) leftovers: Vec<String>,
+    pub(crate) leftover_files: Vec<String>,
 }
 
 impl NextRecord {
@@ -85,13 +85,14 @@ impl NextRecord {
 }
 
 impl SegmentEnd {
-    /// Ignores a later record that may be a part of a command, if the watermark confirms this end.
+    /// Ignores a valid record after the end if it may be a lookalike (a part of an old command),
+    /// and if the watermark confirms that the last fsynced record is the one before this end.
     ///
     /// Releases up to 0.1.3 recycle segments without clearing them, so their logs usually end
     /// within an old record. A real later record would have moved the watermark, unless the power
     /// has failed since.
-    pub(crate) async fn ignore_content(&mut self, files: &dyn Files) -> Result<(), StorageError> {
-        if !self.may_be_content {
+    pub(crate) async fn ignore_lookalike(&mut self, files: &dyn Files) -> Result<(), StorageError> {
+        if !self.later_may_be_lookalike {
             return Ok(());
         }
 
@@ -165,8 +166,11 @@ impl SegmentScan {
         Ok(())
     }
 
-    /// Passes all records to `apply`, and returns their end. The caller must
-    /// [check](SegmentEnd::check) it, unless the next segment continues there.
+    /// Passes the consecutive valid records of this segment file to `apply`, and returns where they
+    /// end. `start` is the content of the segment's header.
+    ///
+    /// A corrupt record also ends the replay. The caller must therefore [check](SegmentEnd::check)
+    /// the result, unless the next segment continues with the next sequence number.
     pub(crate) fn replay(
         &self,
         start: SegmentStart,
@@ -186,7 +190,8 @@ impl SegmentScan {
             let is_first = sequence == start.sequence;
             apply(Record { at: next.offset as u64, is_first, payload })?;
 
-            // The first record was written together with the header, so its write begins at 0.
+            // Track where the last write began, because recovery repeats that write to make it
+            // durable. The first record was written together with the header, at offset 0.
             if !is_first {
                 last_write_offset = next.offset;
             }
@@ -194,21 +199,26 @@ impl SegmentScan {
             next.offset += len;
         }
 
-        Ok(self.examine_end(next, last_write_offset))
+        Ok(self.classify_end(next, last_write_offset))
     }
 
-    /// Examines the bytes after the last valid record, to tell an incomplete write from corruption.
-    /// `end` is the position at which the next record was expected.
-    fn examine_end(&self, end: RecordPosition, last_write_offset: usize) -> SegmentEnd {
-        // A crash can leave an incomplete record at the end, but no valid record after that.
-        let later = record::find(&self.bytes, self.number, end, 0);
+    /// Classifies the bytes after the last valid record, so that recovery can tell a torn write
+    /// from corruption. `end` is where the next record was expected. `last_write_offset` is where
+    /// the write of the last valid record began.
+    fn classify_end(&self, end: RecordPosition, last_write_offset: usize) -> SegmentEnd {
+        // A crash can leave a torn record at the end, which is dropped. It cannot leave a valid
+        // record after that, so a `later` record indicates corruption.
+        let max_lost = 0;
+        let later = record::find(&self.bytes, self.number, end, max_lost);
         let dropped_bytes = record::incomplete_len(&self.bytes, self.number, end).unwrap_or(0);
 
-        // A recycled file may still contain old commands. If a client can guess the numbers of
-        // records, the later record may be only a part of such a command.
+        // The exception is a lookalike: a recycled file may still contain old commands, and a
+        // client that can guess sequence numbers can make a command look like a record. `later` is
+        // taken as real if a torn record precedes it, or if only records and zeros follow it.
         let rest = self.bytes.get(end.offset..).unwrap_or_default();
-        let has_unsafe_rest = record::is_guessable(end.sequence) && !segment::is_zeros(rest);
-        let may_be_content = has_unsafe_rest
+        let rest_may_have_lookalikes =
+            record::is_guessable(end.sequence) && !segment::is_zeros(rest);
+        let later_may_be_lookalike = rest_may_have_lookalikes
             && dropped_bytes == 0
             && later.is_some_and(|record| !self.ends_with_records(record));
 
@@ -221,8 +231,8 @@ impl SegmentScan {
             last_write_offset: last_write_offset as u64,
             dropped_bytes,
             later: later.map(|record| record.sequence),
-            may_be_content,
-            has_unsafe_rest,
+            later_may_be_lookalike,
+            rest_may_have_lookalikes,
         }
     }
 
@@ -277,8 +287,11 @@ pub(crate) async fn check_watermark(
     Ok(())
 }
 
-/// Makes the recovered log durable before it is used. Removes the spare segments among the `listed`
-/// files, and the segment `unfinished`, whose creation a crash has interrupted.
+/// Cleans up after the previous process, and makes the recovered log durable before it is used.
+///
+/// Erases a torn write at the end of the `last` segment. Removes the spare files (preallocated or
+/// recycled, but not part of the log) among the `listed` ones, and the segment `unfinished`, whose
+/// creation a crash has interrupted.
 pub(crate) async fn repair(
     files: &dyn Files,
     listed: &[(String, u64)],
@@ -296,20 +309,21 @@ pub(crate) async fn repair(
         current = Some(segment);
     }
 
-    // A file that stays is replaced when the log needs its name, or removed at the next start.
+    // A failed removal is harmless: the file is replaced when the log needs its name, or removed at
+    // the next start. The writer also retries the spare files if space gets tight.
     let spares = listed.iter().map(|(name, _)| name).filter(|name| segment::is_spare_name(name));
-    let mut leftovers = Vec::new();
+    let mut leftover_files = Vec::new();
     for file in spares.cloned().chain(unfinished.map(segment::name)) {
         if let Err(error) = remove_file(files, file.clone()).await {
             tracing::warn!(file, %error, "an unfinished segment cannot be removed");
             if segment::is_spare_name(&file) {
-                leftovers.push(file);
+                leftover_files.push(file);
             }
         }
     }
 
     files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))?;
-    Ok(Repaired { current, dropped_bytes, leftovers })
+    Ok(Repaired { current, dropped_bytes, leftover_files })
 }
 
 /// Writes the last record again, and erases an incomplete record after it.
@@ -325,17 +339,18 @@ async fn repair_end(
     let file = current.file;
 
     // Usually, it is enough to overwrite the incomplete record with zeros.
-    let zeros_len = if end.has_unsafe_rest { 0 } else { end.dropped_bytes };
+    let zeros_len = if end.rest_may_have_lookalikes { 0 } else { end.dropped_bytes };
     let zeros = vec![0; usize::try_from(zeros_len).expect("a segment fits memory")];
     let parts = vec![end.last_write, zeros.into()];
     let rewrite = FileOp::Write { file, at: end.last_write_offset, parts };
-    if !end.has_unsafe_rest {
+    if !end.rest_may_have_lookalikes {
         return files.run(vec![rewrite, FileOp::SyncData { file }]).await;
     }
 
-    // The rest of the file may contain commands that look like records. Erase it by a truncation,
-    // which is atomic. After a crash while zeros are written, the header of an old record could be
-    // gone, and the next start would examine the command in it.
+    // The rest of the file may contain commands that a client has made to look like records.
+    // Recovery skips such a command only while the header of the record around it is intact. A
+    // crash while zeros are written could erase just that header, so truncate instead, which is
+    // atomic.
     let truncate = FileOp::SetLen { file, len: current.offset };
     files.run(vec![rewrite, truncate, FileOp::SyncData { file }]).await?;
 

@@ -101,7 +101,7 @@ impl Scrubber {
     }
 
     /// Reads the segment `number` from the disk, and verifies its records up to the offset `end`.
-    /// Also returns `Ok` if scrubbing is cancelled.
+    /// `pace` throttles the reads and can cancel them, which also returns `Ok`.
     async fn verify(&self, number: u64, end: u64, pace: &Pace) -> Result<(), StorageError> {
         let opened = self.files.open(&segment::name(number), OpenMode::Read).await;
         let id = opened.map_err(StorageError::io("opening a segment"))?;
@@ -139,6 +139,7 @@ impl Scrubber {
             expected += 1;
         }
 
+        // A start reads the whole file, so the bytes after the records must be readable, too.
         window.read_rest().await
     }
 }
@@ -162,7 +163,8 @@ enum Load {
 }
 
 impl Window<'_> {
-    /// Reads until `len` bytes are available, or scrubbing is cancelled.
+    /// Buffers at least `len` bytes of the segment from the offset `self.at` on, unless scrubbing
+    /// is cancelled. Pauses after each read, to limit the load on the disk.
     async fn load(&mut self, len: u64) -> Result<Load, StorageError> {
         if len <= self.bytes.len() as u64 {
             return Ok(Load::Complete);
@@ -171,8 +173,8 @@ impl Window<'_> {
         let mut bytes = self.bytes.to_vec();
         while (bytes.len() as u64) < len {
             let from = self.at + bytes.len() as u64;
-            let wanted = (self.end - from).min(Pace::STEP_BYTES as u64) as usize;
-            let read = self.file.files.read(self.file.id, from, wanted).await;
+            let read_len = (self.end - from).min(Pace::STEP_BYTES as u64) as usize;
+            let read = self.file.files.read(self.file.id, from, read_len).await;
             let read = read.map_err(StorageError::io("reading a segment"))?;
             if read.is_empty() || self.at + len > self.end {
                 return Err(corrupt(self.number, self.at, "a record is incomplete"));

@@ -62,8 +62,11 @@ pub(super) async fn discard(files: &dyn Files, spare: SpareSegment) {
     let _ = files.run(vec![FileOp::Remove { name: spare.name }]).await;
 }
 
-/// Prepares up to `max_bytes` more of a spare file, usually by writing zeros. Fsyncs the file after
-/// each [`FSYNC_STEP_BYTES`] of zeros, and when it is ready.
+/// Prepares up to `max_bytes` more of the spare file, which will become the next log segment.
+///
+/// The file is usually filled with zeros, so that the fsyncs of later appends need not write file
+/// metadata. With [`FillMode::Nothing`], the bytes are only counted as filled. The file is ready
+/// when all of it is filled and fsynced.
 pub(super) async fn fill(
     files: &dyn Files,
     spare: &mut SpareSegment,
@@ -74,7 +77,7 @@ pub(super) async fn fill(
         return Ok(());
     }
 
-    // Old content that may look like records must be overwritten in either mode.
+    // A recycled file whose old content could be mistaken for records needs zeros in either mode.
     let writes_zeros = mode == FillMode::Zeros || spare.must_clear;
     let start = spare.filled;
     let end = spare.len.min(start.saturating_add(max_bytes));
@@ -90,7 +93,7 @@ pub(super) async fn fill(
     }
     spare.filled = end;
 
-    // Commands wait for each fsync, so the zeros are fsynced in steps instead of all at the end.
+    // Appends to the log wait during an fsync, so prefer several short fsyncs to a long one.
     let completes_step = writes_zeros && end / FSYNC_STEP_BYTES > start / FSYNC_STEP_BYTES;
     if completes_step || spare.is_ready() {
         ops.push(FileOp::SyncData { file: spare.file });
@@ -246,7 +249,8 @@ pub(super) fn read_header(segment: &Bytes, number: u64, format: Format) -> Heade
     if stored_checksum != checksum {
         return Header::Torn;
     }
-    // A different number means that the file was recycled, but not started again before the crash.
+    // A different number means that an old segment file was renamed for reuse, and that a crash
+    // came before its new header was written.
     if stored_number != number {
         return Header::Torn;
     }

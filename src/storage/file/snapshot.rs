@@ -16,7 +16,7 @@ use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Cursor};
 use futures::stream::{self, Stream};
 
 use super::directory::{OpenFile, lock_directory};
-use super::reserve::Reserve;
+use super::recycled::RecycledSegments;
 use super::unfinished::{Unfinished, UnfinishedFile, UnfinishedSnapshots};
 use crate::common::codec::{self, Encoder};
 use crate::common::error_chain::Chain;
@@ -33,7 +33,7 @@ pub struct FileSnapshotStore {
     next_number: AtomicU64,
     unfinished: Arc<Unfinished>,
     /// The unused segments of a log on the same disk.
-    pub(super) log_reserve: Mutex<Weak<Reserve>>,
+    pub(super) recycled_segments: Mutex<Weak<RecycledSegments>>,
     /// The directory of that log.
     log_directory: Mutex<Option<Weak<dyn Files>>>,
 }
@@ -74,7 +74,7 @@ impl FileSnapshotStore {
             files,
             next_number: AtomicU64::new(next_number),
             unfinished,
-            log_reserve: Mutex::default(),
+            recycled_segments: Mutex::default(),
             log_directory: Mutex::default(),
         })
     }
@@ -184,7 +184,8 @@ impl FileSnapshotStore {
                 Err(error) => error,
             };
 
-            // Retry only if the file was replaced in the meantime.
+            // The metadata is at the end of the file, so it seems corrupt if the file was replaced
+            // after `len` was read. Retry only in that case.
             let current_len = self.len(name).await?;
             if current_len == Some(len) {
                 return Err(error);
@@ -258,18 +259,19 @@ impl fmt::Debug for FileSnapshotStore {
 
 #[async_trait]
 impl SnapshotStore for FileSnapshotStore {
+    /// Begins a snapshot in a temporary file, and returns the sink that writes and commits it.
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        // Free the space of unused log segments and of failed snapshots, which this snapshot may
-        // need. The log gets other segments to reuse from the compaction that follows.
-        let reserve = lock(&self.log_reserve).upgrade();
-        if let Some(reserve) = reserve {
-            reserve.discard().await;
+        // This snapshot may need the disk space of failed snapshots, and of the old segment files
+        // that the log keeps for reuse. Delete both. The compaction after this snapshot gives the
+        // log other files to reuse.
+        let recycled = lock(&self.recycled_segments).upgrade();
+        if let Some(recycled) = recycled {
+            recycled.discard().await;
         }
         let removed = self.unfinished.remove_abandoned().await;
         removed.map_err(StorageError::io("removing an unfinished snapshot"))?;
 
-        // The file has a temporary name until the commit. Another program may have deleted the
-        // directory.
+        // Create the file, and also the directory if another program has deleted it.
         let tmp = self.temporary_name(&file_name(meta.log_id));
         let mut opened = self.files.open(&tmp, OpenMode::Create).await;
         if opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
@@ -419,7 +421,8 @@ struct FileSink {
 }
 
 impl FileSink {
-    /// Turns the buffer into the next chunk. [`poll_writing`](Self::poll_writing) writes it.
+    /// Turns the buffer into the next checksummed chunk of the snapshot file, and stores the future
+    /// that writes it. [`poll_writing`](Self::poll_writing) drives that future.
     fn start_write(&mut self) {
         let data = self.buffer.split().freeze();
         self.buffer.reserve(CHUNK_BYTES);
@@ -439,10 +442,12 @@ impl FileSink {
         let files = Arc::clone(&self.file.files);
         let unfinished = Arc::clone(&self.unfinished);
         self.writing = Some(Box::pin(async move {
+            // Fail if the log has discarded this snapshot to get space on a full disk.
             unfinished.check()?;
             let written = files.run(ops).await;
             if written.is_err() {
-                // The disk may be full, and the state machine may notice the error much later.
+                // The disk may be full. Free the space now, because the state machine may notice
+                // the error and drop this snapshot only much later.
                 let _ = files.run(vec![FileOp::SetLen { file, len: 0 }]).await;
             }
             written
@@ -497,7 +502,8 @@ impl SnapshotSink for FileSink {
         }
         let meta = SnapshotMeta { size_bytes: self.size_bytes, ..self.meta.clone() };
 
-        // From now on, the log cannot take the space of this file, even if the disk is full.
+        // On a full disk, the log truncates unfinished snapshots to get space. Fail if that has
+        // happened to this file, and forbid it from now on.
         self.unfinished.begin_commit().map_err(StorageError::io("finishing a snapshot"))?;
 
         // Fsync before the rename, so that a crash cannot leave an incomplete file with the name of

@@ -42,7 +42,7 @@ pub(super) struct LogUse {
     /// Compacted segments that wait to be reused.
     pub(super) recycled: u64,
     /// Whether the disk has refused space that seemed free, for example because of a quota.
-    pub(super) is_refused: bool,
+    pub(super) hit_disk_full: bool,
 }
 
 impl Space {
@@ -76,7 +76,7 @@ impl Space {
     /// refused it.
     pub(super) fn room(&self) -> Option<Room> {
         let usable = self.usable()?;
-        if self.log.is_refused {
+        if self.log.hit_disk_full {
             return None;
         }
 
@@ -117,9 +117,9 @@ impl Space {
 
     /// Returns the length of a new segment that fits now, or `None` if there is no space for one.
     ///
-    /// Unless the segment `is_needed`, it must leave the space of the next snapshot free. While a
+    /// Unless the segment `is_urgent`, it must leave the space of the next snapshot free. While a
     /// snapshot is being written (`is_saving`), the last free bytes stay with that snapshot.
-    pub(super) fn fitting_len(&self, is_needed: bool, is_saving: bool) -> Option<u64> {
+    pub(super) fn fitting_len(&self, is_urgent: bool, is_saving: bool) -> Option<u64> {
         let free = self.free.unwrap_or(u64::MAX);
         let usual_len = self.segment_len();
         let min_len = self.min_segment_len();
@@ -128,7 +128,7 @@ impl Space {
         let min_free = if is_saving { min_len } else { last_resort_len };
         let len = if free.saturating_sub(self.snapshot()) >= usual_len {
             usual_len
-        } else if is_needed && free >= min_free {
+        } else if is_urgent && free >= min_free {
             min_len.min(free)
         } else {
             return None;

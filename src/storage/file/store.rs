@@ -79,7 +79,7 @@ impl FileLogStore {
     pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
         snapshots.add_unfinished_to(self.writer.snapshots());
         snapshots.set_log_directory(Arc::downgrade(&self.writer.files));
-        *lock(&snapshots.log_reserve) = Arc::downgrade(&self.writer.maintenance.recycled);
+        *lock(&snapshots.recycled_segments) = Arc::downgrade(&self.writer.maintenance.recycled);
         self.writer.keeps_segments = true;
         self
     }

@@ -108,11 +108,11 @@ impl Unfinished {
         Ok(())
     }
 
-    /// Frees the space of all unfinished snapshots. Those that are being written fail then. Returns
-    /// `false` if there are none.
+    /// Frees the space of all unfinished snapshots, because the log needs it on a full disk.
+    /// Snapshots that are still being written will fail. Returns whether anything was freed.
     pub(super) async fn discard(&self) -> bool {
+        // Remove the files whose writers are gone. If this fails, the next snapshot reports it.
         let before = self.count_abandoned_with_content();
-        // The next snapshot reports the error.
         let _ = self.remove_abandoned().await;
         let has_removed = self.count_abandoned_with_content() < before;
 

@@ -26,9 +26,11 @@ pub(crate) struct SegmentWriter {
     /// The usual length of a segment.
     pub(crate) segment_bytes: u64,
     pub(crate) current: CurrentSegment,
+    /// The preallocated file that will become the next segment.
     pub(super) spare: Option<SpareSegment>,
     pub(crate) maintenance: Arc<LogMaintenance>,
-    /// Whether further used segments are kept. Only a log that knows its snapshots does so.
+    /// Whether compacted segment files are kept for reuse, in addition to `spare`. Only a log that
+    /// knows its snapshot store does so, because a new snapshot must be able to delete them.
     pub(super) keeps_segments: bool,
     /// The length of the segments before the current one.
     closed_bytes: u64,
@@ -41,13 +43,13 @@ pub(crate) struct SegmentWriter {
     /// `true` if the first `unused` segment could not be removed.
     release_failed: bool,
     /// Spare segments of an earlier process that the start could not remove.
-    pub(crate) leftovers: Vec<String>,
+    pub(crate) leftover_files: Vec<String>,
     /// The number of the next record.
     pub(crate) sequence: u64,
     /// `true` if the last attempt to prepare a segment failed.
     spare_failed: bool,
     /// `true` if that attempt failed because the disk is full.
-    is_refused: bool,
+    hit_disk_full: bool,
     /// `true` if the last attempt to give the next segment its final name failed.
     rename_failed: bool,
 }
@@ -72,7 +74,8 @@ impl SegmentWriter {
         current: Option<CurrentSegment>,
         sequence: u64,
     ) -> Result<Self, StorageError> {
-        // The recovery has made the last record durable, so the watermark can name it.
+        // The watermark is a file with the number of the last record that is known to be fsynced.
+        // Recovery has just made all existing records durable.
         let last_sequence = if current.is_some() { Some(sequence - 1) } else { None };
         let watermark = Watermark::open(Arc::clone(&files), last_sequence)
             .await
@@ -93,10 +96,10 @@ impl SegmentWriter {
             release_failed: false,
             has_large_batches: false,
             unused: VecDeque::new(),
-            leftovers: Vec::new(),
+            leftover_files: Vec::new(),
             sequence,
             spare_failed: false,
-            is_refused: false,
+            hit_disk_full: false,
             rename_failed: false,
         };
 
@@ -152,36 +155,43 @@ impl SegmentWriter {
         Ok(Written { segment: number, payload_at: at + record::RECORD_HEAD as u64, len })
     }
 
-    /// Turns `spare` into the current segment, with room for a payload of `payload_len` bytes after
-    /// its `first` record. `last_index` is the index of the last entry before this segment.
+    /// Closes the current segment, and continues the log in the preallocated file `spare`.
+    ///
+    /// Writes `first_record`, the metadata with which each segment begins, and ensures room for a
+    /// payload of `payload_len` bytes after it. `last_index` is the index of the last entry before
+    /// the new segment.
     pub(crate) async fn begin(
         &mut self,
         mut spare: SpareSegment,
         last_index: u64,
-        first: &Payload,
+        first_record: &Payload,
         payload_len: usize,
     ) -> Result<(), StorageError> {
         let previous = self.current;
 
-        // A large payload needs a longer segment.
-        let records_len = record::framed_len(first.len()) + record::framed_len(payload_len);
-        let needed = segment::HEADER_LEN as u64 + records_len;
-        if needed > spare.len {
+        // A large payload needs a longer segment. On a full disk, `extend` frees space or waits for
+        // it, and then requests a retry.
+        let records_len = record::framed_len(first_record.len()) + record::framed_len(payload_len);
+        let min_len = segment::HEADER_LEN as u64 + records_len;
+        if min_len > spare.len {
+            let extra_bytes = 0;
             loop {
-                match self.extend(spare.file, needed, 0).await? {
+                match self.extend(spare.file, min_len, extra_bytes).await? {
                     Extension::Done { .. } => break,
                     Extension::Retry => {}
                 }
             }
-            spare.filled = needed;
+            spare.filled = min_len;
         }
 
-        self.start_segment(spare, last_index, first).await?;
+        self.start_segment(spare, last_index, first_record).await?;
         self.closed_bytes += previous.len;
         self.files.close(previous.file);
         self.measure().await;
 
-        // A segment of more than the usual length may have grown until the disk was full.
+        // An oversized previous segment may have grown until the disk was full. Only a snapshot or
+        // checkpoint can free it, and needs space itself. In that case, shrink the new segment, but
+        // keep room for a few records like these.
         if previous.len > self.segment_bytes {
             self.leave_space_for_checkpoint(3 * records_len).await;
         }

@@ -125,24 +125,27 @@ impl Directory {
         Ok(())
     }
 
-    /// Executes operations, and records their effects on the names and lengths of the files.
+    /// Executes file operations in a directory that many stores share, and updates `names`, the
+    /// cached listing of that directory.
     async fn run(&self, ops: Vec<FileOp>) -> io::Result<()> {
         let _turn = self.turn.lock().await;
 
         let was_complete = {
             let mut names = lock(&self.names);
+            // Skip an fsync of the directory if nothing has changed since the last one.
             if names.is_synced && ops.iter().all(|op| matches!(op, FileOp::SyncDir)) {
                 return Ok(());
             }
             for op in &ops {
                 if let FileOp::Rename { to, .. } = op {
-                    names.check_new(to)?;
+                    names.check_store_exists(to)?;
                 }
             }
             names.begin_change()
         };
 
-        // After an error, the content stays unknown, until the directory is listed again.
+        // `begin_change` has marked the cache as incomplete. After an error, it stays so until the
+        // directory is listed again.
         self.files()?.run(ops.clone()).await?;
         let mut names = lock(&self.names);
         for op in ops {
@@ -164,7 +167,7 @@ impl Directory {
 
     async fn open_for_writing(&self, name: String, mode: OpenMode) -> io::Result<FileId> {
         let _turn = self.turn.lock().await;
-        lock(&self.names).check_new(&name)?;
+        lock(&self.names).check_store_exists(&name)?;
         let was_complete = lock(&self.names).begin_change();
         let file = self.files()?.open(&name, mode).await?;
 
@@ -220,14 +223,14 @@ impl FileNames {
 
     /// Returns an error if a name belongs to a removed store. On a slow disk, a snapshot can
     /// outlast the shutdown of its node, and nothing would ever delete its file.
-    fn check_new(&self, name: &str) -> io::Result<()> {
+    fn check_store_exists(&self, name: &str) -> io::Result<()> {
         if name.split_once('-').is_some_and(|(key, _)| self.stores.contains(key)) {
             return Ok(());
         }
         Err(io::Error::other("the store was removed"))
     }
 
-    /// Records an operation that was executed.
+    /// Updates this cached directory listing after `op` has succeeded.
     fn apply(&mut self, op: FileOp) {
         match op {
             FileOp::Remove { name } => {
@@ -237,6 +240,7 @@ impl FileNames {
             }
             FileOp::Rename { from, to } => {
                 self.is_synced = false;
+                // The rename replaces any file named `to`, whose open handles then have no name.
                 self.open.retain(|_, open| *open != to);
                 for name in self.open.values_mut() {
                     if *name == from {

@@ -120,7 +120,9 @@ impl GroupLog {
         lock(&self.metadata).hard_state
     }
 
-    /// Applies a change after it was written to `segment`. `batch_at` is the offset of its batch.
+    /// Updates the in-memory state of one group's log, after `change` was written at the offset
+    /// `batch_at` of `segment`. All groups share the segment files, so `usage` counts the bytes
+    /// that each group still needs in each segment.
     pub(super) fn apply(&self, change: &LogChange, batch_at: u64, segment: u64, usage: &mut Usage) {
         // Update the locations of the entries, and the bytes that this log uses in each segment.
         let mut index = self.reader.lock();

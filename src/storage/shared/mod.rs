@@ -59,8 +59,8 @@ struct OpenLog {
 }
 
 impl SharedLog {
-    /// Opens the log in a directory and locks the directory for this process. Repairs an
-    /// incomplete last write.
+    /// Opens the log that all Raft groups of a server share, and locks its directory for this
+    /// process. Repairs an incomplete last write.
     ///
     /// Returns the same errors as [`FileLogStore::open`](super::FileLogStore::open).
     pub(crate) async fn open(
@@ -72,7 +72,8 @@ impl SharedLog {
         lock_directory(&*files, "opening the log's directory").await?;
         let (requests, queue) = mpsc::unbounded();
 
-        // A new log begins with a random sequence number, far below the highest possible one.
+        // A new log numbers its records from a random value on, so that clients cannot forge
+        // records. The shift leaves room to count up.
         let first_sequence = runtime.random() >> 2;
         let directory = Arc::downgrade(&files);
         let (segments, logs, usage) = recovery::open(files, config, first_sequence).await?;

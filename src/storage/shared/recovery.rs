@@ -25,7 +25,7 @@ use crate::storage::{FileStoreConfig, StorageError, WriteBatch};
 struct SharedLogScan {
     logs: BTreeMap<LogKey, LogState>,
     /// The older segments with entries, and the number of the record after the last one of each.
-    ends: BTreeMap<u64, u64>,
+    end_sequences: BTreeMap<u64, u64>,
     /// The offset at which the records of these segments end.
     end_offsets: BTreeMap<u64, u64>,
     /// The last segment, and the end of its records.
@@ -36,11 +36,12 @@ struct SharedLogScan {
     unfinished: Option<u64>,
 }
 
-/// Opens the log, or creates one whose first record has the number `first_sequence`.
+/// Recovers the log that all Raft groups of a server share. Returns its writer, the logs of the
+/// groups, and the bytes that each group needs in each segment file.
 ///
-/// This number must be random. Clients can write bytes that look like records, and these bytes
-/// follow the end of the log when their segment was recycled. Without the right number, they have
-/// no effect.
+/// A new log numbers its records from `first_sequence` on, which must be random. Segment files are
+/// recycled, so old commands can follow the end of the log. A client that could guess the numbers
+/// could make such a command look like the next record.
 pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
@@ -50,7 +51,8 @@ pub(super) async fn open(
     let lengths = segment_lengths(&listed);
 
     // Check the whole log before anything is changed. The last segment has the state of all groups,
-    // and so tells which older segments are needed.
+    // and so tells which older segments are needed. The watermark file names a record that was
+    // fsynced, so the log must not end before that record.
     let mut log = SharedLogScan::default();
     log.read_last(&*files, &lengths).await?;
     let next_record = NextRecord::after(log.last.as_ref());
@@ -58,8 +60,9 @@ pub(super) async fn open(
     log.read_older(&*files, &lengths).await?;
 
     // Remove what a crash has left unfinished, and make the rest durable.
-    let SharedLogScan { logs, ends, end_offsets, last, first_record_bytes, unfinished } = log;
-    let Repaired { current, leftovers, .. } =
+    let SharedLogScan { logs, end_sequences, end_offsets, last, first_record_bytes, unfinished } =
+        log;
+    let Repaired { current, leftover_files, .. } =
         scan::repair(&*files, &listed, last, unfinished).await?;
 
     // Continue after the last record.
@@ -67,13 +70,14 @@ pub(super) async fn open(
     let sequence = if current.is_some() { next_record.sequence } else { first_sequence };
     let mut writer =
         SegmentWriter::open(files, Format::Shared, config.segment_bytes, current, sequence).await?;
-    writer.leftovers = leftovers;
+    writer.leftover_files = leftover_files;
     writer.first_record_bytes = first_record_bytes;
 
-    // Register all older segments, so that each is released when no group has entries in it.
+    // Register all older segments, so that each is released when no group has entries in it. The
+    // end of a segment without needed entries may be unknown, and is not used.
     let mut usage = usage_of(&logs);
     for (&number, &len) in lengths.range(..writer.current.number) {
-        let end_sequence = ends.get(&number).copied().unwrap_or(0);
+        let end_sequence = end_sequences.get(&number).copied().unwrap_or(0);
         usage.close(number, len, end_sequence);
         writer.add_closed(number, len, end_offsets.get(&number).copied());
     }
@@ -89,7 +93,8 @@ pub(super) async fn open(
 }
 
 impl SharedLogScan {
-    /// Reads the last segment, which contains the state of all logs.
+    /// Replays the newest segment file, whose first record has the state of the logs of all groups.
+    /// `lengths` has the length of each segment file, by number.
     async fn read_last(
         &mut self,
         files: &dyn Files,
@@ -101,8 +106,9 @@ impl SharedLogScan {
             return self.replay_last(last);
         }
 
-        // The last segment has no valid start. If a crash has interrupted its creation, it is the
-        // first segment, or the previous one still exists and has the state.
+        // The header or the first record is invalid. That is harmless if a crash has interrupted
+        // the creation of this segment. The log is then new, or the previous segment still exists
+        // and has the state. `check_unfinished` reports anything else as corruption.
         let has_previous = lengths.contains_key(&(number - 1));
         if has_previous {
             let previous = SegmentScan::read(files, number - 1, Format::Shared).await?;
@@ -129,7 +135,7 @@ impl SharedLogScan {
         let payload = record.payload.clone();
         if record.is_first {
             let first = format::decode_first(payload).ok_or_else(|| record.undecodable(segment))?;
-            self.ends = first.ends;
+            self.end_sequences = first.ends;
             self.logs = first.logs;
             self.first_record_bytes = record.payload_at() + record.payload.len() as u64;
             return Ok(());
@@ -166,8 +172,9 @@ impl SharedLogScan {
         Some(())
     }
 
-    /// Reads the older segments that still have entries, to find the offset and the length of each
-    /// entry. The last segment tells only in which segment an entry is.
+    /// Completes the locations of the entries while the log is opened. The last segment was already
+    /// replayed, but tells only in which older segment an entry is. So this reads these segments,
+    /// to find the offset and the length of each entry.
     async fn read_older(
         &mut self,
         files: &dyn Files,
@@ -186,7 +193,7 @@ impl SharedLogScan {
             let end = replay(&segment, |record| self.find_entries(record, number))?;
 
             // The first record of the last segment states where this segment must end.
-            if self.ends.get(&number) != Some(&end.sequence) {
+            if self.end_sequences.get(&number) != Some(&end.sequence) {
                 return Err(corrupt(number, end.offset, "records at the end are missing"));
             }
             self.end_offsets.insert(number, end.offset);

@@ -113,21 +113,23 @@ impl SharedWriter {
         Ok(())
     }
 
-    /// Builds the next record from the copied entries and as many pending requests as fit. Rejects
-    /// invalid requests at once.
+    /// Combines as many pending writes of different Raft groups as fit into one record, so that
+    /// they share an fsync. Rejects invalid requests at once.
     fn next_record(&mut self) -> PendingRecord {
+        // Begin with the entries that are being copied out of an old segment to free it.
         let mut record = std::mem::take(&mut self.copies);
         record.reserve_for(&self.pending);
 
         let mut included_logs = BTreeSet::new();
         while let Some(next) = self.pending.front() {
+            // The first request may exceed the usual size limit of a record.
             let is_first = self.callers.is_empty();
             if !record.has_room(&next.change, is_first) {
                 break;
             }
 
-            // Take at most one request for each log, because each is checked against the state
-            // before the record. Copies do not change this state.
+            // Take at most one request for each group's log. A request is validated against the log
+            // as it is before this record, which would be wrong for a second request.
             let is_new_log = included_logs.insert(next.log.key);
             if !is_new_log {
                 break;
@@ -195,14 +197,15 @@ impl SharedWriter {
         self.segments.reserve(3 * first.len() as u64).await
     }
 
-    /// Reads some entries of an older segment if little of it is needed. The next record copies
-    /// them to the current segment, so that the older one can be removed.
+    /// Does one step of garbage collection in the segment files that the logs of all groups share.
+    /// Reads live entries of a mostly unused or corrupt segment into `self.copies`. The next record
+    /// writes them again, so that the old segment can eventually be removed.
     ///
-    /// New requests wait only for as many reads as the log needs to shrink faster than it grows.
-    /// `written` is the length of the last record.
-    async fn read_copies(&mut self, written: u64) {
-        let Some(segment) = self.copied_segment() else { return };
-        let min_logs = 1 + written / BYTES_PER_COPIED_LOG;
+    /// The reads delay new requests, but must keep up with the writes. So the minimum number of
+    /// logs to visit grows with `written_bytes`, the length of the last record.
+    async fn read_copies(&mut self, written_bytes: u64) {
+        let Some(segment) = self.segment_to_evacuate() else { return };
+        let min_logs = 1 + written_bytes / BYTES_PER_COPIED_LOG;
 
         for (visited_logs, key) in (0..).zip(self.usage.logs_in(segment)) {
             if self.copies.payload.len() >= MAX_COPIED_BYTES {
@@ -224,7 +227,7 @@ impl SharedWriter {
                     let batch = WriteBatch { entries, ..WriteBatch::default() };
                     self.copies.add(log, LogChange::Copy(batch));
                 }
-                // The next attempt may get a file descriptor.
+                // A lack of file descriptors is temporary, so retry after the next write.
                 Err(error) if error.is_out_of_files() => return,
                 // Stop copying this log from this segment. Other logs may still be readable.
                 Err(error) => {
@@ -238,7 +241,7 @@ impl SharedWriter {
     }
 
     /// Returns the older segment whose entries are copied next, if there is space for them.
-    fn copied_segment(&self) -> Option<u64> {
+    fn segment_to_evacuate(&self) -> Option<u64> {
         // A corrupt segment comes first. A group that does not run takes no snapshot. Its entries
         // would keep that segment, and no group of the host could start again.
         let corrupt = self

@@ -11,33 +11,38 @@ use crate::storage::file::segment::{self, CurrentSegment, FillMode, SpareSegment
 use crate::storage::file::space::{LogUse, Space};
 
 impl SegmentWriter {
-    /// Makes room for a payload that does not fit in the current segment. A `payload_len` of zero
-    /// means that the segment [should end](Self::should_end_segment) before it is full.
+    /// Makes room for a payload that does not fit in the current segment file. A `payload_len` of
+    /// zero requests to [end the segment early](Self::should_end_segment), so that a compaction can
+    /// remove it.
     ///
-    /// Returns the next segment, which the caller passes to [`begin`](Self::begin). If none can be
-    /// created, extends the current segment for the payload, and returns `None`.
+    /// Returns the spare (the preallocated file for the next segment), which the caller passes to
+    /// [`begin`](Self::begin). If no spare can be created, extends the current segment for the
+    /// payload, and returns `None`.
     pub(crate) async fn make_room(
         &mut self,
         payload_len: usize,
     ) -> Result<Option<SpareSegment>, StorageError> {
-        // On a nearly full disk, the next segment needs the unused end of the current one.
+        // On a nearly full disk, a spare may fit only after the current segment has given up the
+        // preallocated space after its last record.
         let ends_early = payload_len == 0;
         if ends_early && self.spare.is_none() && self.space().fits_only_in_unused_end() {
             self.free_space_for_next().await;
         }
 
-        // Each attempt begins again, because a spare segment may be holding the last free space.
+        // On a full disk, the extension below frees space or waits for it, and requests a retry.
+        // Each retry tries the spare first, because that file may be holding the last free space.
         loop {
             let request = SpareRequest {
                 max_fill_bytes: u64::MAX,
                 batch_bytes: payload_len as u64,
-                is_needed: true,
+                is_urgent: true,
             };
             self.prepare_spare(request).await?;
             let extra_bytes = self.space().segment_len().min(EXTEND_BYTES);
             let needs_unused_end = self.space().needs_unused_end(payload_len as u64);
 
-            // Usually, the log continues in the spare segment.
+            // Usually, the log continues in the spare. If space is short or the current segment
+            // ends early, truncate that segment after its last record.
             if let Some(spare) = self.rename_spare().await {
                 if needs_unused_end || ends_early {
                     self.shorten_current(0).await;
@@ -67,33 +72,37 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Prepares a part of the next segment, so that it is ready when the second half of the
-    /// current one is full. Called after a record of `len` bytes.
-    pub(crate) async fn prepare_next(&mut self, len: u64) -> Result<(), StorageError> {
-        if self.is_large(len) {
+    /// Does a share of the disk housekeeping after a write of `written_bytes`. Above all, prepares
+    /// a part of the spare (the file for the next segment), so that no single write has to wait for
+    /// a whole file to be filled with zeros.
+    pub(crate) async fn prepare_next(&mut self, written_bytes: u64) -> Result<(), StorageError> {
+        if self.is_large(written_bytes) {
             self.has_large_batches = true;
         }
 
-        // When space is tight, retry to remove the files that the start could not remove.
-        if !self.leftovers.is_empty() && self.tight_space().is_some() {
+        // When space is tight, retry to remove the unused files of the previous process. Only
+        // writes remove files, so tell the node whether a write could free any.
+        if !self.leftover_files.is_empty() && self.tight_space().is_some() {
             self.remove_leftovers().await;
         }
-        self.maintenance.set_may_remove_files(self.release_failed || !self.leftovers.is_empty());
+        self.maintenance
+            .set_may_remove_files(self.release_failed || !self.leftover_files.is_empty());
 
-        // Fill the next segment at least twice as fast as the log grows. Begin early if the current
-        // segment lacks its reserve, or if the disk has refused the last attempt.
+        // Begin when the current segment is half full, and fill the spare at least twice as fast as
+        // the log grows, so that it is ready in time. Begin earlier if the last attempt found the
+        // disk full, or if the segment has less room than is reserved for votes and compactions.
         let lacks_reserve = self.free_bytes() < self.space().reserve();
         let is_half_full = self.current.offset > self.current.len / 2;
-        let is_due = is_half_full || lacks_reserve || self.is_refused;
+        let is_due = is_half_full || lacks_reserve || self.hit_disk_full;
         let is_ready = self.spare.as_ref().is_some_and(SpareSegment::is_ready);
         if is_due && !is_ready {
             let request = SpareRequest {
-                max_fill_bytes: (2 * len).max(FILL_BYTES_PER_WRITE),
-                batch_bytes: len,
-                is_needed: lacks_reserve,
+                max_fill_bytes: (2 * written_bytes).max(FILL_BYTES_PER_WRITE),
+                batch_bytes: written_bytes,
+                is_urgent: lacks_reserve,
             };
             self.prepare_spare(request).await?;
-        } else if len == 0 {
+        } else if written_bytes == 0 {
             // On a full disk, the node writes empty batches to learn whether there is space again.
             self.measure().await;
         }
@@ -124,7 +133,7 @@ impl SegmentWriter {
         let space = self.space();
         match space.room() {
             Some(room) if space.is_tight() => Some(room.total.max(self.free_bytes())),
-            None if space.log.is_refused => Some(self.free_bytes()),
+            None if space.log.hit_disk_full => Some(self.free_bytes()),
             _ => None,
         }
     }
@@ -132,7 +141,7 @@ impl SegmentWriter {
     /// Returns whether the disk is full, so that only a few more writes will succeed.
     pub(crate) fn is_full(&self) -> bool {
         let space = self.space();
-        space.log.is_refused || space.is_full()
+        space.log.hit_disk_full || space.is_full()
     }
 
     /// Publishes what the log occupies now.
@@ -152,7 +161,7 @@ impl SegmentWriter {
             // the free space.
             recycled: space.log.recycled,
             // A segment that was removed from the log may have become the next one.
-            is_refused: self.is_refused && self.spare.is_none(),
+            hit_disk_full: self.hit_disk_full && self.spare.is_none(),
         };
         space
     }
@@ -166,7 +175,8 @@ impl SegmentWriter {
         space.measurements += 1;
     }
 
-    /// Extends a segment to `min_len` bytes or, if possible, by `extra_bytes` in addition.
+    /// Durably extends a segment file to `min_len + extra_bytes`, or only to `min_len` on a full
+    /// disk. Returns `Retry` if even that has failed, but space may have become free since.
     pub(super) async fn extend(
         &mut self,
         file: FileId,
@@ -316,11 +326,11 @@ impl SegmentWriter {
     /// If this fails, no data is lost: the log continues in the current segment, and the next
     /// write makes another attempt with a new file.
     async fn prepare_spare(&mut self, request: SpareRequest) -> Result<(), StorageError> {
-        let prepared = match self.find_spare(request.is_needed).await {
+        let prepared = match self.find_spare(request.is_urgent).await {
             Ok(()) => self.fill_spare(request.max_fill_bytes, request.batch_bytes).await,
             Err(error) => Err(error),
         };
-        self.is_refused = prepared.as_ref().is_err_and(StorageError::is_disk_full);
+        self.hit_disk_full = prepared.as_ref().is_err_and(StorageError::is_disk_full);
         let failed_before = std::mem::replace(&mut self.spare_failed, prepared.is_err());
         let Err(error) = prepared else { return Ok(()) };
 
@@ -335,7 +345,7 @@ impl SegmentWriter {
     }
 
     /// Reuses or creates a file for the next segment, unless there is one, or none fits.
-    async fn find_spare(&mut self, is_needed: bool) -> Result<(), StorageError> {
+    async fn find_spare(&mut self, is_urgent: bool) -> Result<(), StorageError> {
         if self.spare.is_some() {
             return Ok(());
         }
@@ -344,7 +354,7 @@ impl SegmentWriter {
         self.measure().await;
 
         let is_saving = self.maintenance.snapshots.is_any_written();
-        let len = self.space().fitting_len(is_needed, is_saving);
+        let len = self.space().fitting_len(is_urgent, is_saving);
         if self.spare.is_none()
             && let Some(len) = len
         {
@@ -378,7 +388,7 @@ struct SpareRequest {
     /// The length of the latest batch, which decides whether zeros are worth writing.
     batch_bytes: u64,
     /// Whether the segment is so urgent that it may use the space of the next snapshot.
-    is_needed: bool,
+    is_urgent: bool,
 }
 
 /// The minimum number of bytes that one write fills in the next segment, once the current one is

@@ -9,8 +9,9 @@ use crate::storage::file::directory::remove_file;
 use crate::storage::file::segment::{self, SpareSegment};
 
 impl SegmentWriter {
-    /// Takes segments out of the log, after those that earlier calls have left. Returns whether the
-    /// next call will take more. `compacts` states whether the last record has removed entries.
+    /// Queues the `unused` segment files, whose entries are no longer needed, and releases
+    /// (recycles or removes) the oldest ones in the queue. Returns whether the caller should call
+    /// again for the rest. `compacts` states whether the last write has compacted the log.
     ///
     /// A file that cannot be removed endangers no data. It stays until the next compaction, and so
     /// do all later ones, because recovery would report a gap between the segments as corruption.
@@ -32,8 +33,8 @@ impl SegmentWriter {
             return Ok(false);
         }
 
-        // Commands wait for one fsync per segment. So release only a few segments at a time, if a
-        // running node will call again for the rest.
+        // Each release needs an fsync, which delays commands. So release only a few segments at a
+        // time, if a running node will call again for the rest.
         let limit = if self.maintenance.is_running() { MAX_SEGMENTS_PER_WRITE } else { usize::MAX };
         for _ in 0..limit {
             let is_released = self.release_oldest(Reuse::Allowed).await?;
@@ -42,6 +43,7 @@ impl SegmentWriter {
             }
         }
 
+        // This flag favors recycling over removal. It applies until the queue is empty.
         if self.unused.is_empty() {
             self.has_large_batches = false;
         }
@@ -57,16 +59,17 @@ impl SegmentWriter {
         let Some(&unused) = self.unused.front() else { return Ok(false) };
         let UnusedSegment { number, len } = unused;
 
-        // The scrubber would take a file that is renamed or overwritten for a corrupt one.
+        // The scrubber verifies segments in the background, and would report a renamed or
+        // overwritten file as corrupt.
         let records_end = self.maintenance.scrubber.exclude(number);
 
         // Reuse only files of the usual length, and no corrupt ones, whose sectors may be bad.
         let is_reusable = reuse == Reuse::Allowed
             && len == self.segment_bytes
             && !self.maintenance.scrubber.is_corrupt(number);
-        let taken = self.take_out(unused, is_reusable).await;
-        let failed_before = std::mem::replace(&mut self.release_failed, taken.is_err());
-        let new_name = match taken {
+        let result = self.rename_or_remove(unused, is_reusable).await;
+        let failed_before = std::mem::replace(&mut self.release_failed, result.is_err());
+        let new_name = match result {
             Ok(new_name) => new_name,
             Err(error) => {
                 // The segment stays in the log, so the scrubber must verify it again.
@@ -81,19 +84,21 @@ impl SegmentWriter {
             }
         };
 
-        // Without this fsync, a crash could undo only this change and leave a gap, or return a
-        // segment to the log that is already overwritten or truncated.
+        // Make the rename or removal durable now. A crash could otherwise bring this segment back
+        // after later ones are gone, which leaves a gap in the log, or after its file was
+        // overwritten or truncated.
         let synced = self.files.run(vec![FileOp::SyncDir]).await;
         synced.map_err(StorageError::io("releasing segments"))?;
         self.unused.pop_front();
         self.maintenance.scrubber.removed(number);
         self.closed_bytes -= len;
 
-        // A file that was only renamed waits for its reuse, if the log has room for it.
+        // If the file was only renamed, add it to the pool for reuse. Delete it if it is not to be
+        // reused, or if the pool is full.
         if let Some(name) = new_name {
             let recycled = &self.maintenance.recycled;
-            let is_wanted = is_reusable && self.keeps_segments;
-            let is_kept = if is_wanted { recycled.keep(&name) } else { false };
+            let should_keep = is_reusable && self.keeps_segments;
+            let is_kept = if should_keep { recycled.keep(&name) } else { false };
             if !is_kept {
                 recycled.remove(name).await;
             }
@@ -103,13 +108,13 @@ impl SegmentWriter {
 
     /// Retries to remove the leftovers of an earlier process, which may hold the last free bytes.
     pub(super) async fn remove_leftovers(&mut self) {
-        for name in std::mem::take(&mut self.leftovers) {
+        for name in std::mem::take(&mut self.leftover_files) {
             let is_reused = self.spare.as_ref().is_some_and(|spare| spare.name == name);
             if is_reused {
                 continue;
             }
             if remove_file(&*self.files, name.clone()).await.is_err() {
-                self.leftovers.push(name);
+                self.leftover_files.push(name);
             }
         }
         self.measure().await;
@@ -119,15 +124,15 @@ impl SegmentWriter {
     ///
     /// Returns the new name of a file that the caller must still keep or remove, or `None` if the
     /// file has become the spare segment or is gone.
-    async fn take_out(
+    async fn rename_or_remove(
         &mut self,
         unused: UnusedSegment,
         is_reusable: bool,
     ) -> io::Result<Option<String>> {
         let name = segment::name(unused.number);
 
-        // Prefer to use the file as the next segment. If it cannot be opened or renamed, it is
-        // treated like the other files.
+        // If the next segment has no file (the spare) yet, reuse this one. After a failure, fall
+        // through to the other options.
         if self.spare.is_none()
             && is_reusable
             && let Ok(file) = self.files.open(&name, OpenMode::Write).await
@@ -142,10 +147,11 @@ impl SegmentWriter {
             self.files.close(file);
         }
 
-        // A file that is costly to delete and to create again gets a new name instead.
+        // Deleting a file and creating another one delays commands if the file or the recent writes
+        // are large. Only rename the file then, so that the caller can keep it for reuse.
         let is_costly = self.has_large_batches || unused.len >= MIN_REUSED_BYTES;
         if is_costly {
-            // All releases of kontiki remove files with this prefix when they start.
+            // After a crash, the next start removes files with this prefix, even after a downgrade.
             let new_name = format!("spare-{name}");
             let rename = FileOp::Rename { from: name.clone(), to: new_name.clone() };
             if self.files.run(vec![rename]).await.is_ok() {

@@ -11,13 +11,13 @@ use crate::common::lock::lock;
 use crate::runtime::{Files, OpenMode};
 
 /// Used segments of the usual length. They are not open, and the next start removes them.
-pub(super) struct Reserve {
+pub(super) struct RecycledSegments {
     files: Arc<dyn Files>,
     len: u64,
     names: Mutex<Vec<String>>,
 }
 
-impl Reserve {
+impl RecycledSegments {
     pub(super) fn new(files: Arc<dyn Files>, len: u64) -> Arc<Self> {
         Arc::new(Self { files, len, names: Mutex::default() })
     }
@@ -67,5 +67,5 @@ impl Reserve {
     }
 }
 
-/// With the default length of segments, the reserve has at most 1 GiB.
+/// With the default length of segments, the kept files have at most 1 GiB.
 const MAX_SEGMENTS: usize = 16;
