@@ -120,7 +120,7 @@ impl Host {
         file.finish(written.map(drop).map_err(Error::from)).await
     }
 
-    /// Creates a group, and replaces its state.
+    /// Restores one Raft group from its backup in `from`. Creates the group if it does not exist.
     async fn restore_group(
         &self,
         id: GroupId,
@@ -136,7 +136,8 @@ impl Host {
             Err(error) => return Err(BoxError::from(error).into()),
         }
 
-        // Only a server with a replica can restore the group.
+        // Only a server with a replica can restore the group. Unless the replicas are all on other
+        // servers, restore the group directly.
         let planned_servers: Vec<NodeId> = match self.group(id) {
             Err(GroupError::Elsewhere { servers, .. }) => {
                 servers.iter().map(|server| server.id).collect()
@@ -144,7 +145,7 @@ impl Host {
             _ => return self.replace_state(id, from).await,
         };
 
-        // This server has no replica, so one replica moves here during the restore.
+        // This server has no replica, so move the last replica here for the time of the restore.
         let mut temporary_servers = planned_servers.clone();
         temporary_servers.pop();
         temporary_servers.push(self.raft().id());

@@ -227,7 +227,11 @@ impl HostBuilder {
         Box::pin(self.start_host())
     }
 
-    /// Opens the stores, starts the node of the catalog, and spawns the tasks that run the groups.
+    /// Starts a host, which is a server that runs many Raft groups.
+    ///
+    /// All hosts also form a Raft group of their own. That group replicates the catalog: the list
+    /// of the other groups and their servers. Its node starts here, and background tasks then open
+    /// the groups that the catalog assigns to this server.
     async fn start_host(self) -> Result<Host, StartError> {
         self.catalog.config().check_for_host()?;
         let missing = |field| ConfigError { field, rule: "must be set" };
@@ -243,8 +247,9 @@ impl HostBuilder {
             limits.data_dir.get_or_init(|| Arc::clone(directory));
         }
 
-        // Start the node of the catalog. The node creates the link when it binds its transport, and
-        // the host exists only after the node, so both are passed through empty slots.
+        // Start the node of the catalog. When the node binds the transport, it fills `link_slot`
+        // with the link through which all groups share that transport. The node also needs the
+        // host, which does not exist yet, so `host_slot` is filled below.
         let (log, snapshots) = stores.open(LogKey::CATALOG).await?;
         let link_slot = Arc::new(OnceLock::new());
         let host_slot = Arc::new(OnceLock::new());
@@ -260,7 +265,7 @@ impl HostBuilder {
             .snapshot_store(snapshots)
             .transport(shared_transport)
             .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server })
-            .configure(slow_down)
+            .configure(halve_heartbeat_rate)
             .start()
             .await?;
         #[cfg(feature = "metrics")]
@@ -310,7 +315,7 @@ fn spawn_tasks(shared: &Arc<SharedHost>, link: &Arc<HostLink>) {
 
 /// Halves the rate of the ticks and heartbeats of the catalog, which is most of the work of a host
 /// without traffic.
-fn slow_down(config: &mut Config) {
+fn halve_heartbeat_rate(config: &mut Config) {
     let tick = 2 * config.tick;
     let heartbeat_interval = 2 * config.heartbeat_interval;
 

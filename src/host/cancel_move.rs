@@ -39,55 +39,64 @@ impl SharedHost {
             .find(|server| group.member_on(*server).is_none() && !failed.contains(server))
     }
 
-    /// Makes the remaining voters of a group its replicas again. Returns `false` after a failure.
+    /// Cancels the move of a Raft group to other servers. Returns whether it has succeeded.
     ///
-    /// Call this only if none of the planned replicas can take over the group, so that the move can
-    /// never complete. Even if it did, no data would be lost: replicas are deleted only after a
-    /// leader has reported the new plan as its membership.
+    /// During a move, the catalog (the replicated list of groups) has the new replicas in
+    /// `plan.replicas`, and the old ones in `plan.leaving`. This call swaps their roles.
+    ///
+    /// Call this only if none of the new replicas can take over the group. Even if one did, no data
+    /// would be lost: leaving replicas are deleted only after a leader has reported that its
+    /// membership matches the current plan.
     pub(super) async fn cancel_move(
         &self,
-        number: GroupId,
-        group: &GroupPlan,
+        group: GroupId,
+        plan: &GroupPlan,
         membership: &Membership,
     ) -> bool {
         // A leaving replica stays if it still votes, and its server is still in the cluster.
         let servers = self.member_ids();
         let (replicas, mut leaving): (Vec<_>, Vec<_>) =
-            group.leaving.iter().copied().partition(|replica| {
+            plan.leaving.iter().copied().partition(|replica| {
                 membership.is_voter(replica.id) && servers.contains(&replica.server)
             });
         if replicas.is_empty() {
             return false;
         }
 
-        // Upload one catalog at a time, because each upload aborts the previous one.
-        let was_replacing = self.is_replacing.swap(true, Ordering::AcqRel);
+        // No command can reverse a move, so a changed copy of the whole catalog is uploaded through
+        // the log. Run one upload at a time, because each aborts the previous one.
+        let was_replacing = self.is_replacing_catalog.swap(true, Ordering::AcqRel);
         if was_replacing {
             return false;
         }
 
-        // Reverse the move: its targets now leave the group.
-        leaving.extend(&group.replicas);
-        let size = group.size.max(replicas.len());
-        let reversed = GroupPlan { replicas, leaving, size, ..group.clone() };
+        // Reverse the move: the new replicas now leave the group.
+        leaving.extend(&plan.replicas);
+        let size = plan.size.max(replicas.len());
+        let reversed = GroupPlan { replicas, leaving, size, ..plan.clone() };
 
-        // The id must not be zero, because a `Cancel` entry encodes `None` as zero.
-        let upload = self.runtime.random() | 1;
-        let is_done = self.replace_plan(upload, number, group, reversed).await.is_ok();
+        // The id of the upload must not be zero, which stands for `None` in the entry that aborts
+        // it.
+        let upload_id = self.runtime.random() | 1;
+        let is_done = self.replace_plan(upload_id, group, plan, reversed).await.is_ok();
         if !is_done {
-            self.abort_upload(upload).await;
+            self.abort_upload(upload_id).await;
         }
 
-        self.is_replacing.store(false, Ordering::Release);
+        self.is_replacing_catalog.store(false, Ordering::Release);
         is_done
     }
 
-    /// Replaces the catalog by a copy in which a group has the plan `new`. Fails if the current
-    /// plan is not `expected`, or if a command interrupts the upload.
+    /// Changes the plan of a group from `expected` to `new`, as a compare-and-swap of the whole
+    /// catalog (the replicated list of groups).
+    ///
+    /// A changed copy of the catalog is uploaded through the log, like a backup that is restored.
+    /// The entries `Begin`, `Part` and `Replace` carry the id `upload`. Any command between these
+    /// entries aborts the upload, and this call then fails.
     async fn replace_plan(
         &self,
         upload: u64,
-        number: GroupId,
+        group: GroupId,
         expected: &GroupPlan,
         new: GroupPlan,
     ) -> Result<(), BoxError> {
@@ -96,17 +105,18 @@ impl SharedHost {
         let begin = InternalEntry::Begin { upload };
         let position = raft.propose_internal(&begin).await?.log_id.index;
 
-        // Change a copy. The new position makes late reports about the move obsolete.
+        // Change a copy. A leader that reports a completed move names the `placed_at` of its plan,
+        // so with a new value, the catalog ignores late reports about the old plan.
         let mut catalog = self.catalog.read_stale(Catalog::clone);
-        let current = catalog.groups.get(&number.0).map(Arc::as_ref);
+        let current = catalog.groups.get(&group.0).map(Arc::as_ref);
         if current != Some(expected) {
             return Err("the group has changed".into());
         }
-        catalog.groups.insert(number.0, Arc::new(GroupPlan { placed_at: position, ..new }));
+        catalog.groups.insert(group.0, Arc::new(GroupPlan { placed_at: position, ..new }));
         catalog.revision = position;
 
-        // Encode the copy as a snapshot. The catalog needs no sessions, because a repeated command
-        // has no further effect.
+        // Encode the copy as a snapshot, which begins with the table of client sessions. That table
+        // is empty, because the commands of the catalog are idempotent.
         let (mut machine, _) = typed::machine(catalog);
         machine.attach(Arc::clone(&self.runtime));
         let mut bytes = InternalEntry::no_sessions();
@@ -119,7 +129,8 @@ impl SharedHost {
             raft.propose_internal(&part).await?;
         }
         let replaced = raft.propose_internal(&InternalEntry::Replace { upload }).await?;
-        if replaced.response.is_empty() {
+        let was_aborted = replaced.response.is_empty();
+        if was_aborted {
             return Err("the upload was interrupted".into());
         }
         Ok(())

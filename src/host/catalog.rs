@@ -119,7 +119,11 @@ impl State for Catalog {
     type Command = CatalogCommand;
     type Response = Result<(), CatalogRejection>;
 
-    /// Applies a command. A rejected command changes nothing, not even the revision.
+    /// Applies a command to the catalog, which lists the Raft groups and their planned replicas. A
+    /// rejected command changes nothing, not even the revision.
+    ///
+    /// The number of a removed group can be reused, so commands also name the group's random
+    /// `token`.
     fn apply(&mut self, at: LogId, command: CatalogCommand) -> Self::Response {
         match command {
             CatalogCommand::Create { group, kind, token, replicas, size, version } => {
@@ -137,7 +141,9 @@ impl State for Catalog {
                 };
                 self.create(group, new)?;
             }
+            // The data of these discarded replicas no longer exists.
             CatalogCommand::Deleted { replicas } => self.forget(replicas),
+            // The group should move to these replicas.
             CatalogCommand::Place { group, token, replicas, size } => {
                 let placed = self.find(group, &token)?.placed(replicas, size, at.index);
                 self.replace(group, placed)?;
@@ -147,6 +153,7 @@ impl State for Catalog {
                 self.groups.remove(&group);
                 self.discarded.extend(removed.members());
             }
+            // The group's leader reports that its members match the plan of log index `placed_at`.
             CatalogCommand::Settled { group, token, placed_at } => {
                 self.settle(group, &token, placed_at)?;
             }
@@ -307,7 +314,8 @@ impl GroupPlan {
         self
     }
 
-    /// Checks the properties that do not depend on other groups.
+    /// Validates the plan of a group, as far as that is possible without the other groups. A group
+    /// may have fewer replicas than its desired `size`, for example in a small cluster.
     fn check(&self) -> Result<(), CatalogRejection> {
         let count = self.replicas.len();
         let size = self.size;

@@ -23,6 +23,7 @@ pub(super) async fn publish(shared: Weak<SharedHost>) {
 }
 
 impl SharedHost {
+    /// Counts the replicas of this server by their state, and publishes the counts as metrics.
     fn publish_gauges(&self) {
         let mut counts = GroupCounts::default();
         for replica in self.replicas().values() {

@@ -26,10 +26,12 @@ impl Groups for SharedHost {
     /// A removed id never returns, even if its disk does. A group that needs its replica on that
     /// server would lose its quorum forever.
     ///
-    /// The catalog has only the planned replicas, and these are the voters only in a settled group.
-    /// A group that grows from two replicas to three still needs both old ones, and a leaving
-    /// replica votes until the move has ended. So a server with any replica of an unsettled group
-    /// is not removed.
+    /// This server knows only the planned replicas of each group. They are certain to be its voters
+    /// only if the group is settled, which means that no membership change is outstanding. So a
+    /// server with any replica of an unsettled group is not removed.
+    ///
+    /// `replicas_work` tells whether another server has working replicas of all groups that it
+    /// shares with `server`. `replicas_work_beside` tells the same for this server.
     fn can_lose(&self, server: NodeId, replicas_work: &dyn Fn(NodeId) -> bool) -> bool {
         // Find the other servers that can vote. It is not enough that a server responds: it may
         // have a replica that is corrupt, and will never vote again.

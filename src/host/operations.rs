@@ -43,8 +43,9 @@ impl Host {
             candidates.retain(|server| !failed.contains(server));
         }
 
-        // Select the servers. The selection stays registered until `creation` is dropped, so that
-        // concurrent calls prefer other servers.
+        // Select the servers. The replicated list of groups (the catalog) does not show this
+        // selection yet, so note it in `creating`, to make concurrent calls prefer other servers.
+        // Dropping `creation` removes the note.
         let number = shared.creations.fetch_add(1, Ordering::Relaxed);
         let creation = Creation { shared, number };
         let servers = {
@@ -171,7 +172,9 @@ impl Drop for Creation<'_> {
 }
 
 impl SharedHost {
-    /// Adds a group with replicas on `servers` to the catalog, and waits until it has a leader.
+    /// Adds a Raft group with replicas on `servers` to the catalog (the replicated list of groups),
+    /// and waits until the group has a leader. `size` is the desired number of replicas, which a
+    /// small cluster may not reach yet.
     async fn create(
         &self,
         group: GroupId,
@@ -188,10 +191,12 @@ impl SharedHost {
             .map(|server| PlannedReplica { id: self.new_id(), server })
             .collect();
 
-        // Record the version only if all servers know this field. Older servers would drop the
-        // field, and compute another id for the group.
+        // Each server derives the group's first membership from this command, and the group's
+        // cluster id from that membership. A server that does not know the field `version` would
+        // drop it and derive another id, so set it only if all servers know it.
         let active_version = self.catalog.raft().active_version().kontiki;
-        let version = (active_version >= Version::TIME).then_some(active_version);
+        let all_know_field = active_version >= Version::TIME;
+        let version = all_know_field.then_some(active_version);
 
         let kind = kind.to_owned();
         let command =

@@ -29,10 +29,10 @@ pub(super) async fn run(guard: EndGuard) {
     shared.runtime.spawn(Box::pin(watch));
     shared.runtime.spawn(Box::pin(Arc::clone(shared).confirm_catalog()));
 
-    let mut planned = None;
+    let mut idle_inputs = None;
     while !shared.is_stopping() && !shared.has_failed() {
         let began = shared.runtime.now();
-        shared.reconcile(&mut planned);
+        shared.reconcile(&mut idle_inputs);
 
         // Limit the CPU time: with many groups, changes can arrive faster than they are compared.
         let now = shared.runtime.now();
@@ -47,11 +47,13 @@ pub(super) async fn run(guard: EndGuard) {
     stop(shared).await;
 }
 
-/// Wakes the reconciliation after each change of the catalog or of its members.
+/// Wakes the task that adjusts this server's replicas to the catalog (the replicated list of
+/// groups), whenever the content of the catalog or the status of its Raft node changes.
 async fn watch_catalog(shared: Arc<SharedHost>) {
     let watch_node = async {
         let mut watch = shared.catalog.raft().watch();
         while shared.catalog.raft().with_state(|node| node.stop_reason.is_none()) {
+            // This index is never applied, so only a change of the status ends the wait.
             watch.changed_or_applied(u64::MAX).await;
             shared.work.set();
         }
@@ -60,7 +62,7 @@ async fn watch_catalog(shared: Arc<SharedHost>) {
     let watch_revision = async {
         let mut seen = 0;
         loop {
-            // Any other revision is a change, because a restored backup can have an older one.
+            // A lower revision is a change too, because a backup may have been restored.
             let changed =
                 |catalog: &Catalog| (catalog.revision != seen).then_some(catalog.revision);
             let local_state = Freshness::AtIndex(0);
@@ -75,7 +77,8 @@ async fn watch_catalog(shared: Arc<SharedHost>) {
     join(watch_node, watch_revision).await;
 }
 
-/// Stops all nodes, and releases the directory.
+/// Shuts down a multi-group server: first its groups, then the Raft node that replicates the list
+/// of groups (the catalog), and finally the stores and the transport that they share.
 async fn stop(shared: &Arc<SharedHost>) {
     // Wait for the replicas that are being opened or deleted, because they use the stores.
     while shared.replicas().values().any(|replica| replica.state.is_busy()) {
@@ -135,7 +138,7 @@ impl OpenReplica {
 
 impl SharedHost {
     /// Compares the catalog with the replicas once, and starts the work that is due.
-    fn reconcile(self: &Arc<Self>, planned: &mut Option<Planned>) {
+    fn reconcile(self: &Arc<Self>, idle_inputs: &mut Option<PlanInputs>) {
         // Read the catalog last, so that it is at least as new as the other two values say.
         let is_current = self.is_current.load(Ordering::Acquire);
         let applied = self.catalog.raft().with_state(|node| node.applied);
@@ -151,7 +154,7 @@ impl SharedHost {
 
         // The leaders of groups change their members, and the leader of the catalog plans moves.
         self.settle_groups(&catalog);
-        self.plan(&catalog, applied, planned);
+        self.plan(&catalog, applied, idle_inputs);
 
         self.answer_waiting();
     }
@@ -174,15 +177,16 @@ impl SharedHost {
         self.set_current();
     }
 
-    /// Begins to open the replicas that this server should have, but does not run. `is_current`
-    /// says whether the catalog has caught up since the start.
+    /// Begins to open the replicas that `catalog`, the replicated list of Raft groups, assigns to
+    /// this server, unless they are open. `is_current` says whether the local copy of the catalog
+    /// has caught up since this server started.
     fn open_replicas(self: &Arc<Self>, catalog: &Catalog, is_current: bool) {
         let this_server = self.id();
         let now = self.runtime.now();
 
-        // An outdated catalog may list replicas that this server has deleted, so only replicas with
-        // data are opened until it has caught up. A deleted replica has forgotten its votes, and
-        // could even form the group again, without its data.
+        // An outdated catalog may list a replica that this server has deleted since. If it were
+        // opened again, it would have forgotten its votes, and could even bootstrap its group anew,
+        // without the data. So until the catalog has caught up, open only replicas that have a log.
         let stored = if is_current { BTreeSet::new() } else { self.stores.keys() };
         let may_open = |id| is_current || stored.contains(&LogKey::from(id));
 
@@ -200,7 +204,7 @@ impl SharedHost {
                 Some(HostState::Failed(failure)) if failure.retry_at <= now => failure.attempts,
                 Some(_) => continue,
             };
-            if opening >= MAX_OPENING {
+            if opening >= MAX_OPENING_OR_DELETING {
                 // This function runs again when one of these replicas has opened or failed.
                 return;
             }
@@ -225,11 +229,12 @@ impl SharedHost {
             }
 
             let deletions = replicas.values().filter(|known| known.state.is_in_deletion()).count();
-            if deletions >= MAX_OPENING {
+            if deletions >= MAX_OPENING_OR_DELETING {
                 return;
             }
 
-            // Also delete a replica that was never opened: it may have data of an earlier start.
+            // Also delete a replica that was never opened: it may have data of an earlier start. A
+            // discarded replica belongs to no group, so the group id is a placeholder.
             let deleting = OpenReplica { group: GroupId::default(), state: HostState::Deleting };
             let previous = replicas.insert(replica.id, deleting);
             drop(replicas);
@@ -243,7 +248,8 @@ impl SharedHost {
         }
     }
 
-    /// Reports deleted replicas to the catalog, all of them with one command.
+    /// Confirms to the catalog (the replicated list of groups) that this server has deleted the
+    /// data of replicas. The catalog lists a replica as `discarded` until this confirmation.
     fn report_deleted(self: &Arc<Self>, catalog: &Catalog) {
         // Remember a deleted replica for as long as the catalog lists it as discarded. This server
         // would otherwise delete it again.
@@ -274,6 +280,7 @@ impl SharedHost {
             let result = shared.catalog.propose(&command).await;
             shared.is_reporting.store(false, Ordering::Release);
 
+            // Schedule another call, to retry or to report the replicas that were deleted since.
             let pause = if result.is_ok() { Duration::ZERO } else { REPORT_PAUSE };
             shared.work_after(pause);
         }));
@@ -330,35 +337,42 @@ impl SharedHost {
         }
     }
 
-    /// Lets the leader of the catalog replace the replicas of removed servers, and spread the
-    /// leaders of the groups.
+    /// Plans and proposes changes of the catalog (the replicated list of groups) that replace the
+    /// replicas of removed servers, and balance the leaders of the groups.
     ///
-    /// `catalog` contains all commands up to the position `applied`. `planned` remembers the last
+    /// `catalog` contains all commands up to the log index `applied`. `idle_inputs` caches the last
     /// inputs for which nothing remained to be done.
-    fn plan(self: &Arc<Self>, catalog: &Catalog, applied: u64, planned: &mut Option<Planned>) {
-        let (can_serve, membership_index) =
+    fn plan(
+        self: &Arc<Self>,
+        catalog: &Catalog,
+        applied: u64,
+        idle_inputs: &mut Option<PlanInputs>,
+    ) {
+        let (is_leader, membership_index) =
             self.catalog.raft().with_state(|node| (node.can_serve, node.membership.index()));
         let servers = self.member_ids();
         let failed = self.failed_servers(&servers);
-        let inputs = Planned { revision: catalog.revision, membership_index, failed };
+        let inputs = PlanInputs { revision: catalog.revision, membership_index, failed };
 
         // Only the leader plans, only after a change, and only one plan at a time.
-        let is_unchanged = planned.as_ref() == Some(&inputs);
-        if !can_serve || is_unchanged || self.is_executing.load(Ordering::Acquire) {
+        let is_unchanged = idle_inputs.as_ref() == Some(&inputs);
+        if !is_leader || is_unchanged || self.is_executing_plan.load(Ordering::Acquire) {
             return;
         }
 
         let new_id = &mut || self.new_id();
         let commands = placement::plan(catalog, &servers, &inputs.failed, MAX_PLANNED, new_id);
         if commands.is_empty() {
-            *planned = Some(inputs);
+            *idle_inputs = Some(inputs);
             self.outdated_plans.store(0, Ordering::Relaxed);
             return;
         }
+        self.is_executing_plan.store(true, Ordering::Release);
 
-        // A plan is normally dropped if the catalog changes first. Constant changes may therefore
-        // delay leader balancing, but they must not delay repairs forever.
-        self.is_executing.store(true, Ordering::Release);
+        // Normally, the commands are appended only if the log has not grown since `applied`,
+        // because they could undo a newer placement. In a busy catalog, every plan may be dropped
+        // that way. Leader balancing can wait, but repairs are eventually proposed without the
+        // condition.
         let is_repair_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
             && commands.iter().any(|command| !catalog.only_changes_leader(command));
         let execution = if is_repair_overdue {
@@ -392,7 +406,7 @@ impl SharedHost {
             }
         }
 
-        self.is_executing.store(false, Ordering::Release);
+        self.is_executing_plan.store(false, Ordering::Release);
         self.work.set();
     }
 
@@ -441,7 +455,7 @@ enum Execution {
 
 /// The state that a plan depends on.
 #[derive(Debug, PartialEq)]
-struct Planned {
+struct PlanInputs {
     revision: u64,
     /// The position of the last change of the servers.
     membership_index: u64,
@@ -453,7 +467,7 @@ struct Planned {
 const PAUSE_FACTOR: u32 = 4;
 const REPORT_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of replicas that are opened or deleted at the same time.
-const MAX_OPENING: usize = 64;
+const MAX_OPENING_OR_DELETING: usize = 64;
 /// The maximum number of nodes that are stopped at the same time.
 const MAX_STOPPING: usize = 64;
 /// The maximum number of changes that follow from one plan.

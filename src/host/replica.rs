@@ -36,7 +36,8 @@ impl SharedHost {
         replica: catalog::PlannedReplica,
         attempts: u32,
     ) {
-        // This task lives as long as the replica. The box frees the memory of `open` earlier.
+        // Box the future of `open`. Its memory would otherwise be a part of this task, which lives
+        // as long as the replica.
         let outcome = Box::pin(caught(self.open(number, &group, &replica))).await;
         let opened = outcome.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
         let running = match opened {
@@ -59,7 +60,8 @@ impl SharedHost {
             return;
         }
 
-        // Wake the other members, which would not notice the failure while the group sleeps.
+        // An idle group sends no heartbeats, so its other members would not notice the failure.
+        // Wake them.
         if let Some(link) = self.link() {
             let node = raft.node_state();
             let local = Local { cluster: node.cluster, group: number, node: replica.id };
@@ -109,14 +111,15 @@ impl SharedHost {
         self.work.set();
     }
 
-    /// Opens the stores of a replica, starts its node, and forms the group if it is new. An error
-    /// is the text for the status of the replica.
+    /// Starts this server's replica of the Raft group `number`, and bootstraps the group if it is
+    /// new. An error is the text for the status of the replica.
     async fn open(
         &self,
         number: GroupId,
         group: &GroupPlan,
         replica: &catalog::PlannedReplica,
     ) -> Result<Running, String> {
+        // The application registers a kind for each type of state machine.
         let Some(kind) = self.kinds.get(&group.kind) else {
             return Err(format!("this program has no kind {:?}", group.kind));
         };
@@ -126,7 +129,8 @@ impl SharedHost {
         let (log, snapshots) = stores.map_err(|error| Chain(&error).to_string())?;
         let opened = (kind.open)(number, replica.id);
 
-        // Start the node, with the transport and the limits that all groups share.
+        // Start the node, with the transport and the limits that all groups share. `wrap` is a hook
+        // that by default returns the parts unchanged.
         let priority = priority(group, replica.id);
         let config = self.replica_config(kind, replica.id, priority);
         let link = self.link().ok_or("the host has stopped")?;

@@ -52,20 +52,22 @@ impl SharedHost {
         }
     }
 
-    /// Changes the members of a group until they agree with the catalog, or until another server
-    /// leads the group.
-    async fn settle(self: Arc<Self>, number: GroupId, raft: Raft) {
+    /// Changes the members of a Raft group that this server leads, until they match the group's
+    /// plan in the catalog (the replicated list of groups). The group is then called settled. Also
+    /// ends if this server loses the leadership.
+    async fn settle(self: Arc<Self>, group: GroupId, raft: Raft) {
         while !self.is_stopping() {
             let node = raft.node_state();
-            let Some(group) = self.find(number) else { break };
-            let Some(step) = self.choose_step(&raft, &node, &group) else { break };
+            let Some(plan) = self.find(group) else { break };
+            let Some(step) = self.choose_step(&raft, &node, &plan) else { break };
 
             let has_succeeded = match step {
-                // These steps are chosen again with an up-to-date catalog.
+                // The local catalog may be stale, and these steps cannot safely rely on it.
+                // `change_members` therefore catches up, and chooses the step again.
                 NextStep::CancelMove | NextStep::Change(_) | NextStep::GiveUp(_) => {
-                    self.change_members(number, &raft, &node).await
+                    self.change_members(group, &raft, &node).await
                 }
-                NextStep::Report => self.report_settled(number, &group).await,
+                NextStep::Report => self.report_settled(group, &plan).await,
                 NextStep::Transfer(successor) => raft.transfer_leadership(successor).await.is_ok(),
             };
 
@@ -76,11 +78,11 @@ impl SharedHost {
             }
         }
 
-        // No other task could start while this one was registered, so check whether the node or
-        // the catalog has changed since the last step.
+        // While this task was listed in `settling`, no second one could start for the replica. So
+        // start one now if the node or the catalog has changed since the last step.
         lock(&self.settling).remove(&raft.id());
-        if let Some(group) = self.find(number) {
-            self.begin_settling(number, &group, &raft);
+        if let Some(plan) = self.find(group) {
+            self.begin_settling(group, &plan, &raft);
         }
     }
 
@@ -109,35 +111,43 @@ impl SharedHost {
         self.catalog.propose(&command).await.is_ok()
     }
 
-    /// Changes the members of a group as the catalog requires it now. Returns `false` after a
-    /// failure.
+    /// Takes one step to make the members of a Raft group match its plan in the catalog (the
+    /// replicated list of groups). Returns `false` after a failure, and `true` after a success or
+    /// if there is nothing to do.
     ///
-    /// `node` must have been read before the catalog, so that the group rejects this change if
-    /// another change has come in between.
-    async fn change_members(&self, number: GroupId, raft: &Raft, node: &NodeState) -> bool {
-        // Catch up first. An outdated catalog would remove new members, whose ids can never return.
+    /// `node` is the state of the group's leader, and must have been read before this call. The
+    /// group rejects the change if its membership has changed since.
+    async fn change_members(&self, group: GroupId, raft: &Raft, node: &NodeState) -> bool {
+        // Catch up first. An outdated plan would remove new members, and a removed id can never
+        // rejoin.
         if self.catalog.raft().ensure_linearizable().await.is_err() {
             return false;
         }
-        let Some(group) = self.find(number) else { return true };
+        let Some(plan) = self.find(group) else { return true };
 
-        // If the plan cannot be reached, change the catalog instead of the group.
-        if self.is_stranded(&group, raft.id()) {
-            return self.cancel_move(number, &group, &node.membership).await;
+        // If the group is moving to servers that have all left the cluster, and no other server is
+        // free, return to the old replicas.
+        if self.is_stranded(&plan, raft.id()) {
+            return self.cancel_move(group, &plan, &node.membership).await;
         }
-        let members = match next_membership_step(node, &group, &self.lost_servers()) {
+
+        let members = match next_membership_step(node, &plan, &self.lost_servers()) {
             Some(NextStep::Change(members)) => members,
+            // Some new replicas can never catch up, so drop them from the plan.
             Some(NextStep::GiveUp(replicas)) => {
-                return self.keep_only(number, &group, replicas).await;
+                return self.set_planned_replicas(group, &plan, replicas).await;
             }
             _ => return true,
         };
+
+        // A disaster recovery may have removed planned replicas from the group. They cannot rejoin,
+        // so drop them from the plan, too.
         if members.iter().any(|member| node.membership.removal(member.id).is_some()) {
-            return self.give_up_removed(number, &group, &node.membership).await;
+            return self.give_up_removed(group, &plan, &node.membership).await;
         }
 
-        let planned_on = node.membership.index();
-        raft.change_membership_from(planned_on, Change::SetTarget(members)).await.is_ok()
+        let expected_index = node.membership.index();
+        raft.change_membership_from(expected_index, Change::SetTarget(members)).await.is_ok()
     }
 
     /// Takes replicas out of the catalog that a recovery has removed from their group, because
@@ -160,11 +170,11 @@ impl SharedHost {
             replicas.push(PlannedReplica { id: self.new_id(), server });
         }
 
-        self.keep_only(number, group, replicas).await
+        self.set_planned_replicas(number, group, replicas).await
     }
 
     /// Makes `replicas` the plan of a group. Returns whether the catalog has accepted that.
-    async fn keep_only(
+    async fn set_planned_replicas(
         &self,
         number: GroupId,
         group: &GroupPlan,
@@ -198,36 +208,40 @@ fn next_step(
     next_membership_step(node, group, lost)
 }
 
-/// Returns the next step that brings the members of a group and its plan together, or `None` if
-/// the leader has nothing to do now. The `lost` servers have no data any more.
-fn next_membership_step(node: &NodeState, group: &GroupPlan, lost: &[NodeId]) -> Option<NextStep> {
-    if !belongs_to(node, group) {
+/// Returns what the leader `node` of a Raft group must do next, so that its members match the
+/// `plan` in the catalog (the replicated list of groups). Returns `None` if it has nothing to do
+/// now. The `lost` servers have lost their disks.
+fn next_membership_step(node: &NodeState, plan: &GroupPlan, lost: &[NodeId]) -> Option<NextStep> {
+    // The node may be left over from a removed group with the same number.
+    if !belongs_to(node, plan) {
         return None;
     }
 
-    // When the members are as planned, it only remains to tell the catalog.
+    // When the members are as planned, it only remains to tell the catalog, which then marks the
+    // group as settled. `staging` has the learners that wait for their promotion.
     let membership = &node.membership;
     let is_changing =
         membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty();
-    if is_wanted(membership, group) && !is_changing {
-        return (!group.is_settled).then_some(NextStep::Report);
+    if matches_plan(membership, plan) && !is_changing {
+        return (!plan.is_settled).then_some(NextStep::Report);
     }
 
-    // Give up new replicas on lost servers, if a majority of the plan remains. Such a replica never
-    // catches up, and its server is not replaced before the group is settled.
-    let mut viable = group.replicas.clone();
+    // A new replica on a lost server never catches up, so the group would never settle. But that
+    // server is replaced only after the group has settled. Break this deadlock by dropping such
+    // replicas from the plan, if a majority of the plan remains.
+    let mut viable = plan.replicas.clone();
     viable.retain(|replica| !lost.contains(&replica.server) || membership.is_voter(replica.id));
-    let has_lost_some = viable.len() < group.replicas.len();
-    let has_majority = viable.len() > group.replicas.len() / 2;
+    let has_lost_some = viable.len() < plan.replicas.len();
+    let has_majority = viable.len() > plan.replicas.len() / 2;
     if has_lost_some && has_majority {
         return Some(NextStep::GiveUp(viable));
     }
 
-    // If the change has already begun, wait for the new members to catch up.
-    if is_wanted(&membership.target(), group) {
+    // If the leader is already working towards the planned members, wait for them to catch up.
+    if matches_plan(&membership.target(), plan) {
         return None;
     }
-    Some(NextStep::Change(wanted_members(membership, group)))
+    Some(NextStep::Change(planned_members(membership, plan)))
 }
 
 /// Returns whether a node is a replica of `group`. If not, it belongs to an earlier group with the
@@ -237,17 +251,17 @@ fn belongs_to(node: &NodeState, group: &GroupPlan) -> bool {
 }
 
 /// Returns whether a membership consists of the replicas that the catalog requires.
-fn is_wanted(membership: &Membership, group: &GroupPlan) -> bool {
-    let is_wanted = |id: NodeId| group.replicas.iter().any(|replica| replica.id == id);
+fn matches_plan(membership: &Membership, group: &GroupPlan) -> bool {
+    let is_planned = |id: NodeId| group.replicas.iter().any(|replica| replica.id == id);
     membership.members().count() == group.replicas.len()
-        && membership.members().all(|member| is_wanted(member.id))
+        && membership.members().all(|member| is_planned(member.id))
 }
 
 /// Returns the members that the catalog requires. Existing members stay as they are.
-fn wanted_members(membership: &Membership, group: &GroupPlan) -> Vec<Member> {
-    let wanted = group.replicas.iter().map(|replica| match membership.member(replica.id) {
+fn planned_members(membership: &Membership, group: &GroupPlan) -> Vec<Member> {
+    let members = group.replicas.iter().map(|replica| match membership.member(replica.id) {
         Some(member) => Member { role: crate::Role::Voter, ..member.clone() },
         None => Member::voter(replica.id, replica.server.to_string()),
     });
-    wanted.collect()
+    members.collect()
 }

@@ -63,13 +63,13 @@ pub(super) struct SharedHost {
     pub(super) on_deleted: OnDeleted,
     pub(super) waiting: Waiting,
     /// Whether this server is executing a plan.
-    pub(super) is_executing: AtomicBool,
+    pub(super) is_executing_plan: AtomicBool,
     /// The number of consecutive plans that were dropped, because the catalog had changed.
     pub(super) outdated_plans: AtomicU64,
     /// Whether this server is reporting deleted replicas to the catalog.
     pub(super) is_reporting: AtomicBool,
     /// Whether this server is replacing the catalog, to cancel a move.
-    pub(super) is_replacing: AtomicBool,
+    pub(super) is_replacing_catalog: AtomicBool,
 }
 
 /// Deletes the data that the state machine of a replica has stored itself.
@@ -151,10 +151,10 @@ impl SharedHost {
             ended: ended.shared(),
             on_deleted,
             waiting: Waiting::default(),
-            is_executing: AtomicBool::new(false),
+            is_executing_plan: AtomicBool::new(false),
             outdated_plans: AtomicU64::new(0),
             is_reporting: AtomicBool::new(false),
-            is_replacing: AtomicBool::new(false),
+            is_replacing_catalog: AtomicBool::new(false),
         }
     }
 
@@ -172,9 +172,10 @@ impl SharedHost {
         self.catalog.read_stale(|catalog| catalog.groups.get(&group.0).cloned())
     }
 
-    /// Returns the running replica of a group.
+    /// Returns this server's running replica of a group, or the reason why there is none.
     pub(super) fn running(&self, group: GroupId) -> Result<Running, GroupError> {
-        // Read the flag first, so that the catalog is at least as new as the flag says.
+        // After a start, the local list of groups is outdated until `is_current` is set. Read the
+        // flag first, so that `true` also holds for the lookup below.
         let is_current = self.is_current.load(Ordering::Acquire);
         let Some(plan) = self.find(group) else {
             if is_current {

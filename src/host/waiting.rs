@@ -74,8 +74,8 @@ impl SharedHost {
         }
     }
 
-    /// Answers the callers whose groups have reached their goal or were removed, and drops those
-    /// whose time is over.
+    /// Completes the calls that wait for a Raft group to reach a goal: its first leader, or its
+    /// planned members. Also ends the calls whose group was removed, or whose deadline has passed.
     pub(super) fn answer_waiting(&self) {
         let now = self.runtime.now();
         let mut waiting = lock(&self.waiting.0);
@@ -83,8 +83,8 @@ impl SharedHost {
             return;
         }
 
-        // Read the catalog after locking the callers, so that it contains the changes they have
-        // seen.
+        // Read the list of groups only after locking the callers. An earlier copy could lack the
+        // group that a new caller has just created, and that group would seem removed.
         let groups = self.catalog.read_stale(|catalog| catalog.groups.clone());
         waiting.retain(|number, callers| {
             let Some(group) = groups.get(number) else {
@@ -94,6 +94,7 @@ impl SharedHost {
                 return false;
             };
 
+            // Callers also wait until this server has tried to open its own replica.
             if !self.is_opening(group) {
                 for caller in callers.extract_if(.., |caller| caller.goal.is_reached_by(group)) {
                     caller.sender.send(WaitOutcome::GoalReached);

@@ -11,7 +11,8 @@ use crate::common::lock::lock;
 use crate::runtime::BoxFuture;
 
 impl HostLink {
-    /// Sends heartbeats and finds failed servers until the link is dropped.
+    /// Returns the failure detector of the link, through which all Raft groups of this server reach
+    /// the other servers. The future sends heartbeats until the link is dropped.
     ///
     /// Calls `changed` after a server was added, has failed, has returned, has started again or has
     /// left the cluster, and after a replica has stopped on a server of an earlier release.
@@ -36,6 +37,8 @@ impl HostLink {
                 }
 
                 link.send_heartbeats();
+
+                // An idle group would not notice that its replica on this server has stopped.
                 link.wake_stopped_groups();
 
                 // The interval begins now, so that a process that was suspended does not count

@@ -34,17 +34,18 @@ impl Host {
         self.may_stop_server(self.raft().id(), wait).await
     }
 
-    /// Like [`may_stop`](Self::may_stop), for any server of the cluster.
+    /// Checks whether every Raft group keeps its quorum if `server` stops, which may be any server
+    /// of the cluster. Repeats a failed check for up to `wait`.
     pub(crate) async fn may_stop_server(
         &self,
         server: NodeId,
         wait: Duration,
     ) -> Result<(), MayStopError> {
         let deadline = self.raft().runtime().now() + wait.min(LONGEST);
-        let mut suspect = None;
+        let mut last_failed = None;
         loop {
             let result = if server == self.raft().id() {
-                self.check_stop(suspect).await
+                self.check_stop(last_failed).await
             } else {
                 self.shared().check_other_server(server).await
             };
@@ -58,20 +59,22 @@ impl Host {
                 return Err(error);
             }
 
-            // The next attempt begins with the group that has failed this one.
-            suspect = match error {
+            // Remember which group has failed the check, so that the next attempt begins with it.
+            last_failed = match error {
                 MayStopError::Group { group, .. } => Some(group),
-                // The catalog has the default id.
+                // Other errors concern the group of the servers themselves, which has the default
+                // id.
                 _ => Some(GroupId::default()),
             };
         }
     }
 
-    /// Checks once whether the catalog and all groups keep their quorums without this server.
-    /// `suspect` is the group that has failed the previous attempt.
-    async fn check_stop(&self, suspect: Option<GroupId>) -> Result<(), MayStopError> {
-        // After a start, the list of groups is outdated, and may be empty. Read the flag first, so
-        // that the list is at least as new as the flag says.
+    /// Checks once whether all Raft groups keep their quorums without this server, including the
+    /// group of the servers themselves. `last_failed` is the group that has failed the previous
+    /// attempt, and is checked first.
+    async fn check_stop(&self, last_failed: Option<GroupId>) -> Result<(), MayStopError> {
+        // The list of groups is replicated, so after a start it is outdated until this server has
+        // caught up. Read the flag first, so that `true` also holds for the list below.
         let knows_groups = self.shared().is_current.load(Ordering::Acquire);
         let groups = self.groups();
         let mut running = Vec::new();
@@ -81,14 +84,16 @@ impl Host {
             }
         }
 
+        // Fail early if a group has too few voters to do without this one.
         self.check_redundancy(&running)?;
 
-        // Unlike a failed replica, one that is opening may be about to give its group a quorum.
+        // A replica that is still opening cannot be checked yet. It cannot be ignored like a failed
+        // one either, because its group may be waiting for it to form a quorum.
         if let Some(group) = groups.iter().find(|group| group.replica == ReplicaState::Opening) {
             return Err(self.group_error(group, MayStopError::Opening));
         }
 
-        self.check_quorums(&running, suspect).await?;
+        self.check_quorums(&running, last_failed).await?;
 
         // The result counts only if the list of groups was complete, and still is.
         if !knows_groups && self.raft().is_in_cluster() {
@@ -116,11 +121,12 @@ impl Host {
         }
     }
 
-    /// Checks that a quorum of the other members is healthy, in each group and in the catalog.
+    /// Checks that the other members form a healthy quorum, in each `running` group and in the
+    /// catalog, which is the Raft group of the servers themselves.
     async fn check_quorums(
         &self,
         running: &[(&GroupStatus, Raft)],
-        suspect: Option<GroupId>,
+        last_failed: Option<GroupId>,
     ) -> Result<(), MayStopError> {
         let catalog = self.raft();
         let check_group = |index: usize| {
@@ -130,10 +136,10 @@ impl Host {
             }
         };
 
-        // Begin with the group that has failed the previous attempt, so that the other groups can
-        // sleep for as long as it keeps failing.
-        if let Some(suspect) = suspect {
-            match running.iter().position(|(group, _)| group.id == suspect) {
+        // A check wakes an idle group. So begin with the group that has failed the previous
+        // attempt: for as long as it keeps failing, the other groups can stay idle.
+        if let Some(last_failed) = last_failed {
+            match running.iter().position(|(group, _)| group.id == last_failed) {
                 Some(index) => check_group(index).await?,
                 None => catalog.check_stop(catalog.id()).await?,
             }

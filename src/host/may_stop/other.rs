@@ -35,7 +35,8 @@ struct Assignment {
 }
 
 impl SharedHost {
-    /// Checks once whether the catalog and all groups keep their quorums without `server`.
+    /// Checks once whether all Raft groups keep their quorums if another `server` stops. That
+    /// includes the catalog, which is the group of the servers themselves.
     pub(super) async fn check_other_server(&self, server: NodeId) -> Result<(), MayStopError> {
         let catalog = self.catalog.raft();
         catalog.check_redundancy(server)?;
@@ -61,14 +62,17 @@ impl SharedHost {
         Ok(())
     }
 
-    /// Begins to check whether `groups` can do without `server`, and sends the result to
-    /// `requester` as the response to its query `number`.
+    /// Handles the request of another server to check whether `groups` keep their quorums without
+    /// `server`. Only a server with replicas of these groups can check that.
+    ///
+    /// The check runs in a new task, which responds to the query `number` of `requester`.
     pub(in crate::host) fn check_for(
         self: Arc<Self>,
         (requester, number): (NodeId, u64),
         server: NodeId,
         groups: Vec<GroupId>,
     ) {
+        // Senders split their requests at this limit, so ignore a longer one.
         if groups.len() > MAX_CHECKS {
             return;
         }
@@ -81,12 +85,15 @@ impl SharedHost {
 
         let host = Arc::clone(&self);
         self.catalog.raft().spawn(move |raft| async move {
+            // The response is empty if `server` may stop, and otherwise names a group that needs
+            // it.
             let refusal: Refusal = match host.check_groups(server, &groups).await {
                 Ok(()) => Vec::new(),
                 Err((group, error)) => vec![(group, host.with_names(error).to_string())],
             };
             host.is_checking.store(false, Ordering::Release);
 
+            // Let the node send the response. If it is lost, the query times out.
             let response =
                 Probe::Query(QueryMessage::Response { number, content: encode(&refusal) });
             let _ = raft.shared().calls.push(Call::Probe(requester, Box::new(response)));
@@ -110,23 +117,27 @@ impl SharedHost {
         })
     }
 
-    /// Selects the server that checks each group. Fails if a group is too small to lose a replica.
+    /// Selects a checker for each group with a replica on a server that is to stop. The checker is
+    /// another server of the group, and will verify that the group keeps its quorum.
+    ///
+    /// Fails if a group is too small to lose a replica.
     async fn assign_checkers(
         &self,
         groups: &[AffectedGroup],
     ) -> Result<Vec<Assignment>, MayStopError> {
-        // Find out which servers respond, and have a release that is new enough.
-        let catalog = self.catalog.raft();
-        let deadline = self.runtime.now() + catalog.election_timeout();
-        let Some(survey) = catalog.survey(&SurveyRequest::default(), deadline).await else {
+        // Ask the leader of the cluster about the health of all servers. A checker must respond,
+        // and must not run an old release that lacks this check.
+        let cluster = self.catalog.raft();
+        let deadline = self.runtime.now() + cluster.election_timeout();
+        let Some(survey) = cluster.survey(&SurveyRequest::default(), deadline).await else {
             return Err(MayStopError::NoLeader);
         };
         let can_check = |server: NodeId, group: GroupId| {
             if server == self.id() {
                 return self.running(group).is_ok();
             }
-            let finding = survey.member(server.to_raft());
-            finding.is_some_and(|finding| finding.health.responds && !finding.is_old)
+            let member = survey.member(server.to_raft());
+            member.is_some_and(|member| member.health.responds && !member.is_old)
         };
 
         let mut assignments: Vec<Assignment> = Vec::new();

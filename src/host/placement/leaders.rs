@@ -27,15 +27,15 @@ struct Leaders<'a> {
     /// The groups that another server can lead.
     groups: Vec<Movable<'a>>,
     /// For each server, those of the groups above that it should lead.
-    led: Vec<BTreeSet<usize>>,
+    movable_by_leader: Vec<BTreeSet<usize>>,
     /// For each server, the number of all groups that it should lead.
-    counts: Vec<usize>,
+    leader_counts: Vec<usize>,
     /// The servers whose groups could be spread more evenly, by their number of groups.
-    open: BTreeSet<OpenServer>,
+    candidates: BTreeSet<Candidate>,
 }
 
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
-struct OpenServer {
+struct Candidate {
     /// The number of groups that the server should lead.
     count: usize,
     server: usize,
@@ -59,37 +59,42 @@ struct Movable<'a> {
 }
 
 impl<'a> Leaders<'a> {
+    /// Prepares leader balancing: counts the groups that each of the `servers` should lead
+    /// according to `catalog`, and collects the groups whose preferred leader may change.
     fn new(catalog: &'a Catalog, servers: &[NodeId]) -> Self {
         // Number the servers in the order of their ids.
         let ids: BTreeSet<u64> = servers.iter().map(|server| server.raft_id()).collect_tree();
         let indexes: BTreeMap<u64, usize> = ids.into_iter().zip(0..).collect_tree();
 
         let mut groups = Vec::new();
-        let mut led = vec![BTreeSet::new(); indexes.len()];
-        let mut counts = vec![0; indexes.len()];
+        let mut movable_by_leader = vec![BTreeSet::new(); indexes.len()];
+        let mut leader_counts = vec![0; indexes.len()];
         for (number, group) in &catalog.groups {
-            // The first replica is the preferred leader. The list ends before a removed server.
+            // The first replica is the preferred leader. A server that was removed from the cluster
+            // has no index, and cuts this list short.
             let group_servers: Vec<usize> = group
                 .replicas
                 .iter()
                 .map_while(|replica| indexes.get(&replica.server.raft_id()).copied())
                 .collect();
             let Some(&leader) = group_servers.first() else { continue };
-            counts[leader] += 1;
+            leader_counts[leader] += 1;
 
-            // Only a settled group without removed servers can get another leader.
+            // A group can get another leader only if its members are as planned (settled), and none
+            // of its servers was removed.
             if group.is_settled && group_servers.len() == group.replicas.len() {
-                led[leader].insert(groups.len());
+                movable_by_leader[leader].insert(groups.len());
                 groups.push(Movable { number: *number, group, servers: group_servers, leader });
             }
         }
 
-        let open = counts
+        // At first, all servers take part in the balancing.
+        let candidates = leader_counts
             .iter()
             .enumerate()
-            .map(|(server, &count)| OpenServer { count, server })
+            .map(|(server, &count)| Candidate { count, server })
             .collect_tree();
-        Self { groups, led, counts, open }
+        Self { groups, movable_by_leader, leader_counts, candidates }
     }
 
     /// Changes at most `max` leaders, or fewer if no other distribution is more even.
@@ -98,7 +103,7 @@ impl<'a> Leaders<'a> {
         while let Some(busiest) = self.overloaded_server() {
             let search = self.find_path(busiest);
             let Some(mut receiver) = search.end else {
-                self.close_reached(busiest, &search);
+                self.exclude_reached(busiest, &search);
                 continue;
             };
 
@@ -116,10 +121,10 @@ impl<'a> Leaders<'a> {
         }
     }
 
-    /// Returns the open server with the most groups, unless the open servers are balanced.
+    /// Returns the candidate with the most groups, unless the candidates are balanced.
     fn overloaded_server(&self) -> Option<usize> {
-        let idlest = self.open.first()?;
-        let busiest = self.open.last()?;
+        let idlest = self.candidates.first()?;
+        let busiest = self.candidates.last()?;
         (idlest.count + MIN_IMBALANCE <= busiest.count).then_some(busiest.server)
     }
 
@@ -127,26 +132,30 @@ impl<'a> Leaders<'a> {
     ///
     /// These servers can exchange groups only with each other, and are already balanced. The
     /// other servers have at most as many groups, so they cannot give them one either.
-    fn close_reached(&mut self, start: usize, search: &PathSearch) {
+    fn exclude_reached(&mut self, start: usize, search: &PathSearch) {
         for (server, incoming) in search.incoming.iter().enumerate() {
             if server == start || incoming.is_some() {
-                self.open.remove(&self.open_key(server));
+                self.candidates.remove(&self.candidate(server));
             }
         }
     }
 
-    /// Searches breadth-first for a server that should lead at least two groups fewer than `start`.
-    /// Each step goes from the leader of a group to another server with a replica of that group.
+    /// Searches breadth-first for a chain of leadership transfers that relieves the server `start`.
+    ///
+    /// In each step, a server passes one of its groups to another server with a replica of that
+    /// group. Only the last server gains a group, so it must lead at least `MIN_IMBALANCE` groups
+    /// fewer than `start`. The result has no `end` if there is no such chain.
     fn find_path(&self, start: usize) -> PathSearch {
-        let mut incoming = vec![None; self.counts.len()];
+        // For each server that was reached, the group that it would take over.
+        let mut incoming = vec![None; self.leader_counts.len()];
         let mut queue = VecDeque::from([start]);
         while let Some(server) = queue.pop_front() {
             // Visit the servers that could take over one of this server's groups.
             let first_new = queue.len();
-            for &group in &self.led[server] {
+            for &group in &self.movable_by_leader[server] {
                 for &neighbor in &self.groups[group].servers {
                     let is_new = neighbor != start && incoming[neighbor].is_none();
-                    if is_new && self.open.contains(&self.open_key(neighbor)) {
+                    if is_new && self.candidates.contains(&self.candidate(neighbor)) {
                         incoming[neighbor] = Some(group);
                         queue.push_back(neighbor);
                     }
@@ -156,8 +165,8 @@ impl<'a> Leaders<'a> {
             // Prefer the neighbor with the fewest groups. A busier one would soon have to pass a
             // group on.
             let neighbors = queue.range(first_new..).copied();
-            if let Some(idlest) = neighbors.min_by_key(|neighbor| self.counts[*neighbor])
-                && self.counts[idlest] + MIN_IMBALANCE <= self.counts[start]
+            if let Some(idlest) = neighbors.min_by_key(|neighbor| self.leader_counts[*neighbor])
+                && self.leader_counts[idlest] + MIN_IMBALANCE <= self.leader_counts[start]
             {
                 return PathSearch { incoming, end: Some(idlest) };
             }
@@ -168,20 +177,20 @@ impl<'a> Leaders<'a> {
 
     fn set_leader(&mut self, group: usize, to: usize) {
         let from = mem::replace(&mut self.groups[group].leader, to);
-        self.led[from].remove(&group);
-        self.led[to].insert(group);
-        self.set_count(from, self.counts[from] - 1);
-        self.set_count(to, self.counts[to] + 1);
+        self.movable_by_leader[from].remove(&group);
+        self.movable_by_leader[to].insert(group);
+        self.set_count(from, self.leader_counts[from] - 1);
+        self.set_count(to, self.leader_counts[to] + 1);
     }
 
     fn set_count(&mut self, server: usize, count: usize) {
-        self.open.remove(&self.open_key(server));
-        self.counts[server] = count;
-        self.open.insert(OpenServer { count, server });
+        self.candidates.remove(&self.candidate(server));
+        self.leader_counts[server] = count;
+        self.candidates.insert(Candidate { count, server });
     }
 
-    fn open_key(&self, server: usize) -> OpenServer {
-        OpenServer { count: self.counts[server], server }
+    fn candidate(&self, server: usize) -> Candidate {
+        Candidate { count: self.leader_counts[server], server }
     }
 }
 

@@ -34,6 +34,7 @@ pub(crate) fn choose<'a>(
     size: usize,
 ) -> Vec<NodeId> {
     let pending = pending.into_iter();
+    // The seed breaks ties between servers with the same number of replicas.
     let seed = catalog.revision.wrapping_add(pending.len() as u64);
 
     // Count only the latest pending groups, which are enough to use all servers equally. With
@@ -52,14 +53,14 @@ pub(crate) fn choose<'a>(
     chosen
 }
 
-/// Returns the next changes, at most `max`. Returns none if nothing remains to be done.
+/// Plans up to `max` commands that improve the placement of the Raft groups in `catalog` on the
+/// `servers` of the cluster. The result is empty if nothing remains to be done.
 ///
 /// Replicas of removed servers get new servers, and groups with too few replicas get more. After
 /// that, the preferred leaders are spread evenly. A group whose members are still changing stays as
 /// it is, unless one of its servers was removed. `new_id` creates the ids of replicas.
 ///
-/// A group stays on removed servers if it has no replica on another one, because only these have
-/// its data. The `failed` servers get no new replicas, which could not receive this data.
+/// The `failed` servers are members that do not respond. They get no new replicas.
 pub(crate) fn plan(
     catalog: &Catalog,
     servers: &[NodeId],
@@ -72,7 +73,8 @@ pub(crate) fn plan(
         return Vec::new();
     }
 
-    // Repairs come first.
+    // Repairs come first: stop waiting for removed servers to delete their discarded replicas, and
+    // then replace missing replicas.
     let mut load = Load::new(servers, existing_roles(catalog), catalog.revision);
     let mut commands = Vec::new();
     if max > 0
@@ -103,8 +105,9 @@ fn forget_replicas(catalog: &Catalog, load: &Load) -> Option<CatalogCommand> {
     (!replicas.is_empty()).then_some(CatalogCommand::Deleted { replicas })
 }
 
-/// Returns the replicas that a group needs instead of its present ones, or `None` if it needs no
-/// change.
+/// Returns a new list of replicas for a Raft group that lacks some, or `None` if no change is
+/// needed or possible. `load` counts the replicas on each server of the cluster. The `failed`
+/// servers get no new replica.
 fn repair(
     group: &GroupPlan,
     load: &mut Load,
@@ -112,7 +115,8 @@ fn repair(
     new_id: &mut dyn FnMut() -> NodeId,
 ) -> Option<Vec<PlannedReplica>> {
     // A group needs new replicas if the cluster has removed one of its servers, or if it is too
-    // small.
+    // small. It grows only when it is settled, which means that its last membership change is
+    // complete.
     let remaining = group.replicas.iter().filter(|replica| load.has_server(replica.server));
     let remaining_count = remaining.clone().count();
     let has_lost_some = remaining_count < group.replicas.len();
@@ -121,7 +125,8 @@ fn repair(
         return None;
     }
 
-    // A group stays on removed servers if only these have its data.
+    // If all servers of the group were removed, leave the group there: no other server has its
+    // data.
     let has_data = group.members().any(|replica| load.has_server(replica.server));
     if !has_data {
         return None;
