@@ -20,7 +20,8 @@ use crate::membership::Membership;
 use crate::runtime::{ByteReader, yield_now};
 use crate::storage::SnapshotMeta;
 
-/// Writes an archive of the snapshot `meta`, whose state is read from `from`.
+/// Writes the snapshot `meta`, whose state is read from `from`, as a backup archive: a gzipped tar
+/// file with a description, the state, and their SHA-256 hashes.
 pub(crate) async fn write(
     meta: &SnapshotMeta,
     mut from: ByteReader,
@@ -78,7 +79,8 @@ impl ArchiveWriter<'_> {
         self.write(&[0; BLOCK][..padding(len)]).await
     }
 
-    /// Writes `state.bin` with `state_len` bytes of `state`, and returns the line with its hash.
+    /// Adds the file `state.bin` with `state_len` bytes of `state` to the archive. Returns the line
+    /// for this file in the archive's list of hashes.
     async fn state_file(&mut self, state: &mut ByteReader, state_len: u64) -> io::Result<String> {
         let file_len = state_file_len(state_len);
         self.header(STATE, file_len).await?;

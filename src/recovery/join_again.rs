@@ -76,8 +76,11 @@ pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster
     Ok(stored.map(|stored| stored.cluster))
 }
 
-/// Moves the stores of a removed server to [`REPLACED`], so that it can join under a new id. That
-/// directory may still have old data from an earlier call.
+/// Moves the log and the snapshots of a removed server to the subdirectory [`REPLACED`], so that
+/// the server starts empty and can rejoin under a new id.
+///
+/// If the server has rejoined before, that subdirectory may still hold the stores of the id before
+/// the current one. They are called the old data here.
 async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
     // A server that has detected data loss may have the only copy of a committed command, and
     // rejoining would eventually delete that copy.
@@ -85,8 +88,8 @@ async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
         return Err(RecoveryError::Kept);
     }
 
-    // Without a log of a member, there is nothing to move. That is a success only if an earlier
-    // call has moved the data.
+    // Complete a move that a crash has interrupted. If no log is left afterwards, this call
+    // succeeds only if an earlier call has moved the log.
     directory.finish_moves().await?;
     let former = former_cluster(directory).await?;
     let nothing_to_move = if former.is_some() { Ok(()) } else { Err(RecoveryError::Uninitialized) };
@@ -113,8 +116,9 @@ async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
         // The new log has caught up, so it supersedes the old data.
         directory.delete_old_data().await?;
     } else if directory.has(REPLACED).await? {
-        // Nothing proves that the old data is superseded: it is from another cluster, or from a
-        // host, whose catalog log does not show whether each group has caught up.
+        // Nothing proves that the old data is superseded, so keep it under another name. It is from
+        // another cluster, or this is a multi-group server (host), for which `has_caught_up` does
+        // not cover each group.
         directory.archive_old_data().await?;
     }
 

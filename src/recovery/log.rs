@@ -25,28 +25,29 @@ impl StoppedLog {
         }
     }
 
-    /// Writes a new end of the log, and then `last`. Everything takes effect at once.
+    /// Overwrites a suffix of the log with the entries that `suffix` yields, and then writes
+    /// `final_batch`. Both take effect atomically. A disaster recovery uses this to drop commands.
     pub(super) async fn replace_end(
         self,
-        mut end: LogEnd,
-        last: WriteBatch,
+        mut suffix: LogSuffix,
+        final_batch: WriteBatch,
     ) -> Result<(), RecoveryError> {
         match self {
             Self::Custom(mut log) => {
                 // A custom store writes only a single batch atomically.
-                let mut entries = end.read_all(MAX_CUSTOM_BYTES).await?;
-                entries.extend(last.entries);
-                Ok(log.write(WriteBatch { entries, ..last }).await?)
+                let mut entries = suffix.read_all(MAX_CUSTOM_BYTES).await?;
+                entries.extend(final_batch.entries);
+                Ok(log.write(WriteBatch { entries, ..final_batch }).await?)
             }
             #[cfg(feature = "storage-file")]
             Self::Files(log) => {
                 // The batches go to new segments, which join the log only at the commit.
                 let mut writer = log.replace_end();
                 let written = async {
-                    while let Some(entries) = end.next().await? {
+                    while let Some(entries) = suffix.next().await? {
                         writer.write(&WriteBatch { entries, ..WriteBatch::default() }).await?;
                     }
-                    writer.write(&last).await
+                    writer.write(&final_batch).await
                 };
 
                 if let Err(error) = written.await {
@@ -60,14 +61,14 @@ impl StoppedLog {
 }
 
 /// Reads the end of a log without its skipped commands.
-pub(super) struct LogEnd {
+pub(super) struct LogSuffix {
     pub(super) reader: Arc<dyn LogReader>,
     /// The entries that are not read yet.
     pub(super) rest: Range<u64>,
     pub(super) skipped: Skipped,
 }
 
-impl LogEnd {
+impl LogSuffix {
     /// Returns the next entries, or `None` after the last one.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Entry>>, StorageError> {
         if self.rest.is_empty() {

@@ -46,7 +46,7 @@ use self::inbox::ResponseInbox;
 pub(crate) use self::join_again::former_cluster;
 #[cfg(feature = "storage-file")]
 pub use self::join_again::{join_again, join_again_on};
-use self::log::{LogEnd, StoppedLog};
+use self::log::{LogSuffix, StoppedLog};
 #[cfg(feature = "backup")]
 pub use self::old_witness::OldWitness;
 #[cfg(feature = "backup")]
@@ -178,12 +178,15 @@ impl StoppedServer {
         Self::read(StoppedLog::Custom(log), snapshots).await
     }
 
-    /// Recovers the log, and finds the identity, the membership and the witness of the server.
+    /// Reads the stores of a stopped server to prepare a disaster recovery. Finds its identity, its
+    /// membership, and its witness (the tiebreaker of a cluster of two servers), if any.
     async fn read(
         mut log: StoppedLog,
         snapshots: Arc<dyn SnapshotStore>,
     ) -> Result<Self, RecoveryError> {
         let mut recovered = log.store().recover().await?;
+
+        // Also accept data in the oldest on-disk format.
         format_0::convert(&mut recovered);
         let snapshots = format_0::adapt_snapshots(snapshots);
 
@@ -197,8 +200,8 @@ impl StoppedServer {
             membership_at(&recovered, u64::MAX).map_err(RecoveryError::Inconsistent)?;
         let skipped = Skipped::new(membership.positions());
 
-        // If the removal of the witness is not known to be committed, the other server may still
-        // use the witness.
+        // The last membership may have removed the witness without being committed. The other
+        // server could then still use the witness, so fall back to the committed membership.
         let committed = membership_at(&recovered, recovered.hard_state.commit());
         let mut witness = membership.witness();
         if witness.is_none()
@@ -311,8 +314,9 @@ impl StoppedServer {
         }
     }
 
-    /// Asks the other members for a leader, in the name of this server. Returns the server that has
-    /// confirmed it, which may have joined after this one was stopped.
+    /// Asks the other members, in the name of this stopped server, whether the cluster still has a
+    /// leader. Returns the server that has confirmed it, which may have joined after this one was
+    /// stopped, or `None` at the timeout.
     ///
     /// A cluster with a leader needs no recovery. `bound` must listen at the address that the
     /// members know, because they send their responses there.
@@ -371,8 +375,9 @@ impl StoppedServer {
     /// It treats its whole log as committed. Use a new random id ([`ClusterId::from_random`]), so
     /// that the servers of the old cluster cannot connect.
     ///
-    /// A group of a host keeps its id, because the other servers know it. The lost servers must
-    /// therefore not return with their old data.
+    /// One of the Raft groups of a multi-group server (`Host`) ignores `cluster` and keeps its id,
+    /// because the other servers know that id. The lost servers must therefore not return with
+    /// their old data.
     ///
     /// # Errors
     ///
@@ -388,11 +393,14 @@ impl StoppedServer {
             });
         }
 
-        // In a new term, remove all other members. The empty entries of a bump come first, because
-        // the state machine also sees the positions of the removals.
+        // Continue in a new term. The operator may have requested a bump: a jump over the terms and
+        // log positions that the old cluster may have used. Empty entries fill these positions.
         let id = self.identity.node;
         let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
         let mut entries = self.empty_entries(term);
+
+        // Remove all other members. These entries follow the bump, because the state machine sees
+        // their positions, too.
         let bump_end = self.recovered.last.index + entries.len() as u64;
         let changes = removals(self.membership, id, bump_end, term)
             .map_err(|_| RecoveryError::NotMember { id })?;
@@ -410,6 +418,7 @@ impl StoppedServer {
             ..WriteBatch::default()
         };
 
+        // Usually, no command is to be skipped, and the batch is simply appended.
         let mut log = self.log.into_inner().unwrap_or_else(PoisonError::into_inner);
         let Some(EntryIndex(first_skipped)) = self.skipped.first() else {
             log.store().write(batch).await?;
@@ -418,8 +427,8 @@ impl StoppedServer {
 
         // To drop the skipped commands, rewrite the log from the first of them on.
         let rest = first_skipped..self.recovered.last.index + 1;
-        let end = LogEnd { reader: log.store().reader(), rest, skipped: self.skipped };
-        log.replace_end(end, batch).await
+        let suffix = LogSuffix { reader: log.store().reader(), rest, skipped: self.skipped };
+        log.replace_end(suffix, batch).await
     }
 
     fn positions(&self) -> Positions {
@@ -427,10 +436,11 @@ impl StoppedServer {
     }
 }
 
-/// Returns the entries after `last` that make `id` the only member.
+/// Returns the membership changes with which a disaster recovery makes the server `id` the only
+/// member, as log entries of `term` after the index `last`.
 ///
-/// These are ordinary changes. The state machine need not be loaded for them, the engine needs no
-/// special case, and the removed ids cannot return.
+/// Appending ordinary changes, instead of overwriting the membership, needs neither the state
+/// machine nor a special case in Raft. It also keeps the removed ids from rejoining.
 fn removals(
     membership: Membership,
     id: NodeId,
@@ -439,12 +449,13 @@ fn removals(
 ) -> Result<Vec<Entry>, MembershipError> {
     let mut changes = PlannedChanges { membership, term, last_index: last, entries: Vec::new() };
 
-    // Finish a change that is in progress. An entry without a record leaves joint consensus.
+    // Finish a change that is in progress. An empty change (`None`) leaves joint consensus.
     if changes.membership.is_joint() {
         changes.append(None);
     }
 
-    // Remove the witness and its slot, so that the new cluster gets a witness like any other one.
+    // Remove the witness (the tiebreaker of two servers). Also clear `witness_slot`, which
+    // remembers a removed witness, so that the new cluster is like one that never had a witness.
     if let Some(record) = changes.membership.plan(&Change::RemoveWitness)? {
         changes.append(Some(record));
     }

@@ -99,12 +99,16 @@ impl OldWitness {
         self.restore(backup, log, snapshots).await
     }
 
-    /// Writes a final record to each witness object of the old cluster, and returns the names of
-    /// these objects. `servers` are the members that the backup names.
+    /// Disables the witness (tiebreaker) of the cluster that a restored backup replaces, so that no
+    /// old server can form a quorum with it. `servers` are the members that the backup names.
+    ///
+    /// A witness is an object in an external store, and grants no more votes once it holds a final
+    /// record. Returns the names of the objects that have received such a record.
     async fn retire(&self, servers: Vec<NodeId>) -> Result<Vec<String>, String> {
         let store = open_store(self.runtime.clone(), self.store.clone());
 
-        // Identify the old cluster by the name of its object, or else by its servers.
+        // Identify the old cluster by the object that the operator has named, or else by its
+        // servers.
         let mut objects = Vec::new();
         let clusters = match &self.object {
             Some(name) => {
@@ -117,8 +121,8 @@ impl OldWitness {
             None => self.clusters_of(&store, &servers).await?,
         };
 
-        // Add all other objects of that cluster. A server that was off may use a newer or an older
-        // witness than the one that was found.
+        // A cluster can exchange its witness, and a server that was offline may use a newer or an
+        // older one. So add all other valid objects of that cluster.
         for id in self.listed().filter(|id| clusters.contains(&id.cluster)) {
             if objects.contains(&id) {
                 continue;
@@ -136,14 +140,16 @@ impl OldWitness {
         Ok(objects.into_iter().map(ObjectId::name).collect())
     }
 
-    /// Returns the clusters whose witness follows one of these servers. There is at least one.
+    /// Finds the clusters to which `servers` belonged, by searching the listed witness (tiebreaker)
+    /// objects for records that name one of these servers. Fails if there is none.
     async fn clusters_of(
         &self,
         store: &WitnessStore,
         servers: &[NodeId],
     ) -> Result<Vec<ClusterId>, String> {
         // Only random ids, which have the highest bit, identify a server. Two clusters with the
-        // configured ids 1 and 2 may share a store, and a final record would stop the wrong one.
+        // configured ids 1 and 2 may share a store, and the caller would disable the witness of the
+        // wrong cluster.
         let random_ids: Vec<u64> =
             servers.iter().map(|id| id.raft_id()).filter(|id| id & RANDOM_ID_BIT != 0).collect();
 

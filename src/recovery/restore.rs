@@ -99,8 +99,9 @@ pub(super) async fn open_stores(
 
 /// Writes a backup to empty stores, as the data of the only voter of a new cluster.
 ///
-/// `retire` ends the old cluster, and receives the servers that the backup names. The new data
-/// takes effect only if `retire` succeeds, whose result is returned.
+/// `retire` receives the servers that the backup names, and can disable the witness (tiebreaker) of
+/// their old cluster. The new data takes effect only if `retire` succeeds, whose result is
+/// returned.
 pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>>(
     retire: impl FnOnce(Vec<NodeId>) -> F,
     bump: Bump,
@@ -111,7 +112,8 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
 ) -> Result<T, RestoreError> {
     ensure_empty(&mut *log, &*snapshots).await?;
 
-    // The new log begins after the backup, and after the terms and positions to skip.
+    // The new log begins after the backup. `bump` also skips the terms and indexes that the old
+    // cluster may have used since, so that fencing tokens keep increasing.
     let mut backup = ArchiveReader::new(backup).await?;
     let version = backup.version()?;
     let mut log_id = backup.log_id();
@@ -121,10 +123,10 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     // The server gets a new id. It sets its address and its name when it starts.
     let node = NodeId::from_random(runtime.random() | RANDOM_ID_BIT, runtime.random());
     let membership = Membership::first([Member::voter(node, "restored")]);
-    let system = Membership { index: log_id.index, version, ..membership }.encode();
+    let encoded_membership = Membership { index: log_id.index, version, ..membership }.encode();
 
     // Copy the state to a snapshot. Reading the backup to its end also verifies it.
-    let meta = SnapshotMeta { log_id, system: system.clone(), size_bytes: 0 };
+    let meta = SnapshotMeta { log_id, system: encoded_membership.clone(), size_bytes: 0 };
     let mut snapshot = snapshots.create(meta).await?;
     while let Some(bytes) = backup.next().await? {
         let written = snapshot.write_all(&bytes).await;
@@ -141,7 +143,7 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     let cluster = ClusterId::from_random(runtime.random(), runtime.random());
     let batch = WriteBatch {
         identity: Some(Identity { cluster, node, group: GroupId::default() }),
-        reset_to: Some(Base { log_id, system }),
+        reset_to: Some(Base { log_id, system: encoded_membership }),
         hard_state: Some(HardState::new(log_id.term, None, log_id.index)),
         sync: true,
         ..WriteBatch::default()

@@ -15,7 +15,7 @@ use std::sync::PoisonError;
 
 use bytes::Bytes;
 
-use super::{LogEnd, StoppedServer};
+use super::{LogSuffix, StoppedServer};
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
 use crate::driver::InternalEntry;
@@ -127,12 +127,14 @@ impl StoppedServer {
     pub async fn skip(&mut self, at: LogId) -> Result<SkippedCommand, SkipError> {
         self.check_position(at).await?;
 
-        // Several commands can share an entry. Read the entry, and find the position in it.
+        // `at` is the position of a single command, and one log entry can hold several commands.
+        // Map the position to its entry, read that entry, and find the command in it.
         let positions = self.positions();
         let EntryIndex(index) = positions.entry(at.index);
         let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
         let reader = log.store().reader();
-        let entries = reader.read(index..index + 1, 0).await?;
+        let max_bytes = 0; // A read returns at least one entry.
+        let entries = reader.read(index..index + 1, max_bytes).await?;
         let contents = match entries.first() {
             Some(entry) => contents(entry, positions),
             None => Vec::new(),
@@ -147,12 +149,13 @@ impl StoppedServer {
             Content::Skipped => return Err(SkipError::AlreadySkipped { at }),
         };
 
-        // Report later commands with the same content, because they may fail, too.
+        // Report later commands with the same content, because they may fail, too. The restore of a
+        // backup has no content to compare.
         let rest = index..self.recovered.last.index + 1;
-        let end = LogEnd { reader, rest, skipped: Skipped::new(positions) };
+        let suffix = LogSuffix { reader, rest, skipped: Skipped::new(positions) };
         let repetitions = match kind {
             SkippedKind::Restoration => Vec::new(),
-            _ => repetitions(end, at, kind, &data).await?,
+            _ => repetitions(suffix, at, kind, &data).await?,
         };
 
         // Only note the command here. `recover` changes the log.
@@ -161,7 +164,8 @@ impl StoppedServer {
         Ok(SkippedCommand { log_id: at, kind, data, is_committed, repetitions })
     }
 
-    /// Returns an error unless the log contains this position and no snapshot includes it.
+    /// Checks that the command `at` can still be dropped: the log must contain it, and no snapshot
+    /// may include its effect.
     async fn check_position(&self, at: LogId) -> Result<(), SkipError> {
         let base = self.base();
         let last = self.last();
@@ -172,6 +176,7 @@ impl StoppedServer {
             return Err(SkipError::Applied { at, snapshot: base });
         }
 
+        // `at.index` numbers commands, of which one log entry can hold several.
         let EntryIndex(index) = self.positions().entry(at.index);
         if let Some(term) = self.recovered.term_of(index)
             && term != at.term
@@ -254,15 +259,15 @@ pub(super) fn contents(entry: &Entry, positions: Positions) -> Vec<(LogId, Conte
 
 /// Returns the positions of the commands after `at` that have the same content.
 async fn repetitions(
-    mut end: LogEnd,
+    mut suffix: LogSuffix,
     at: LogId,
     kind: SkippedKind,
     data: &Bytes,
 ) -> Result<Vec<LogId>, StorageError> {
-    let positions = end.skipped.positions;
+    let positions = suffix.skipped.positions;
     let mut repetitions = Vec::new();
 
-    while let Some(entries) = end.next().await? {
+    while let Some(entries) = suffix.next().await? {
         for (position, content) in entries.iter().flat_map(|entry| contents(entry, positions)) {
             if position.index > at.index && content.repeats(kind, data) {
                 repetitions.push(position);
@@ -305,7 +310,8 @@ impl Skipped {
         self.commands.first().map(|first| self.positions.entry(*first))
     }
 
-    /// Returns the entry that takes the place of `entry`.
+    /// Returns `entry` without the commands that the operator drops in a disaster recovery. An
+    /// entry holds either a single command or a batch of them.
     pub(super) fn replace(&self, entry: Entry) -> Entry {
         if self.commands.is_empty() {
             return entry;

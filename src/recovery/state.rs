@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::PoisonError;
 
 use super::skip::{Content, SkippedKind, contents};
-use super::{LogEnd, RecoveryError, Skipped, StoppedServer};
+use super::{LogSuffix, RecoveryError, Skipped, StoppedServer};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
@@ -15,8 +15,9 @@ use crate::state::machine::{BoxError, Command, StateMachine};
 use crate::storage::StorageError;
 
 impl StoppedServer {
-    /// Restores the newest snapshot to `machine`, which keeps its state in memory, and applies all
-    /// later commands of the log. The last ones may not be committed.
+    /// Rebuilds the state of a stopped server in `machine`, which keeps its state in memory:
+    /// restores the newest snapshot, and applies all later commands of the log, even those that may
+    /// not be committed.
     pub(crate) async fn load(
         &mut self,
         machine: &mut dyn StateMachine,
@@ -27,19 +28,21 @@ impl StoppedServer {
             return Err(RecoveryError::Inconsistent(reason));
         }
 
-        // Read the log from the first entry after the snapshot on.
+        // Read the log from the first entry after the snapshot on. One entry can hold several
+        // commands, so `positions` maps between the numbers of commands and of entries.
         let positions = self.positions();
         let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
         let EntryIndex(first) = positions.entry(applied.index).next();
         let rest = first..self.recovered.last.index + 1;
-        let skipped = Skipped::new(positions);
-        let mut end = LogEnd { reader: log.store().reader(), rest, skipped };
+        let skip_nothing = Skipped::new(positions);
+        let mut suffix = LogSuffix { reader: log.store().reader(), rest, skipped: skip_nothing };
 
         let mut seen_ids = BTreeSet::new();
-        while let Some(entries) = end.next().await? {
+        while let Some(entries) = suffix.next().await? {
             let mut commands = Vec::new();
             for (log_id, content) in entries.iter().flat_map(|entry| contents(entry, positions)) {
                 match content {
+                    // This entry replaces the whole state by a backup, which is not replayed here.
                     Content::Command(SkippedKind::Restoration, _) => {
                         let reason = format!("it contains a restored backup at {log_id}");
                         return Err(RecoveryError::Inconsistent(reason));

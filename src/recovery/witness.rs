@@ -132,8 +132,11 @@ pub(super) fn open_store(runtime: Arc<dyn Runtime>, witness: Arc<dyn Witness>) -
     WitnessStore { witness, runtime, timeout: TIMEOUT }
 }
 
-/// Replaces the record by a final one. Passes each record that it tries to replace to `inspect`,
-/// with the time at which that was written.
+/// Disables a witness (tiebreaker) for good, by replacing the record in its object with a final
+/// one. Retries if the compare-and-swap fails.
+///
+/// Passes each record that it tries to replace to `inspect`, with the Unix time in seconds at which
+/// that record was written.
 pub(super) async fn write_final_record(
     store: &WitnessStore,
     id: ObjectId,
@@ -144,7 +147,8 @@ pub(super) async fn write_final_record(
             store.read(id).await.map_err(|problem| problem.reason().to_owned())?;
         inspect(&old, written_at);
 
-        // A final record is solo for no server, so it grants no vote.
+        // `is_solo` reserves the witness for `server`, which may commit alone. With no such server,
+        // nobody gets its vote.
         let nonce = store.runtime.random();
         let record = Record { number: old.number + 1, nonce, server: None, is_solo: true, ..old };
         let is_replaced = store

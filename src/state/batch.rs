@@ -23,8 +23,9 @@ impl Batch {
     /// The size that a batch adds to a single command.
     pub(crate) const BYTES_AROUND_ONE: usize = HEAD_BYTES + LENGTH_BYTES;
 
-    /// Encodes commands as the content of an internal entry. `None` takes the place of a command
-    /// that a recovery has dropped, so that the others keep their positions.
+    /// Encodes several commands of one `kind` as the content of a single log entry. `None` is the
+    /// placeholder for a command that a disaster recovery has dropped, so that the other commands
+    /// keep their positions in the log.
     pub(crate) fn encode<'a>(
         kind: EntryKind,
         commands: impl ExactSizeIterator<Item = Option<&'a Bytes>> + Clone,
@@ -76,7 +77,8 @@ impl Batch {
         }
     }
 
-    /// Decodes the content of an internal entry. Returns `None` if it is no valid batch.
+    /// Decodes a log entry that holds several commands. Returns `None` if `content` is not a valid
+    /// batch.
     pub(crate) fn decode(content: &Bytes) -> Option<Self> {
         if content.first() != Some(&TYPE) {
             return None;
@@ -97,7 +99,8 @@ impl Batch {
         }
         let lengths = rest.split_to(table_bytes);
 
-        // The commands must fill the rest exactly.
+        // The commands must fill the rest exactly. The length `DROPPED` marks a command that a
+        // disaster recovery has removed, and that has no bytes.
         let total: u64 = lengths
             .chunks_exact(LENGTH_BYTES)
             .map(|mut length| length.get_u32_le())

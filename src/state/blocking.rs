@@ -218,7 +218,9 @@ impl<M: BlockingStateMachine> Adapter<M> {
     ) -> Result<T, BoxError> {
         let Some(runtime) = &self.runtime else { return call(&mut *lock(&self.machine)?) };
 
-        // The other thread needs the position and the time of the current command, if there is one.
+        // A thread-local has the log position and the time of the command that is being applied, if
+        // any. Pass it on to the other thread. `is_offloaded` tells the node that a slow command
+        // does not block the executor.
         let applying = applying::on_this_thread();
         if let Some(applying) = &applying {
             applying.is_offloaded.store(true, Ordering::Relaxed);

@@ -63,7 +63,8 @@ impl Capturer {
 #[cfg(feature = "typed")]
 type Capture = Box<dyn FnOnce() -> WriteSnapshot + Send>;
 
-/// Calls `write` on a thread, and copies everything that it writes to `sink`.
+/// Runs the blocking function `write` on another thread, and streams its output to the asynchronous
+/// `sink`.
 pub(crate) async fn write<W>(
     runtime: Option<&dyn Runtime>,
     threads: &Threads,
@@ -93,7 +94,8 @@ where
             join(thread).await
         }
         Err(write) => {
-            // No thread is available, as in a simulation. Write here, into a buffer.
+            // No thread is available, as in a simulation, so `on_thread` has returned the function.
+            // Run it here, with a buffer.
             let mut bytes = Vec::new();
             write(&mut bytes)?;
             Ok(sink.write_all(&bytes).await?)
@@ -130,6 +132,8 @@ fn read_boxed<'a>(
     Box::pin(read_erased(runtime, threads, from, read))
 }
 
+/// Runs the blocking function `read` on another thread, and streams the asynchronous input `from`
+/// to it. The type of the result is erased, so that this code is compiled only once.
 async fn read_erased(
     runtime: Option<&dyn Runtime>,
     threads: &Threads,
@@ -149,7 +153,8 @@ async fn read_erased(
             join(thread).await
         }
         Err(read) => {
-            // No thread is available, as in a simulation. Read here, from a buffer.
+            // No thread is available, as in a simulation, so `on_thread` has returned the function.
+            // Run it here, with a buffer.
             let mut bytes = Vec::new();
             from.read_to_end(&mut bytes).await?;
             read(&mut &bytes[..])

@@ -10,11 +10,11 @@ use super::{Format, State};
 use crate::results::operations::ProposeError;
 use crate::state::machine::MESSAGE_PACK;
 
-/// Encodes a value, and stops when it exceeds `max_bytes`. A short one gets memory of exactly its
-/// size, with one allocation.
+/// Encodes a value, and fails as soon as it exceeds `max_bytes`.
 ///
-/// Each thread therefore encodes all values in the same buffer. A new buffer would be allocated
-/// several times while it grows, and keep unused memory until the value is dropped.
+/// Each thread reuses one buffer, so that a small value needs only one allocation of exactly its
+/// size. A new buffer would be allocated several times while it grows, and keep unused memory until
+/// the value is dropped.
 pub(super) fn encode<S: State>(
     format: Format,
     value: &impl Serialize,
@@ -36,7 +36,8 @@ pub(super) fn encode<S: State>(
 
     // A small value is copied, and the thread gets its buffer back.
     let bytes = match &buffer[..] {
-        // Many commands have no response, which is `()`, or only report a success.
+        // The most common responses need no allocation: booleans, and `()`, which is `null` in JSON
+        // and `NIL` in MessagePack.
         b"null" => Bytes::from_static(b"null"),
         b"true" => Bytes::from_static(b"true"),
         b"false" => Bytes::from_static(b"false"),

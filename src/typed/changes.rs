@@ -61,13 +61,16 @@ impl Changes {
         self.watch_until(|| (raft.shared_runtime(), raft.end()))
     }
 
-    /// Like [`watch`](Self::watch). The first caller starts the notifier with the result of
-    /// `environment`: a runtime, and the future that ends all watches.
+    /// Registers a caller that waits for changes of the state, and returns its watch.
+    ///
+    /// One task, the notifier, wakes all callers. If it is not running, this call spawns it. Only
+    /// then is `environment` called, which returns the runtime, and a future that ends all watches
+    /// when it completes.
     fn watch_until<E: Future<Output = End> + Send + 'static>(
         self: &Arc<Self>,
         environment: impl FnOnce() -> (Arc<dyn Runtime>, E),
     ) -> ChangeWatch {
-        // Register the caller.
+        // Give the caller a unique number. It is notified only of the changes from now on.
         let mut callers = lock(&self.0);
         callers.count += 1;
         callers.newest += 1;
@@ -87,6 +90,7 @@ impl Changes {
                 changes: Arc::clone(self),
                 runtime: Arc::clone(&runtime),
                 round: BTreeMap::new(),
+                // The callers receive this reason if the runtime drops the task.
                 end: Some(End::Stopped(StopReason::Shutdown)),
             };
             runtime.spawn(Box::pin(notifier.run(end)));
@@ -188,7 +192,8 @@ enum NotifierEvent {
 }
 
 impl Notifier {
-    /// Wakes the waiting callers after each change, until no caller is left or `end` completes.
+    /// Wakes the callers that wait for a change of the state, until no caller is left or `end`
+    /// completes. Each round wakes the callers that were waiting when it began.
     async fn run(mut self, end: impl Future<Output = End>) {
         let mut end = pin!(end);
         let mut woken = 0;
@@ -200,12 +205,14 @@ impl Notifier {
             match event.await {
                 NotifierEvent::Changed(round) => self.round = round,
                 NotifierEvent::Ended(reason) => {
-                    // `drop` reports the last change, if there is one, and then this reason.
+                    // Dropping `self` wakes all callers. They see the last change, if there is one,
+                    // and then this reason.
                     self.end = Some(reason);
                     return;
                 }
                 NotifierEvent::NoCallers => {
-                    // `drop` must report nothing, because the next caller starts a new notifier.
+                    // Dropping `self` must not end future watches: the next caller starts a new
+                    // notifier.
                     self.end = None;
                     return;
                 }

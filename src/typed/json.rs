@@ -31,8 +31,10 @@ pub(super) fn encode<T: Serialize>(value: &T, to: impl Write) -> Result<(), BoxE
     }
 }
 
-/// Decodes a value. An error names the path to the field, except for a stream outside of
-/// [`with_paths`].
+/// Decodes a value from JSON. An error names the path to the invalid field.
+///
+/// Tracking the path is costly, and a stream cannot be decoded a second time after an error. So for
+/// a stream, the path is tracked only if the caller has opted in with [`with_paths`].
 pub(super) fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
     match from {
         Input::Bytes(bytes) => serde_json::from_slice(bytes).map_err(|error| {
@@ -45,8 +47,8 @@ pub(super) fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError
         }),
         Input::Stream(stream) => {
             let mut decoder = Deserializer::from_reader(stream);
-            // A state contains values of commands at a deeper level. They must stay readable, so
-            // only the stack of the thread limits the depth.
+            // A stream holds a whole state. A value that was just within the recursion limit in its
+            // command is nested more deeply there, and must still be readable.
             decoder.disable_recursion_limit();
 
             let value = if has_paths() {

@@ -77,7 +77,8 @@ impl<S: State> Machine<S> {
             return Err("an earlier command panicked".into());
         }
 
-        // A checked state is kept only until the next command.
+        // `check` keeps the state that it has decoded, in case a restore of that state follows
+        // directly. A command has come instead, so free that state.
         if let Some(unused) = self.checked.take()
             && let Some(runtime) = &self.runtime
         {
@@ -105,7 +106,7 @@ impl<S: State> Machine<S> {
         commands: &mut IntoIter<Command>,
         respond: &mut impl FnMut(S::Response),
     ) -> Result<(), BoxError> {
-        // A single command is not followed by a pause, so it needs no clock.
+        // At least one command is always applied, so a single command needs no time limit.
         let total = commands.len();
         let time_limit = match self.runtime.as_deref() {
             Some(clock) if total > 1 => Some((clock, clock.now() + MAX_LOCK_TIME)),
@@ -116,6 +117,7 @@ impl<S: State> Machine<S> {
         self.has_panicked = true;
         let result = self.state.write(|state| {
             while let Some(command) = commands.next() {
+                // Let the node name this command if it panics or hangs.
                 command.started();
                 let decoded = decode_command::<S>(&command.data, Origin::Stored)?;
                 let response = state.apply(command.log_id, decoded);
@@ -123,6 +125,7 @@ impl<S: State> Machine<S> {
                 self.state.progress().command_applied(command.log_id);
 
                 // Reading the clock after each command would cost more than a small command itself.
+                // Read it often at first, to notice slow commands, and then at a fixed interval.
                 let applied = total - commands.len();
                 let is_check_due =
                     applied.is_power_of_two() || applied.is_multiple_of(COMMANDS_PER_CLOCK_READ);

@@ -49,8 +49,8 @@ impl<S> Shared<S> {
         f(&state)
     }
 
-    /// Like [`read`](Self::read), but does not block the thread for long while a command is
-    /// applied. Returns `None` at the deadline.
+    /// Calls `f` with the state. While a command holds the lock, retries after a pause instead of
+    /// blocking the thread for long. Returns `None` at the deadline.
     pub(super) async fn read_until<T>(
         &self,
         runtime: &dyn Runtime,

@@ -104,8 +104,8 @@ impl<E: Clone + 'static> Subscription<E> {
         poll_fn(|cx| self.poll_published(cx)).await
     }
 
-    /// Polls for the events of the next command. An error ends the subscription, so all later
-    /// calls return `None`.
+    /// Polls for the events that the state machine has published for the next command after the log
+    /// position `self.after`. An error ends the subscription, so all later calls return `None`.
     fn poll_published(
         &mut self,
         cx: &Context<'_>,

@@ -36,14 +36,16 @@ impl<S: State> Node<S> {
 impl<S: Publish> Node<S> {
     /// Calls `handle` for each event from now on, in the order of the log, until the node stops.
     ///
-    /// A server that was far behind receives a snapshot, and a slow handler exceeds
-    /// [`Publish::MAX_RETAINED_EVENTS`]. The server then logs a warning, and continues with the
-    /// next events that it has. Use [`subscribe`](Self::subscribe) if no event may be missing.
+    /// Events can be missed: a server that was far behind receives a snapshot instead of the
+    /// commands, and a slow handler may lag by more than [`Publish::MAX_RETAINED_EVENTS`]. The
+    /// server then logs a warning, and continues with the next events that it has. Use
+    /// [`subscribe`](Self::subscribe) if no event may be missing.
     ///
     /// `handle` runs in a [task of the node](Self::spawn), so it must not block. Call this method
     /// after [`ready`](Self::ready) to omit the events of commands that a starting server applies
     /// to catch up.
     pub fn on_event(&self, mut handle: impl FnMut(S::Event) + Send + 'static) {
+        // Begin after the last command that is applied or known to be committed.
         let mut after = self.state.progress().position().max(self.raft().node_state().commit);
 
         self.spawn(move |node| async move {

@@ -50,7 +50,8 @@ impl SharedFolder {
         let object =
             Object { folder: self.path.clone(), name: name.to_owned(), calls: Arc::new(Os) };
 
-        // Each thread holds a token while it works, so the tokens count the threads.
+        // Limit the number of hanging threads. Each holds a weak reference to `self.threads` while
+        // it works, so the weak count is their number.
         let thread_token = Arc::downgrade(&self.threads);
         let (sender, receiver) = oneshot::channel();
         let run = move || {
@@ -125,16 +126,17 @@ impl Object {
         self.publish(next, content)
     }
 
-    /// Durably creates the file with this number. Returns `false` if another client has created
-    /// this number or a higher one.
+    /// Durably stores `content` as version `number` of an object in a shared directory (NFS or
+    /// SMB). Each version is a file, and the highest number is the current one. Returns `false` if
+    /// another client has created this version or a higher one.
     fn publish(&self, number: u64, content: &[u8]) -> io::Result<bool> {
-        // Write the content to a draft with a new name. A hard link is the same file, so a draft
-        // that is used again would change a published content.
+        // Write the content to a temporary file, the draft. Its name must be new: an old draft may
+        // be hard-linked to a published version, which writing to it would change.
         let random = RandomState::new().hash_one(std::process::id());
         let draft = self.folder.join(format!("{DRAFT}{random:016x}"));
         let mut file = File::create_new(&draft)?;
         let written = file.write_all(content).and_then(|()| self.calls.fsync(&file, &draft));
-        let server_time = file.metadata().and_then(|metadata| metadata.modified());
+        let file_server_time = file.metadata().and_then(|metadata| metadata.modified());
         drop(file);
 
         // The hard link is the compare-and-swap: it fails if another client was faster.
@@ -151,17 +153,18 @@ impl Object {
         self.sync_directory()?;
         self.sync_file(number)?;
 
-        // A client that was suspended can create a number that was deleted long ago.
+        // Old versions are deleted, so the link also succeeds if this client was suspended while
+        // others wrote many newer versions. It has won only if its version is the highest.
         let numbers = self.numbers()?;
         if numbers.iter().max() != Some(&number) {
             return Ok(false);
         }
 
-        // Remove old contents and drafts. Errors are ignored, because files that stay do no harm.
+        // Remove old versions and drafts. Errors are ignored, because files that stay do no harm.
         for old in numbers.into_iter().filter(|old| number - old > KEPT_FILES) {
             let _ = fs::remove_file(self.file(old));
         }
-        if let Ok(now) = server_time {
+        if let Ok(now) = file_server_time {
             let _ = remove_old_drafts(&self.folder, now);
         }
 
