@@ -290,7 +290,8 @@ fn print_next_steps(options: &Recover, id: NodeId, others: &[String]) {
     }
 }
 
-/// Returns an error if another member knows a leader.
+/// Checks before a disaster recovery that the cluster is really down. Queries the other members on
+/// behalf of the stopped `server`, and returns an error if one of them knows a leader.
 async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), Box<dyn Error>> {
     let Some(local) = server.membership().member(server.id()) else {
         return Err("this server is not a member of its cluster".into());

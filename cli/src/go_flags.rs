@@ -5,8 +5,8 @@ use std::ffi::{OsStr, OsString};
 
 use clap::ArgAction;
 
-/// Converts options with one dash, such as `-address`, and switches with a value, such as
-/// `-stale=true`.
+/// Rewrites Go-style options for clap: `-address` becomes `--address`, `-stale=true` becomes
+/// `--stale`, and `-stale=false` is dropped.
 pub(crate) fn convert(
     arguments: impl Iterator<Item = OsString>,
     command: &clap::Command,

@@ -151,7 +151,8 @@ async fn list(options: &Options) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Moves a group to `servers`. Without `yes`, only warns if the group would get fewer replicas.
+/// Moves the replicas of a Raft group to `servers`. A move that reduces their number must be
+/// confirmed with `yes`. Without it, only its effect is printed.
 async fn place(
     group: u64,
     servers: &[String],

@@ -170,6 +170,7 @@ struct Server {
 }
 
 impl Server {
+    /// Splits a URL into its scheme, the value of the `Host` header, and the address to connect to.
     fn parse(url: &str) -> Result<Self, String> {
         let invalid = || format!("{url} is no http:// or https:// address");
         let uri: Uri = url.parse().map_err(|_| invalid())?;
@@ -183,7 +184,8 @@ impl Server {
         }
 
         let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?;
-        // `Uri` ignores an invalid port, and the token would go to the default one.
+        // `Uri` treats an invalid port like a missing one. The request, with its secret token,
+        // would then go to the default port. So reject any text after the host that is not a port.
         let authority = uri.authority().ok_or_else(invalid)?.as_str();
         let host_and_port = authority.rsplit('@').next().unwrap_or(authority);
         if uri.port().is_none() && host_and_port.trim_end_matches(':') != host {

@@ -242,6 +242,7 @@ async fn change_members(change: Value, connection: &Connection) -> Result<(), St
     changed.map(drop).map_err(failed("Error changing the members"))
 }
 
+/// Prints the Raft membership. With `stale`, the response need not come from the leader.
 async fn list_peers(
     stale: bool,
     format: &Format,

@@ -73,6 +73,7 @@ fn print_members(mut members: Vec<Member>, leader_address: &str) {
 
     for Member { addr, name, port, status, tags } in members {
         let tag = |key: &str| tags.get(key).cloned().unwrap_or_default();
+        // An IPv6 address needs brackets before a port.
         let host = if addr.contains(':') { format!("[{addr}]") } else { addr.clone() };
         let is_leader = leader_address == format!("{host}:{}", tag("port"));
         rows.push([

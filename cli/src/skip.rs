@@ -15,7 +15,8 @@ pub(crate) enum Selection {
     Selected,
 }
 
-/// Selects the commands that the recovery drops, and prints them.
+/// Marks the commands at `positions` to be dropped by the recovery, and prints them. Operators do
+/// this for a command that crashes the state machine on every server.
 pub(crate) async fn select(
     server: &mut StoppedServer,
     positions: &[LogId],
@@ -42,7 +43,8 @@ pub(crate) async fn select(
     Ok(if are_all_skipped { Selection::AllSkippedBefore } else { Selection::Selected })
 }
 
-/// Describes a command that the recovery drops. `selected` has the positions of all such commands.
+/// Describes a command that the operator drops from the log with `--skip`. `selected` has the
+/// positions of all `--skip` options.
 fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
     let mut text = format!("command {} is dropped:\n", command.log_id);
     let kind = match command.kind {

@@ -51,7 +51,8 @@ struct Server {
     version: u32,
 }
 
-/// Pins or releases the active version if requested, and then prints the versions.
+/// Prints the versions of the cluster. If requested, first pins (holds) or releases the active
+/// version, which is a membership change. A pinned version keeps a rollback possible.
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let connection = &options.connection;
     let new_membership = match options.action {

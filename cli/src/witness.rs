@@ -58,6 +58,7 @@ pub(crate) struct Retirement {
     skip_witness: bool,
 }
 
+/// Serves a directory over HTTP as the tiebreaker of clusters with two servers, until a signal.
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let store = SharedFolder::new(&options.directory);
 
@@ -66,7 +67,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let tag = store.read("start").await?.map(|(_, tag)| tag);
     store.replace("start", tag.as_deref(), "a test of the directory\n".into()).await?;
 
-    // A closed output must not end the witness.
+    // Ignore failures to log, so that a closed standard error does not stop the witness.
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_ansi(false)
@@ -90,8 +91,12 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 }
 
 impl Retirement {
-    /// Prints which commands the recovery loses. If `is_confirmed` is set, also retires the
-    /// witness, so that the other server no longer gets its vote.
+    /// Handles the witness, the tiebreaker of a cluster with two servers, when `server` is
+    /// recovered without the other one.
+    ///
+    /// The other server may have committed commands alone, with the vote of the witness. This
+    /// prints whether the recovery loses such commands. If `is_confirmed` is set, it also retires
+    /// the witness, so that the other server no longer gets that vote.
     pub(crate) async fn run(
         &self,
         server: &mut StoppedServer,
@@ -105,8 +110,9 @@ impl Retirement {
         let loss = match self.store.open()? {
             Some(store) => {
                 let mut loss = server.check_witness(runtime.clone(), store.clone()).await?;
+
                 if is_confirmed {
-                    // The other server may have begun to work alone since the check.
+                    // The other server may have begun to commit alone since the check.
                     let alone_since = server.retire_witness(runtime, store).await?;
                     if let Some(since) = alone_since {
                         loss = RecoveryLoss::Alone { since };

@@ -59,6 +59,7 @@ async fn recover_group(
         return Ok(());
     }
 
+    // Skip log positions and terms if requested, so that fencing tokens do not go back.
     replica.bump(options.bump.bump()?)?;
     replica.ensure_majority_lost()?;
 
@@ -76,10 +77,13 @@ async fn recover_group(
     Ok(())
 }
 
-/// Makes this server the only one of a new cluster, with all groups of which it has data. Without
-/// `--yes`, only prints the effects.
+/// Recovers a stopped multi-group server from quorum loss: it becomes the only server of a new
+/// cluster, with all Raft groups of which it has data. Without `--yes`, only prints the effects.
 async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box<dyn Error>> {
+    // Skip log positions and terms if requested, so that fencing tokens do not go back.
     host.bump(options.bump.bump()?).await?;
+
+    // The server's own Raft log has the members of the cluster, and the list of groups.
     let server = host.server().await?;
     let id = server.id();
     let last = server.last();
@@ -92,7 +96,8 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     super::print_data_loss(&server);
     drop(server);
 
-    // Report which groups the recovery keeps, and which it loses.
+    // Report which groups the recovery keeps, and which it loses. A group without a last entry
+    // has no data on this server.
     let (kept, lost): (Vec<_>, Vec<_>) =
         host.groups().await?.into_iter().partition(|group| group.last.is_some());
     for group in &kept {

@@ -38,17 +38,21 @@ pub(crate) struct Restore {
     bump: BumpOptions,
 }
 
-/// Creates a data directory from a backup. With `--witness`, also retires the witness of the old
-/// cluster, which prevents split brain.
+/// Creates the data directory of a new cluster from a backup.
+///
+/// The old cluster may have a witness: a tiebreaker for two servers, which is a named object in an
+/// external store. With `--witness`, the restore retires it by writing a final record there. That
+/// stops each server that still has its old data, and so prevents split brain.
 pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     let name = options.file.display();
     let directory = &options.directory;
+    // The log positions and terms to skip, so that fencing tokens do not go back.
     let bump = options.bump.bump()?;
     let opened = smol::fs::File::open(&options.file).await;
     let backup = Box::pin(opened.map_err(|error| format!("{name}: {error}"))?);
 
-    // Data that `reset` has moved aside shows whether the old cluster has a witness. A backup does
-    // not, so without such data, assume that there may be one.
+    // Find the name of the witness object in the old data, which `kontiki data reset` moves aside.
+    // A backup does not show whether there is a witness, so without old data, assume there may be.
     let mut old_object = None;
     let mut may_have_witness = true;
     if let Some(server) = old_server(directory).await {
