@@ -65,13 +65,13 @@ fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError
     let mut copy = ScratchCopy::open(&path, options, Purpose::DryRun)?;
     let mut checked = Vec::new();
     while let Some(sql) = options.migrations.get(copy.schema_version() as usize) {
-        let old_warnings = copy.writer.refused_defaults()?;
+        let old_warnings = copy.writer.default_value_warnings()?;
         let began = Instant::now();
         copy.migrate(SystemTime::now())?;
         let duration = began.elapsed();
 
         // Report only the warnings that this migration has added.
-        let mut warnings = copy.writer.refused_defaults()?;
+        let mut warnings = copy.writer.default_value_warnings()?;
         warnings.retain(|warning| !old_warnings.contains(warning));
         if sql.len() > DEFAULT_MAX_SCRIPT_BYTES {
             warnings.push(too_large(sql));

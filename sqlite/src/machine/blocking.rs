@@ -84,13 +84,16 @@ impl BlockingMachine {
         self.files.with_writer(work).map_err(with_operator_advice)
     }
 
-    /// Applies commands, and appends their responses. Stops at the first ambiguous error.
+    /// Applies committed commands, and appends their responses. Stops at the first ambiguous error:
+    /// one that may be deterministic or local to this server, so that the peers must be queried.
     fn apply_batch(
         &self,
         writer: &mut Writer,
         commands: &[Command],
         responses: &mut Vec<Bytes>,
     ) -> Result<BatchEnd, BoxError> {
+        // Take the arguments for which the trait's `apply` has no parameters: the format of the
+        // commands, and the peers' decision on the ambiguous error of the previous call.
         let ApplySideChannel { has_envelopes, mut resolution, .. } =
             std::mem::take(&mut *lock(&self.side_channel));
         let context = ApplyContext { apply: &*self.apply, is_typed: self.is_typed, has_envelopes };
@@ -100,7 +103,8 @@ impl BlockingMachine {
         let pages = if self.files.readers.has_scans() { 0 } else { WAL_AUTOCHECKPOINT_PAGES };
         writer.set_wal_autocheckpoint(pages)?;
 
-        // A vacuum or a comparison runs outside a transaction, so it splits the batch.
+        // Maintenance (a vacuum or a divergence check) runs outside a transaction, so it splits the
+        // batch. Only the newer command format, the envelope, can request it.
         let maintenance_of =
             |command: &Command| if has_envelopes { Maintenance::decode(command) } else { None };
         for part in commands.split_inclusive(|command| maintenance_of(command).is_some()) {
@@ -162,7 +166,7 @@ impl BlockingMachine {
 
         // If the schema is unreadable, the next command reports that.
         let warnings =
-            self.with_writer(|writer| Ok(writer.refused_defaults()?)).unwrap_or_default();
+            self.with_writer(|writer| Ok(writer.default_value_warnings()?)).unwrap_or_default();
         for warning in warnings.iter().filter(|warning| !self.logged_warnings.contains(warning)) {
             tracing::warn!("{warning}");
         }
@@ -246,6 +250,8 @@ impl BlockingStateMachine for BlockingMachine {
         })
     }
 
+    /// Replaces the database with a Raft snapshot, or with a backup that an operator restores. The
+    /// new file also contains metadata of the server that wrote it (its owner), which is adjusted.
     fn restore(&mut self, meta: &SnapshotMeta, from: &mut dyn Read) -> Result<(), BoxError> {
         self.ensure_not_superseded()?;
         // The node passes a size of 0 for a backup, and the real size for a snapshot.
@@ -256,10 +262,12 @@ impl BlockingStateMachine for BlockingMachine {
             let connection = copy::load(from, file, path, &files.server.options)?;
             let transaction = connection.unchecked_transaction()?;
             if is_backup {
-                // Keep this cluster's rejections instead of the backup's. A lagging peer must still
-                // apply the commands before the restore, and may query their outcomes.
+                // Keep this cluster's list of rejected commands instead of the backup's. A lagging
+                // peer must still apply the commands before the restore, and may query their
+                // outcomes.
                 position::set_rejections(&transaction, &files.server.progress().rejections())?;
-                // The functions belong to the releases of this cluster, not to the content.
+                // Also keep the list of SQL functions that commands may use. It depends on the
+                // software that this cluster runs, not on the content.
                 let functions = files.server.progress().history.functions.clone();
                 History { functions, ..History::load(&transaction)? }.store(&transaction)?;
             }

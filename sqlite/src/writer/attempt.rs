@@ -32,6 +32,7 @@ pub(crate) type ApplyFn =
 pub(crate) struct ApplyContext<'a> {
     pub(crate) apply: &'a ApplyFn,
     pub(crate) is_typed: bool,
+    /// Whether the commands are wrapped with their proposer's time, random seed and settings.
     pub(crate) has_envelopes: bool,
 }
 
@@ -42,6 +43,7 @@ pub(super) struct RetryMode {
     pub(super) has_own_transaction: bool,
     pub(super) ignores_step_limit: bool,
     pub(super) is_without_foreign_keys: bool,
+    /// A migration's `PRAGMA foreign_keys = ON` takes effect, so that its deletes cascade.
     pub(super) cascades: bool,
     pub(super) has_moved_temporary_files: bool,
 }
@@ -134,6 +136,10 @@ impl<'a> Attempt<'a> {
     }
 
     /// Executes a non-empty prefix of `commands`, and commits or rolls back the transaction.
+    ///
+    /// Each server batches commands differently, so no result may depend on the batching. The
+    /// transaction therefore ends early after a command that could affect the next one other than
+    /// through the data.
     pub(super) fn run(
         &mut self,
         connection: &Connection,
@@ -142,6 +148,7 @@ impl<'a> Attempt<'a> {
     ) -> Result<AttemptOutcome, BoxError> {
         // With deferred foreign keys, commit after each command. Only the commit checks them, so
         // the next command could repair a violation on just those servers that batch both commands.
+        // The schema cache is kept current only for envelopes, the newer of two command formats.
         self.must_commit = if self.context.has_envelopes {
             self.schema_cache.has_deferred_keys
         } else {
@@ -157,8 +164,9 @@ impl<'a> Attempt<'a> {
             // A command must not see the `last_insert_rowid()` and `changes()` of the previous one.
             counter_reset.execute([])?;
 
-            // Changing a connection flag makes SQLite prepare all statements again. So a new count
-            // reveals that the previous command may have changed a flag.
+            // The previous command may have changed a flag of the connection, which makes SQLite
+            // prepare all statements again. If that has happened to `counter_reset`, forget the
+            // cached flag, so that the flags are set again for this command.
             let count = counter_reset.get_status(StatementStatus::RePrepare);
             if self.foreign_keys_flag.is_some() && reprepare_count != Some(count) {
                 reprepare_count = Some(count);
@@ -172,8 +180,9 @@ impl<'a> Attempt<'a> {
             };
             match executed? {
                 Ok(response) => responses.push(response::applied(&response)),
-                // SQLite has rolled back the whole batch during this command. The command may then
-                // have read a state without its predecessors, so its error depends on the batching.
+                // Autocommit mode shows that SQLite has rolled back the whole batch during this
+                // command. The command may then have read a state without its predecessors, so
+                // retry it after they are committed.
                 Err(_) if connection.is_autocommit() && !responses.is_empty() => {
                     let retry = Failure::Retry(Retry::FirstInTransaction);
                     return Ok(self.failed_at(responses.len(), retry));
@@ -190,7 +199,8 @@ impl<'a> Attempt<'a> {
         self.commit(connection, transaction, commands, responses)
     }
 
-    /// Commits the executed commands, which are those with a response, and publishes the progress.
+    /// Commits the executed commands, which are those with a response, together with the applied
+    /// log position. Then updates the in-memory summary of what this server has applied.
     fn commit(
         &mut self,
         connection: &Connection,
@@ -204,12 +214,15 @@ impl<'a> Attempt<'a> {
 
         if let Err(error) = transaction.commit() {
             // A constraint error at the commit is a deferred foreign key of the last command. Other
-            // errors may come from any command, because FTS flushes its index for the whole batch.
+            // errors may come from any command, because full-text indexes are flushed for the whole
+            // batch, so a batch is split and retried. The commit has no rules or effects of its
+            // own.
+            let has_several_commands = last > 0;
             let failure = match classify(error.into(), &Rules::Legacy, &Effects::default())? {
                 Failure::Rejected(rejection) if is_constraint_violation(rejection.code) => {
                     Failure::Rejected(rejection)
                 }
-                _ if last > 0 => Failure::Retry(Retry::AloneInTransaction),
+                _ if has_several_commands => Failure::Retry(Retry::AloneInTransaction),
                 failure => failure,
             };
             return Ok(self.failed_at(last, failure));
@@ -273,8 +286,11 @@ impl<'a> Attempt<'a> {
         Ok(result)
     }
 
-    /// Executes the operation in an envelope, checks that all servers get the same result, and adds
-    /// its changes to the running hash.
+    /// Executes a command in an envelope, which adds the proposer's time, random seed and settings.
+    /// Rejects effects that would differ between servers, and hashes the changes for the divergence
+    /// check.
+    ///
+    /// The inner error rolls the command back. The outer one is local to this server, and stops it.
     fn execute_envelope(
         &mut self,
         db: &Transaction<'_>,
@@ -307,8 +323,9 @@ impl<'a> Attempt<'a> {
 
         if let Err(error) = self.check_and_hash_changes(db, command, &effects, &before, row_queries)
         {
-            // A migration gets its cascades only after it has left a violation without them, so
-            // that a script that succeeds has the same effect as in data version 7.
+            // A migration first runs with foreign keys off, as in earlier releases, so deletes do
+            // not cascade. If that leaves a violation, and the script has `PRAGMA foreign_keys =
+            // ON`, retry it with that pragma in effect.
             let needs_cascades = error.is_constraint()
                 && !self.mode.cascades
                 && before.migration.is_some_and(|migration| migration.asks_for_cascades());
@@ -320,11 +337,14 @@ impl<'a> Attempt<'a> {
             return Ok(Err(failure));
         }
 
+        // Record a successful migration, or a change of the SQL functions that commands may use.
         self.extend_history(db, envelope.operation, &before)?;
         Ok(Ok(response))
     }
 
-    /// Sets the flags and the step limit of the connection, and runs the operation of an envelope.
+    /// Runs a command or a migration with the settings that its proposer has put into `envelope`.
+    /// The sandbox, a set of SQLite callbacks, denies non-deterministic statements, records side
+    /// effects, and limits the steps of SQLite's virtual machine.
     fn run_in_sandbox(
         &mut self,
         db: &Transaction<'_>,
@@ -336,7 +356,8 @@ impl<'a> Attempt<'a> {
         let is_migration = before.migration.is_some();
         let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
         let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
-        // A migration bypasses the statement cache, so stale statements cannot affect it.
+        // Statements of earlier commands may still be cached. But a retry in its own transaction
+        // begins with empty caches, and a migration bypasses the cache.
         let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
         let rules = Rules::Envelope { inputs, is_migration, has_foreign_keys, has_warm_cache };
 
@@ -358,7 +379,7 @@ impl<'a> Attempt<'a> {
                 migration.run(db, self.mode.cascades)?;
                 Ok(Vec::new())
             }
-            // A record, or a migration that is not due, executes no SQL here.
+            // A metadata update, or a duplicate proposal of a migration, executes no SQL here.
             _ => Ok(Vec::new()),
         });
 
@@ -369,7 +390,8 @@ impl<'a> Attempt<'a> {
         Ok(SandboxRun { result, rules, effects, max_steps })
     }
 
-    /// Collects what the checks after an operation need, and prepares its migration if that is due.
+    /// Captures the state before an operation, against which its changes are checked afterwards. If
+    /// the operation is the next schema migration, also prepares that migration.
     fn state_before<'b>(
         &mut self,
         db: &Connection,
@@ -379,8 +401,9 @@ impl<'a> Attempt<'a> {
         let is_version_8 = inputs.is_version_8;
         let mut migration = None;
 
-        // Run only the next attempt of the next migration: several servers may propose it, and one
-        // server may repeat its proposal.
+        // Several servers may propose the same migration, so ignore all but the next one. Since
+        // version 8 of the format, a proposal also counts the failed attempts before it, so that
+        // its duplicates do not repeat a failed migration.
         if let Operation::Migrate { number, failed_attempts, sql } = operation
             && schema::user_version(db)?.checked_add(1) == Some(number)
             && (!is_version_8
@@ -388,11 +411,14 @@ impl<'a> Attempt<'a> {
         {
             self.has_migrated = true;
             self.is_version_8_migration = is_version_8;
-            // The faults of the schema must not depend on the flags of the previous command.
-            self.set_flags(db, false)?;
+            // `Migration::new` notes which tables and views are already unusable. That must not
+            // depend on the connection flags that the previous command has left.
+            let has_foreign_keys = false;
+            self.set_flags(db, has_foreign_keys)?;
             migration = Some(Migration::new(db, number, sql, is_version_8)?);
         }
 
+        // Tables that contain the rowid `i64::MAX` get random rowids, so inserts must be rejected.
         let max_rowid_tables = self.schema_cache.max_rowid_tables(db)?;
 
         // If SQLite does not enforce the foreign keys, the violations are counted before and after.
@@ -411,7 +437,9 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Writes the history in the transaction of its operation, so that no crash separates them.
+    /// Adds a successful migration or an agreement of the members to the history: the replicated
+    /// record of migrations and usable SQL functions, which exists since data version 8. Uses the
+    /// transaction of the operation, so that no crash separates the two.
     fn extend_history(
         &mut self,
         db: &Connection,
@@ -474,7 +502,9 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Checks what a command has changed, and adds that to the running hash.
+    /// Checks that a command has left no new foreign key violation, and no use of the current time
+    /// that SQLite forbids. Then adds its changes to the running hash, which covers the commands so
+    /// far, and which the servers compare to detect divergence.
     fn check_and_hash_changes(
         &mut self,
         db: &Connection,
@@ -483,7 +513,7 @@ impl<'a> Attempt<'a> {
         before: &StateBeforeCommand<'_>,
         row_queries: &mut RowQueries<'_>,
     ) -> Result<(), Error> {
-        let changes = db.changes();
+        let change_count = db.changes();
         if let Some(migration) = &before.migration {
             migration.finish(db)?;
         }
@@ -496,18 +526,20 @@ impl<'a> Attempt<'a> {
         let schema = new_schema.as_ref().unwrap_or(&self.schema_cache.schema);
 
         if !schema.virtual_tables.is_empty() {
-            // A savepoint makes FTS flush its pending changes. Otherwise, the index that the next
-            // command sees would depend on whether this server has committed in between.
+            // A savepoint makes full-text indexes flush their pending changes. Otherwise, what the
+            // next command sees would depend on whether this server has committed in between.
             for sql in ["SAVEPOINT _kontiki", "RELEASE _kontiki"] {
                 db.prepare_cached(sql)?.execute([])?;
             }
         }
 
         if let Some(old_violations) = &before.violations {
-            old_violations.check(db, before.is_version_8)?;
+            let follows_renames = before.is_version_8;
+            old_violations.check(db, follows_renames)?;
         }
 
-        // Take the rows out of the mutex. The queries below may call SQL functions that lock it.
+        // Take the keys of the changed rows out of their mutex, because the queries below may call
+        // SQL functions that lock it.
         let mut rows = std::mem::take(&mut self.sandbox.execution().rows);
         if effects.reads_current_time
             && let Some(call) = rows.find_forbidden_now(db, schema, has_new_schema)?
@@ -518,7 +550,8 @@ impl<'a> Attempt<'a> {
             )));
         }
 
-        // Hash the changed rows. The queries of this transaction fit only the old schema.
+        // Hash the changed rows, and the schema if it has changed. `row_queries` was prepared for
+        // the old schema, so a new schema needs new queries.
         let (rows_hash, schema_hash) = if has_new_schema {
             (rows.hash(&mut RowQueries::new(db), schema)?, schema::hash(db)?)
         } else {
@@ -531,15 +564,17 @@ impl<'a> Attempt<'a> {
             Some(previous) => previous.hash,
             None => self.server.progress().hash(),
         };
-        let outcome = [command.log_id.index, changes, rows_hash, schema_hash].map(u64::to_le_bytes);
+        let outcome =
+            [command.log_id.index, change_count, rows_hash, schema_hash].map(u64::to_le_bytes);
         let hash = chain(previous_hash, outcome.as_flattened());
         self.hashes.push(IndexedHash { index: command.log_id.index, hash });
         Ok(())
     }
 }
 
-/// Turns the result of `apply` into the command's response, or into the failure for which it is
-/// rolled back. The outer error is local to this server, and stops it.
+/// Turns the result of the application's `apply` into the command's response, or into the failure
+/// for which it is rolled back. A failure is ambiguous if only the peers can tell whether all
+/// servers get it. The outer error is local to this server, and stops it.
 fn check_result(
     db: &Connection,
     result: Result<Vec<u8>, Error>,
@@ -553,8 +588,8 @@ fn check_result(
     }
 
     let failure = match result {
-        // `apply` has ignored an error that rolled back the transaction. That error may be
-        // deterministic (`ON CONFLICT ROLLBACK`) or local (the disk).
+        // Autocommit mode shows that an error has rolled back the transaction, and `apply` has
+        // ignored it. That error may be deterministic (`ON CONFLICT ROLLBACK`) or local (the disk).
         Ok(_) if db.is_autocommit() => {
             let reason = "`apply` has ignored an error that ended the transaction".to_owned();
             return Ok(Err(ambiguous_error(ENDED_TRANSACTION, reason)));
@@ -563,13 +598,13 @@ fn check_result(
         Err(error) => classify(error, rules, effects)?,
     };
 
-    // Only a constraint violation rolls back the transaction on all servers. Any other rejection
-    // has followed an error that `apply` ignored, and that may be a local disk error.
+    // A constraint violation can roll back the transaction, and does so on all servers. If the
+    // transaction is gone after any other rejection, `apply` has ignored an earlier error, which
+    // may be local. Legacy commands are rejected anyway, as older releases do.
     let is_rolled_back = db.is_autocommit();
-    let has_envelope = matches!(rules, Rules::Envelope { .. });
     match failure {
         Failure::Rejected(Rejection { reason, code })
-            if is_rolled_back && has_envelope && !is_constraint_violation(code) =>
+            if is_rolled_back && !rules.is_legacy() && !is_constraint_violation(code) =>
         {
             Ok(Err(ambiguous_error(ENDED_TRANSACTION, reason)))
         }

@@ -86,9 +86,12 @@ impl ChangedRows {
         Ok(sum)
     }
 
-    /// Returns the first call that uses `'now'` in an index, a `CHECK` constraint or a generated
-    /// column; see `pure.rs`. Checks the changed rows, or all rows after a schema change, which may
-    /// have added an index or a column.
+    /// Returns the first call of a date or time function that uses `'now'` in an index, a `CHECK`
+    /// constraint or a generated column. SQLite forbids that, but cannot detect it in this crate's
+    /// deterministic replacements of these functions.
+    ///
+    /// Checks the changed rows, or all rows after a schema change, which may have added an index or
+    /// a column.
     pub(super) fn find_forbidden_now(
         &self,
         connection: &Connection,
@@ -106,7 +109,8 @@ impl ChangedRows {
                 .collect()
         };
 
-        // Evaluate each call again. Outside of a command, it fails if it uses `'now'`.
+        // Evaluate each call again. No command is running now, so the replacements have no current
+        // time, and fail if the call uses `'now'`.
         for (table, keys) in tables {
             for call in table.definitions.iter().flat_map(|sql| time_calls(sql)) {
                 match evaluate_call(connection, call, table, keys) {

@@ -7,9 +7,9 @@ use super::sandbox::Sandbox;
 use crate::envelope::ProposerInputs;
 use crate::schema;
 
-/// Returns a warning for each default value that commands cannot evaluate. The table still works if
-/// commands set the column.
-pub(super) fn refused_defaults(db: &Connection, sandbox: &Sandbox) -> Result<Vec<String>> {
+/// Returns a warning for each column default that replicated commands cannot evaluate, for example
+/// because it depends on the time zone. The table still works if commands set the column.
+pub(super) fn default_value_warnings(db: &Connection, sandbox: &Sandbox) -> Result<Vec<String>> {
     // Collect the defaults that may call a function.
     let mut calls = Vec::new();
     for table in schema::names(db, "main", "type = 'table' AND rootpage > 0")? {
@@ -23,7 +23,7 @@ pub(super) fn refused_defaults(db: &Connection, sandbox: &Sandbox) -> Result<Vec
         })?;
     }
 
-    // Evaluate each of them as a command would.
+    // Evaluate each default under the restrictions of an ordinary command.
     let rules = Rules::Envelope {
         inputs: ProposerInputs::default(),
         is_migration: false,

@@ -41,50 +41,54 @@ pub(super) enum Retry {
     WithoutForeignKeys,
 }
 
-/// Classifies the error of a command. Returns `Err` for a local error, which stops this server.
+/// Classifies the error of a replicated command by whether all servers get it.
+///
+/// A deterministic error rejects the command. A local error is returned as `Err`, and stops this
+/// server. An ambiguous error may be either, so the server then queries its peers for their
+/// outcomes.
 pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result<Failure, Error> {
     let error = match error {
         Error::Rejected(reason) => return Ok(Failure::Rejected(Rejection::new(reason))),
         // A peer with another release may decode and apply the command.
         Error::Encoding(_) => return Ok(ambiguous_error(UNDECODABLE, error.to_string())),
-        // Report the error that a connection without the hidden module would have given.
-        Error::Sqlite(error) if effects.hidden_module.is_some() && is_deterministic(&error) => {
+        // The command was denied a virtual table module that the cluster may not use yet. Report
+        // the same error as a server that lacks the module.
+        Error::Sqlite(error)
+            if effects.missing_module_error.is_some() && is_deterministic(&error) =>
+        {
             rusqlite::Error::SqliteFailure(
                 ffi::Error::new(ffi::SQLITE_ERROR),
-                effects.hidden_module.clone(),
+                effects.missing_module_error.clone(),
             )
         }
         Error::Sqlite(error) => error,
         other => return Err(other),
     };
 
+    // An error of rusqlite itself has no result code.
     let code = extended_code(&error).unwrap_or(0);
     let reason = describe(&error, rules, effects);
+    if peer_may_have_function(&error, code, rules) {
+        return Ok(ambiguous_error(code, reason));
+    }
+
+    let is_extended_code = code != primary_code(code);
     match primary_code(code) {
-        // A peer may have the missing function, and apply the command. Without an envelope, the
-        // command is still rejected at once, because a peer with the first release does that.
-        _ if lacks_extension(&error) && matches!(rules, Rules::Envelope { .. }) => {
-            Ok(ambiguous_error(code, reason))
-        }
-        // A peer may have a variant with these arguments. A hidden built-in function gives this
-        // error, too, where a peer without it reports a missing function.
-        ffi::SQLITE_ERROR if rules.is_version_8() && message(&error).contains(WRONG_ARGUMENTS) => {
-            Ok(ambiguous_error(code, reason))
-        }
         ffi::SQLITE_MISUSE => {
             let reason = format!("{reason}, for example a statement that is only a comment");
             Ok(Failure::Rejected(Rejection { reason, code }))
         }
         _ if is_deterministic(&error) => Ok(Failure::Rejected(Rejection { reason, code })),
-        // These codes may be local: the application's progress handler or SQL function may depend
-        // on a clock, and an abort may follow an ignored disk error as well as an ignored conflict.
+        // These codes may be local. The application's progress handler or SQL function may depend
+        // on a clock. An abort can follow an earlier error that the application has ignored, which
+        // may have been a conflict (deterministic) or a disk error (local).
         ffi::SQLITE_ABORT | ffi::SQLITE_INTERRUPT | ffi::SQLITE_SCHEMA => {
             Ok(ambiguous_error(code, reason))
         }
         // Commands can cause the extended corruption codes in an intact file: by deleting a row
         // that an FTS index lacks, with a non-deterministic function in an index, or by changing
         // `sqlite_sequence`.
-        ffi::SQLITE_CORRUPT if code != ffi::SQLITE_CORRUPT => {
+        ffi::SQLITE_CORRUPT if is_extended_code => {
             let causes = "an index does not match its table, or the file is corrupt";
             Ok(ambiguous_error(
                 code,
@@ -101,6 +105,23 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
     }
 }
 
+/// Returns whether `error`, with the result `code`, is about a SQL function, collation or module
+/// that a peer may have, so that the peer would apply the command.
+///
+/// Older releases reject such a command at once. So each case counts only for the command formats
+/// that those releases cannot apply.
+fn peer_may_have_function(error: &rusqlite::Error, code: i32, rules: &Rules) -> bool {
+    if lacks_extension(error) && !rules.is_legacy() {
+        return true;
+    }
+
+    // A peer may have a variant with these arguments. SQLite also gives this error for a built-in
+    // function that is disabled here because the cluster may not use it yet.
+    primary_code(code) == ffi::SQLITE_ERROR
+        && rules.is_version_8()
+        && message(error).contains(WRONG_ARGUMENTS)
+}
+
 /// Returns the message of an error, with the reason for a refusal or with advice.
 fn describe(error: &rusqlite::Error, rules: &Rules, effects: &Effects) -> String {
     let reason = error.to_string();
@@ -110,7 +131,7 @@ fn describe(error: &rusqlite::Error, rules: &Rules, effects: &Effects) -> String
     {
         return format!("not authorized: {refusal}");
     }
-    if reason.contains("cannot VACUUM") && matches!(rules, Rules::Envelope { .. }) {
+    if reason.contains("cannot VACUUM") && !rules.is_legacy() {
         return format!("{reason}; call `Database::vacuum` instead");
     }
     reason

@@ -18,6 +18,8 @@ pub(super) struct ForeignKeyViolations {
 }
 
 impl ForeignKeyViolations {
+    /// Collects the rows that violate a foreign key, grouped by a description that names the child
+    /// and the parent table. A malformed foreign key counts as one violation without a rowid.
     pub(super) fn count(db: &Connection) -> Result<Self> {
         let mut rows = BTreeMap::<_, Vec<_>>::new();
         let tables = schema::names(db, "main", "type = 'table' AND rootpage > 0")?;
@@ -32,6 +34,7 @@ impl ForeignKeyViolations {
                 }
                 Ok(())
             };
+
             match check() {
                 // The foreign key refers to parent columns that are missing or not unique.
                 Err(error) if is_deterministic(&error) => add(error.to_string(), None),
@@ -45,8 +48,11 @@ impl ForeignKeyViolations {
         Ok(Self { rows, tables })
     }
 
-    /// Returns an error if the database has more violations of any kind than were counted in
-    /// `self`. With `follows_renames`, old violations may have moved to a table with a new name.
+    /// Returns an error if a command has added foreign key violations. `self` has the violations
+    /// from before the command, which are tolerated.
+    ///
+    /// Violations are grouped by a description that names the child and the parent table, so
+    /// renaming a table makes old violations look new. `follows_renames` tolerates those, too.
     pub(super) fn check(&self, db: &Connection, follows_renames: bool) -> Result<()> {
         let current = Self::count(db)?;
 
@@ -68,7 +74,8 @@ impl ForeignKeyViolations {
                 continue;
             }
 
-            // The description is new, which only a rename can excuse.
+            // The description is new. It is a rename only if it names a new table, and if its rows
+            // were all in one vanished group. Each vanished group can explain only one new group.
             let names_new_table = current
                 .tables
                 .iter()

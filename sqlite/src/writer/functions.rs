@@ -19,7 +19,9 @@ use super::sandbox::Sandbox;
 use crate::error::{extended_code, is_deterministic};
 use crate::lock::lock;
 
-/// Replaces SQLite's non-deterministic functions on this connection.
+/// Replaces SQLite's non-deterministic functions on this connection, so that all servers get the
+/// same results. Times and random numbers then derive from values that the proposer has stored in
+/// the command. Functions that describe the local server fail.
 pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
     // The replacements hide SQLite's built-in functions, so they call those on a second connection.
     let builtins = Mutex::new(Connection::open_in_memory()?);
@@ -43,7 +45,8 @@ pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result
         add(name, nondeterministic, DeterministicFunctions::time_keyword)?;
     }
 
-    // Indexes and generated columns need this flag. `pure.rs` keeps the current time out of them.
+    // SQLite permits only functions with this flag in indexes and generated columns. A separate
+    // check after each command rejects the use of `'now'` there.
     let deterministic = FunctionFlags::SQLITE_DETERMINISTIC;
     for name in TIME_FUNCTIONS {
         add(name, deterministic, DeterministicFunctions::time)?;
@@ -51,7 +54,8 @@ pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result
     Ok(())
 }
 
-/// Adds the function with which the triggers of `changes.rs` report a row.
+/// Adds the internal SQL function with which triggers report each changed row of a `WITHOUT ROWID`
+/// table, so that the row is hashed. SQLite's update hook does not cover such tables.
 pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
     let sandbox = AssertUnwindSafe(Arc::clone(sandbox));
     connection.create_scalar_function(
@@ -60,6 +64,7 @@ pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox
         FunctionFlags::SQLITE_UTF8,
         move |context| {
             let mut execution = sandbox.execution();
+            // The triggers pass arguments, and run only in commands that have proposer inputs.
             if execution.inputs().is_none() || context.is_empty() {
                 return Err(Error::UserFunctionError(
                     format!("{ROW_CHANGED_FUNCTION} is internal").into(),
@@ -136,13 +141,14 @@ impl DeterministicFunctions {
         self.call_builtin(function, vec![now.as_str().into()])
     }
 
-    /// Calls a function for dates and times with the time of the envelope in the place of `'now'`.
+    /// Calls SQLite's date or time function `name` so that all servers get the same result: `'now'`
+    /// is replaced by the time that the proposer has stored in the running command.
     fn time(&self, name: &str, context: &Context<'_>) -> Result<Value> {
         let mut arguments: Vec<_> =
             (0..context.len()).map(|index| context.get_raw(index)).collect();
 
         // The positions of the arguments that are time values.
-        let times = match name {
+        let time_arguments = match name {
             "strftime" => 1..2,
             "timediff" => 0..2,
             _ => 0..1,
@@ -150,13 +156,14 @@ impl DeterministicFunctions {
 
         // Without a time value, SQLite uses the current time, too.
         let uses_clock =
-            arguments.get(times.clone()).is_none_or(|values| values.iter().any(is_now));
+            arguments.get(time_arguments.clone()).is_none_or(|values| values.iter().any(is_now));
         let now = if uses_clock { self.now()? } else { None };
         if let Some(now) = &now {
-            replace_now(name, &mut arguments, times, now);
+            replace_now(name, &mut arguments, time_arguments, now);
         }
 
-        // Refuse the time zone, and outside of an envelope also the clock.
+        // Refuse the local time zone. Refuse the clock if there is no proposer's time (`inputs`),
+        // which is the case between commands, and for commands in the legacy format.
         let uses_zone =
             arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"]));
         if uses_zone && self.sandbox.execution().inputs().is_some() {
@@ -191,8 +198,9 @@ impl DeterministicFunctions {
     }
 }
 
-/// Puts `now` in the place of the current time in the arguments of the function `name`. `times`
-/// has the positions of its time values.
+/// Rewrites the arguments of SQLite's date or time function `name`, so that it uses the timestamp
+/// `now` instead of the clock. `times` has the positions of the time values, which modifiers
+/// follow.
 fn replace_now<'a>(
     name: &str,
     arguments: &mut Vec<ValueRef<'a>>,
@@ -201,10 +209,11 @@ fn replace_now<'a>(
 ) {
     let has_modifiers = name != "timediff";
     if has_modifiers {
+        // An omitted time value means `'now'`.
         if arguments.len() == times.start {
             arguments.push("now".into());
         }
-        // Drop the modifier `'utc'`, because the envelope's time is in UTC already.
+        // Drop the modifier `'utc'`, because `now` is in UTC already.
         arguments.retain(|modifier| !matches_any(modifier, &["utc"]));
     }
 

@@ -30,30 +30,38 @@ impl<'a> Migration<'a> {
         Ok(Self { number, sql, is_version_8, temp_objects, unusable })
     }
 
-    /// Runs the script. With `cascades`, its `PRAGMA foreign_keys` takes effect, although SQLite
-    /// ignores that inside a transaction.
+    /// Runs the migration's script in the open transaction, and stores its number as the schema
+    /// version.
+    ///
+    /// Foreign keys are off at first, and SQLite ignores `PRAGMA foreign_keys` inside a
+    /// transaction. With `cascades`, the pragma is emulated, so that the script's deletes can
+    /// cascade.
     pub(super) fn run(&self, db: &Connection, cascades: bool) -> Result<()> {
-        let enforce = |is_on| db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on);
+        let set_foreign_keys =
+            |is_on| db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on);
         let mut executed_bytes = 0;
         let mut has_foreign_keys = false;
 
-        // Since data version 8, a few statements are intercepted. The text between them runs as is.
+        // Intercept a few statements, and run the text between them as is. A migration that was
+        // proposed in a format before version 8 must run unchanged, as older releases run it.
         let statements = if self.is_version_8 { statements(self.sql) } else { Vec::new() };
         for statement in statements {
             let preceding = executed_bytes..statement.range.start;
+
             match statement.words()[..] {
                 // Skip `VACUUM`: it cannot run in a transaction, and would change no content.
                 ["vacuum"] => self.execute(db, preceding)?,
                 ["pragma", "foreign_keys", value] if cascades => {
                     self.execute(db, preceding)?;
-                    has_foreign_keys = enforce(!is_off(value))?;
+                    has_foreign_keys = set_foreign_keys(!is_off(value))?;
                 }
-                // The rebuild of a table would otherwise delete all rows that refer to it.
+                // Scripts rebuild a table by copying and dropping it. With foreign keys on, the
+                // drop would cascade to all rows that refer to the table.
                 ["drop", "table", ..] if has_foreign_keys => {
                     self.execute(db, preceding)?;
-                    enforce(false)?;
+                    set_foreign_keys(false)?;
                     self.execute(db, statement.range.clone())?;
-                    enforce(true)?;
+                    set_foreign_keys(true)?;
                 }
                 _ => continue,
             }
@@ -61,7 +69,7 @@ impl<'a> Migration<'a> {
         }
 
         self.execute(db, executed_bytes..self.sql.len())?;
-        enforce(false)?;
+        set_foreign_keys(false)?;
         db.pragma_update(None, "user_version", self.number)
     }
 

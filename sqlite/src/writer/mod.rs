@@ -136,11 +136,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Applies commands, and appends their responses. A `resolution` resolves the ambiguous error
-    /// that the first command had in the previous call.
+    /// Applies committed commands in as few transactions as possible, and appends their responses.
     ///
-    /// Stops at a command with an ambiguous error, which stays unapplied. Returns `Err` only for a
-    /// failure that is local to this server.
+    /// A deterministic error rejects its command. An error that is local to this server is returned
+    /// as `Err`. An ambiguous error may be either, so the batch stops before that command. The
+    /// caller then queries the peers, and calls again with that command first and with their
+    /// `resolution`.
     pub(crate) fn apply(
         &mut self,
         context: ApplyContext<'_>,
@@ -149,7 +150,9 @@ impl Writer {
         responses: &mut Vec<Bytes>,
     ) -> Result<BatchEnd, BoxError> {
         let mut done = 0;
+        // How `commands[done]` runs next. A failure may change the mode for a retry.
         let mut mode = RetryMode::default();
+
         match resolution {
             Some(Resolution::IgnoreStepLimit) => {
                 mode.has_own_transaction = true;
@@ -177,6 +180,7 @@ impl Writer {
                 } else {
                     commands.len()
                 };
+
                 match self.attempt(context, &commands[done..end], mode)? {
                     AttemptOutcome::Committed(committed) => {
                         done += committed.len();
@@ -227,11 +231,16 @@ impl Writer {
     }
 
     /// Returns a warning for each default value that commands cannot evaluate.
-    pub(crate) fn refused_defaults(&self) -> rusqlite::Result<Vec<String>> {
-        defaults::refused_defaults(&self.connection, &self.sandbox)
+    pub(crate) fn default_value_warnings(&self) -> rusqlite::Result<Vec<String>> {
+        defaults::default_value_warnings(&self.connection, &self.sandbox)
     }
 
     /// Executes a non-empty prefix of `commands` in one transaction.
+    ///
+    /// State that commands leave in the connection must not affect later ones, because a restarted
+    /// server lacks it. So the connection is reset whenever `schema_cache` is `None`. Commands in
+    /// the legacy format, without an envelope, must behave as in older releases, and cause no
+    /// resets.
     fn attempt(
         &mut self,
         context: ApplyContext<'_>,
@@ -245,6 +254,7 @@ impl Writer {
         // Take the cached schema out, so that an error or a panic forces a reset of the connection.
         let mut cached =
             self.schema_cache.take().filter(|cache| cache.has_envelopes == context.has_envelopes);
+        // A retry in its own transaction needs a freshly reset connection.
         if context.has_envelopes && mode.has_own_transaction {
             cached = None;
         }
@@ -272,8 +282,9 @@ impl Writer {
         let outcome = attempt.run(&self.connection, transaction, commands)?;
         self.has_prepared_ddl = attempt.has_prepared_ddl;
 
-        // After a migration or a change of the usable functions, the next command needs a new
-        // connection. Before data version 8, the connection stays, as in earlier releases.
+        // A reset cannot undo all that a migration leaves, or change which SQL functions are usable
+        // (recorded in the history). Both need a new connection. Migrations in a format before
+        // version 8 keep the connection, as they do in older releases.
         self.has_migrated |= attempt.has_migrated;
         if attempt.is_version_8_migration || attempt.history.is_some() {
             self.must_reopen = self.has_migrated
@@ -282,9 +293,9 @@ impl Writer {
 
         let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
         if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {
-            // Reload the schema, because the connection keeps the statistics of an `ANALYZE`
-            // that was rolled back. Do not reset anything else: a peer with the first release
-            // does not, and must get the same results for commands without an envelope.
+            // For legacy commands, only reload the schema, because the connection keeps the
+            // statistics of an `ANALYZE` that was rolled back. A peer with an older release resets
+            // nothing else, and must get the same results.
             self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
         }
 
@@ -326,7 +337,9 @@ impl Writer {
         Ok(RetryMode { has_moved_temporary_files: true, has_own_transaction: true, ..mode })
     }
 
-    /// Advances the position and the running hash past a rejected command.
+    /// Records that a command was rejected. The content stays unchanged, but the applied log
+    /// position advances, and so does the running hash that the servers compare to detect
+    /// divergence.
     fn reject(
         &self,
         context: ApplyContext<'_>,
@@ -335,12 +348,16 @@ impl Writer {
         kind: RejectionKind,
     ) -> rusqlite::Result<()> {
         let log_id = command.log_id;
+
+        // If the command is a migration, its failure may have to be added to the stored history.
         let history = match Envelope::decode(&command.data) {
-            Some(envelope) if context.has_envelopes => self.note_failure(&envelope, rejection),
+            Some(envelope) if context.has_envelopes => {
+                self.note_migration_failure(&envelope, rejection)
+            }
             _ => None,
         };
 
-        // Store the rejection. Only commands with an envelope extend the running hash.
+        // Store the position and the hash. Legacy commands, which have no envelope, are not hashed.
         let transaction = begin_immediate(&self.connection, &self.server)?;
         position::set(&transaction, log_id)?;
         let mut new_hash = None;
@@ -349,14 +366,17 @@ impl Writer {
             position::set_hash(&transaction, hash)?;
             new_hash = Some(IndexedHash { index: log_id.index, hash });
         }
+
         if kind == RejectionKind::ConfirmedByQuorum {
-            // A lagging peer will get the same error, and query the outcome. Without this record,
-            // it would learn that this server had no error, and stop or diverge.
+            // The error might have been local, so a quorum had to confirm it. A lagging peer will
+            // get it, too, and query the outcome. Without this record, the peer would learn that
+            // this server had no error, and stop or diverge.
             position::add_rejection(&transaction, log_id.index)?;
             if self.server.progress().has_max_rejections() {
                 position::remove_oldest_rejection(&transaction)?;
             }
         }
+
         if let Some(history) = &history {
             history.store(&transaction)?;
         }
@@ -377,7 +397,11 @@ impl Writer {
 
     /// Returns the new history if a migration has failed. Before version 8, only this process
     /// remembers the failure, and only that of its own script.
-    fn note_failure(&self, envelope: &Envelope<'_>, rejection: &Rejection) -> Option<History> {
+    fn note_migration_failure(
+        &self,
+        envelope: &Envelope<'_>,
+        rejection: &Rejection,
+    ) -> Option<History> {
         let Operation::Migrate { number, sql, .. } = envelope.operation else { return None };
         let mut progress = self.server.progress();
         if envelope.inputs.is_version_8 {

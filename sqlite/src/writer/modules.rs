@@ -21,7 +21,9 @@ impl HiddenModules {
         Ok(Self { modules: modules.to_vec(), tables })
     }
 
-    /// Returns whether the action uses a hidden module, and then stores the error in `effects`.
+    /// Returns whether the action must be denied, because it uses one of `self.modules`: virtual
+    /// table modules that this server has, but the cluster may not use yet. If so, stores in
+    /// `effects` the error that a server without the module gets.
     pub(super) fn refuse(&mut self, action: &AuthAction<'_>, effects: &mut Effects) -> bool {
         let has =
             |names: &[String], name| names.iter().any(|known| known.eq_ignore_ascii_case(name));
@@ -29,11 +31,13 @@ impl HiddenModules {
             AuthAction::CreateVtable { module_name: name, .. } if has(&self.modules, name) => {
                 format!("no such module: {name}")
             }
+            // A module can be read like a table, unless a real table or view has its name.
             AuthAction::Read { table_name: name, .. }
                 if has(&self.modules, name) && !has(&self.tables, name) =>
             {
                 format!("no such table: {name}")
             }
+            // From now on, the module's name refers to the new table or view.
             AuthAction::CreateTable { table_name: name }
             | AuthAction::CreateTempTable { table_name: name }
             | AuthAction::CreateView { view_name: name }
@@ -44,7 +48,7 @@ impl HiddenModules {
             }
             _ => return false,
         };
-        effects.hidden_module = Some(error);
+        effects.missing_module_error = Some(error);
         true
     }
 }

@@ -38,8 +38,10 @@ pub(super) fn time_calls(sql: &str) -> Vec<&str> {
                 calls.push(&sql[tokens[index].start..tokens[last].end]);
             }
         } else if is_index {
+            // In an index, everything after `ON table (` may contain expressions.
             expression_end = tokens.len();
         } else if word.eq_ignore_ascii_case("as") || word.eq_ignore_ascii_case("check") {
+            // In a table, only `AS (…)` and `CHECK (…)` count.
             expression_end = closing_parenthesis(sql, &tokens, index + 1).unwrap_or(index);
         }
     }

@@ -30,6 +30,10 @@ pub(super) enum Rules {
 }
 
 impl Rules {
+    pub(super) fn is_legacy(&self) -> bool {
+        matches!(self, Self::Legacy)
+    }
+
     pub(super) fn is_version_8(&self) -> bool {
         matches!(self, Self::Envelope { inputs, .. } if inputs.is_version_8)
     }
@@ -58,29 +62,37 @@ pub(super) struct Effects {
     /// The last statement that was refused, and why.
     pub(super) refusal: Option<String>,
     /// The error that a connection without the hidden modules would have given.
-    pub(super) hidden_module: Option<String>,
+    pub(super) missing_module_error: Option<String>,
 }
 
-/// Decides whether a command may prepare an action, and records its consequences in `effects`.
+/// SQLite's authorizer for replicated commands: denies the actions whose result could differ
+/// between servers.
+///
+/// Tells the writer through `effects` what to do afterwards. `changes_connection` makes it end the
+/// transaction after this command, and reset the connection.
 pub(super) fn authorize(
     rules: &Rules,
     context: &AuthContext<'_>,
     effects: &mut Effects,
 ) -> Authorization {
     record_effects(context, effects);
+
+    // Commands in the legacy format, without an envelope, keep the rules of older releases.
     let &Rules::Envelope { is_migration, has_foreign_keys, has_warm_cache, .. } = rules else {
         return if legacy_permits(context) { Authorization::Allow } else { Authorization::Deny };
     };
 
-    // An `Err` denies the action, with a reason for the proposer.
+    // An `Err` denies the action for good, with a reason for the proposer. `ABORT_FOR_RETRY` denies
+    // it only in this attempt, and `IGNORE` turns it into a no-op.
     let decision = match context.action {
-        // rusqlite keeps the old columns of a cached statement until its next step, and a server
-        // that has restarted lacks that statement. So the command runs again with an empty cache.
+        // After this schema change, a cached statement would still report its old columns. A server
+        // that has restarted lacks that statement, and would see the new columns, so the replicas
+        // could diverge. The command must therefore run with an empty statement cache.
         AlterTable { .. } | DropTable { .. } | DropView { .. } | DropVtable { .. } => {
             effects.changes_connection = true;
             if has_warm_cache {
                 effects.needs_empty_cache = true;
-                DENY
+                ABORT_FOR_RETRY
             } else {
                 authorize_action(context, is_migration)
             }
@@ -93,14 +105,15 @@ pub(super) fn authorize(
                     }
                     // The pragma has no effect inside a transaction. So abort the command, and let
                     // the writer retry it with foreign keys off.
-                    if effects.disables_foreign_keys { DENY } else { IGNORE }
+                    if effects.disables_foreign_keys { ABORT_FOR_RETRY } else { IGNORE }
                 }
+                // Schema files often set these pragmas, which change no content.
                 ("encoding" | "page_size", Some(_)) if is_migration => IGNORE,
                 (name, _) if is_migration && IGNORED_IN_MIGRATIONS.contains(&name) => IGNORE,
                 (name, value) => authorize_pragma(name, value.is_some(), effects),
             }
         }
-        // Force a commit after this command. Otherwise, a later command could roll back to the
+        // End the transaction after this command. Otherwise, a later command could roll back to the
         // savepoint, but only on servers that batch both commands.
         Savepoint { .. } => {
             effects.changes_connection = true;
@@ -140,6 +153,7 @@ fn record_effects(context: &AuthContext<'_>, effects: &mut Effects) {
         // write, only servers that restart would plan queries with the new statistics.
         Delete { table_name } | Insert { table_name } | Update { table_name, .. } => {
             effects.changes_connection |= table_name.starts_with("sqlite_stat");
+            // A full-text table stores its settings in `<name>_config`, and caches them.
             if let Some(name) = table_name.strip_suffix("_config") {
                 effects.reconfigured_tables.push(name.to_owned());
             }
@@ -236,7 +250,8 @@ pub(super) fn is_off(value: &str) -> bool {
     !is_on && !value.parse::<u64>().is_ok_and(|number| number > 0)
 }
 
-const DENY: Result<Authorization, String> = Ok(Authorization::Deny);
+/// Denies the action, after a flag in [`Effects`] has told the writer how to retry the command.
+const ABORT_FOR_RETRY: Result<Authorization, String> = Ok(Authorization::Deny);
 /// Turns the statement into one without an effect.
 const IGNORE: Result<Authorization, String> = Ok(Authorization::Ignore);
 const TRANSACTION_REFUSAL: &str = "each command is one transaction; return an error to undo it";

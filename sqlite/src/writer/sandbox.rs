@@ -67,6 +67,7 @@ impl Sandbox {
     /// Installs the commit hook and the update hook, unless both are still installed. A command may
     /// have replaced them.
     pub(super) fn install_hooks(self: &Arc<Self>, connection: &Connection) {
+        // `self` holds one reference to the token, and each installed hook holds another.
         if Arc::strong_count(&self.hook_token) == 3 {
             return;
         }
@@ -78,7 +79,7 @@ impl Sandbox {
         let token = Arc::clone(&self.hook_token);
         assume_installed(&connection.commit_hook(Some(move || {
             let _until_the_hook_is_replaced = &token;
-            sandbox.execution().rules.is_some()
+            sandbox.execution().is_command_running()
         })));
 
         let sandbox = Arc::clone(self);
@@ -102,15 +103,15 @@ impl Sandbox {
         let sandbox = Arc::clone(self);
         let is_exceeded = move || {
             let execution = &mut *sandbox.execution();
-            if execution.rules.is_none() {
+            if !execution.is_command_running() {
                 return false;
             }
 
-            let steps = u64::from(PROGRESS_HANDLER_STEPS);
-            if execution.steps_left < steps {
+            let steps_taken = u64::from(PROGRESS_HANDLER_STEPS);
+            if execution.steps_left < steps_taken {
                 execution.effects.exceeds_step_limit = true;
             }
-            execution.steps_left = execution.steps_left.saturating_sub(steps);
+            execution.steps_left = execution.steps_left.saturating_sub(steps_taken);
             execution.effects.exceeds_step_limit
         };
         assume_installed(
@@ -152,6 +153,10 @@ impl Execution {
             Rules::Envelope { inputs, .. } => Some(inputs),
             Rules::Legacy => None,
         }
+    }
+
+    fn is_command_running(&self) -> bool {
+        self.rules.is_some()
     }
 
     fn row_changed(&mut self, action: Action, database: &str, table: &str, rowid: i64) {

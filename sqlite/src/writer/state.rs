@@ -70,8 +70,11 @@ impl ConnectionSettings {
         Ok(())
     }
 
-    /// Resets the hooks, settings and caches of the connection, and sets it up for commands with or
-    /// without an envelope. No transaction may be open.
+    /// Resets the hooks, settings and caches of the connection, so that commands get the same
+    /// results as on a server that has just restarted. No transaction may be open.
+    ///
+    /// `has_envelopes` is `false` for commands in the legacy format. Their changes are not hashed,
+    /// so they need no description of the tables.
     pub(super) fn reset_connection(
         &self,
         connection: &Connection,
@@ -90,6 +93,9 @@ impl ConnectionSettings {
         // between, the writer then finds the cookie stale, and resets again.
         let schema_cookie = schema_cookie(connection)?;
         let schema = if has_envelopes { Schema::load(connection)? } else { Schema::default() };
+
+        // SQLite's defensive mode makes the shadow tables of virtual tables read-only. Leave it off
+        // if SQLite mistakes a table of the application for one.
         let is_defensive = has_envelopes && !schema.has_false_shadow_table;
         let has_foreign_keys = true;
         self.set_flags(connection, is_defensive, has_foreign_keys)?;
@@ -99,11 +105,12 @@ impl ConnectionSettings {
         connection.flush_prepared_statement_cache();
         connection.execute_batch("PRAGMA writable_schema = RESET")?;
 
-        let samples = "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_stat4'";
-        let has_stat4 = connection.prepare(samples)?.exists([])?;
+        let find_stat4 = "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_stat4'";
+        let has_stat4 = connection.prepare(find_stat4)?.exists([])?;
         let has_deferred_keys = has_deferred_keys(connection)?;
 
-        // Begin with all tables, and keep those that contain the largest rowid.
+        // Find the tables that contain the rowid `i64::MAX`, whose new rowids SQLite picks at
+        // random. The method filters the list in the cache, so begin with all tables.
         let max_rowid_tables = schema.tables.keys().cloned().collect();
         let mut schema_cache = SchemaCache {
             has_envelopes,
