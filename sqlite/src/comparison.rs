@@ -119,8 +119,11 @@ impl ComparisonHistory {
         lock(&self.0).values().filter_map(|last| last.divergence.clone()).find(is_current)
     }
 
-    /// Records a comparison, updates the metrics, and reports a new divergence. With
-    /// `stop_on_divergence`, stops this server if a quorum agrees on a different state.
+    /// Records how this server's database compares with those of its peers, updates the metrics,
+    /// and reports a new divergence.
+    ///
+    /// This server is outvoted if a quorum agrees on a state that differs from its own. With
+    /// `stop_on_divergence`, it then stops.
     pub(crate) fn record(
         &self,
         options: &Options,
@@ -130,7 +133,7 @@ impl ComparisonHistory {
     ) {
         let mut comparisons = lock(&self.0);
         let last = comparisons.remove(&kind);
-        let is_different = !new.different.is_empty();
+        let has_difference = !new.different.is_empty();
         let is_repeated = last.as_ref().is_some_and(|last| last.comparison == *new);
 
         // This server stays outvoted until a quorum agrees with it.
@@ -139,8 +142,8 @@ impl ComparisonHistory {
         let is_outvoted = new.is_outvoted || (was_outvoted && !peers.is_quorum(agrees));
 
         let old_divergence = last.and_then(|last| last.divergence);
-        let is_known = old_divergence.as_ref().is_some_and(|old| old.covers(new));
-        let divergence = if is_different {
+        let is_already_reported = old_divergence.as_ref().is_some_and(|old| old.covers(new));
+        let divergence = if has_difference {
             Some(new.clone())
         } else {
             // Keep an earlier divergence while a diverged peer is missing from the new comparison:
@@ -154,11 +157,11 @@ impl ComparisonHistory {
         }
         drop(comparisons);
 
-        let has_responses = is_different || !new.equal.is_empty();
+        let has_responses = has_difference || !new.equal.is_empty();
         if has_responses && !is_repeated {
-            peers.count_comparison(is_different);
+            peers.count_comparison(has_difference);
         }
-        if is_different && !is_known {
+        if has_difference && !is_already_reported {
             let advice = if new.is_outvoted {
                 format!("a quorum agrees against this server; {RESET_ADVICE}")
             } else {

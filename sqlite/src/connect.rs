@@ -30,8 +30,9 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Connectio
     Ok(connection)
 }
 
-/// Calls `on_connect`. Applications set the same pragmas on all their connections, so those that
-/// would disturb this one are ignored.
+/// Calls the application's `on_connect` hook for a new connection. The hook sets the same pragmas
+/// on all connections, so those that would disturb this one are turned into no-ops: a fixed set,
+/// and the pragmas in `ignored`.
 fn prepare(
     connection: &Connection,
     options: &Options,

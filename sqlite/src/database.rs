@@ -266,9 +266,12 @@ impl Database {
         })
     }
 
-    /// Returns an error if commands or migrations cannot work with this file.
+    /// Checks that this release of the application can work with the schema of the opened file: it
+    /// must have matching migrations, and the SQL functions that the schema uses.
     fn check_schema(&self) -> Result<(), BoxError> {
         let server = &self.files.server;
+        // `user_version` counts the migrations that have run. Refuse a user-supplied (imported)
+        // file that claims more migrations than this release has.
         match server.options.check_imported_version(self.schema_version()) {
             Err(reason) if server.progress().is_imported() => return Err(reason.into()),
             // The file is already replicated, so only a command can change its `user_version`. The
@@ -293,8 +296,12 @@ impl Database {
             // Start despite a fault that the other servers may have, too, because only a running
             // cluster can repair it.
             let may_be_everywhere = if progress.history.functions.is_some() {
+                // The cluster has recorded its SQL functions. The fault is local if it names one of
+                // them that this release lacks.
                 !progress.missing_functions().is_named_in(&fault.error)
             } else {
+                // The cluster has not recorded its functions, so judge by the kind of fault, and by
+                // whether a pending migration may still repair it.
                 let awaits_migration = !progress.is_imported()
                     && progress.schema_version < server.options.schema_version();
                 views.contains(&fault.name)
@@ -302,9 +309,11 @@ impl Database {
                     || awaits_migration
             };
 
-            // A table cannot have been created without its module or tokenizer.
-            let is_module = ["module:", "tokenizer"].iter().any(|kind| fault.error.contains(kind));
-            if is_module || !may_be_everywhere {
+            // A virtual table cannot be created without its module or tokenizer. So an earlier
+            // release had it, and this release is at fault.
+            let lacks_module =
+                ["module:", "tokenizer"].iter().any(|kind| fault.error.contains(kind));
+            if lacks_module || !may_be_everywhere {
                 return Err(fault.into());
             }
             tracing::warn!("{fault}, or remove its use in a migration");

@@ -26,7 +26,9 @@ pub(crate) enum Operation<'a> {
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct ProposerInputs {
     pub(crate) has_foreign_keys: bool,
-    /// Whether the rules of [`VERSION`] apply, and not those of version 7.
+    /// Whether the rules of data version 8 apply, and not those of version 7. Version 8 adds the
+    /// history, and the cascades and checks of migrations. The proposer sets the flag once that
+    /// version is active, so all servers apply a command by the same rules.
     pub(crate) is_version_8: bool,
     /// The milliseconds since 1970.
     pub(crate) time: u64,
@@ -59,7 +61,8 @@ impl SeedPool {
 }
 
 impl<'a> Envelope<'a> {
-    /// Returns `None` if the bytes are truncated, or have an unknown operation or flag.
+    /// Decodes a command from the log: an operation, and the proposer's time, random seed and
+    /// settings. Returns `None` if the bytes are truncated, or have an unknown operation or flag.
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (&[kind, flags], rest) = bytes.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk()?;
@@ -76,6 +79,7 @@ impl<'a> Envelope<'a> {
             (KIND_COMMAND, command) => Operation::Command(command),
             (KIND_MIGRATE, rest) => {
                 let (number, rest) = rest.split_first_chunk()?;
+                // Formats before version 8 lack the count of failed attempts, which is then 0.
                 let (failed_attempts, sql) =
                     if is_version_8 { rest.split_first_chunk()? } else { (&[0; 4], rest) };
                 Operation::Migrate {
@@ -100,7 +104,8 @@ impl<'a> Envelope<'a> {
         Some(Self { operation, inputs })
     }
 
-    /// Encodes the kind of the operation, the inputs, and then the content of the operation.
+    /// Encodes the envelope for the log: the kind of the operation, the proposer's inputs, and then
+    /// the content of the operation.
     pub(crate) fn encode(&self) -> Bytes {
         let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps } = &self.inputs;
 
@@ -109,6 +114,7 @@ impl<'a> Envelope<'a> {
             Operation::Command(command) => (KIND_COMMAND, command),
             Operation::Migrate { number, failed_attempts, sql } => {
                 migration_fields.extend(number.to_le_bytes());
+                // Formats before version 8 lack this field.
                 if *is_version_8 {
                     migration_fields.extend(failed_attempts.to_le_bytes());
                 }

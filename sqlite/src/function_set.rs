@@ -23,11 +23,13 @@ pub(crate) struct FunctionSet(pub(crate) BTreeSet<Function>);
 pub(crate) type Function = (String, i32);
 
 impl FunctionSet {
-    /// Lists the functions, modules and collations of a connection.
+    /// Lists the SQL functions, modules and collations of a connection, so that servers can compare
+    /// them. Each name is paired with its number of arguments, or a negative constant for its kind.
     pub(crate) fn of(connection: &Connection) -> Result<Self> {
         let mut functions = BTreeSet::new();
         connection.pragma_query(None, "function_list", |row| {
-            // Versions of SQLite describe the arguments of their own functions differently.
+            // Omit the argument count of built-in functions, which differs between versions of
+            // SQLite. For other functions, each negative count becomes `ANY`.
             let arguments = if row.get("builtin")? { BUILT_IN } else { ANY.max(row.get("narg")?) };
             functions.insert((text(row, 0)?.to_ascii_lowercase(), arguments));
             Ok(())
@@ -35,7 +37,7 @@ impl FunctionSet {
 
         connection.pragma_query(None, "module_list", |row| {
             let name = text(row, 0)?.to_ascii_lowercase();
-            // SQLite registers these at their first use.
+            // Skip the modules that SQLite registers only at their first use.
             if !["json_", "jsonb_", "pragma_"].iter().any(|prefix| name.starts_with(prefix)) {
                 functions.insert((name, MODULE));
             }
@@ -44,7 +46,8 @@ impl FunctionSet {
 
         let mut collations = connection.prepare("PRAGMA collation_list")?;
         for name in collations.query_map([], |row| text(row, 1))?.collect::<Result<Vec<_>>>()? {
-            // The list also has the missing collations that the schema names.
+            // The list includes collations that the schema names but the connection lacks, so test
+            // each one.
             if connection.prepare(&format!("SELECT ?1 < ?2 COLLATE {}", quote(&name))).is_ok() {
                 functions.insert((name.to_ascii_lowercase(), COLLATION));
             }

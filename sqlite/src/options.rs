@@ -135,7 +135,7 @@ impl Options {
     }
 
     /// Returns an error if a file with tables and this `user_version` may have lost its real one.
-    pub(crate) fn check_doubtful_version(&self, version: u32) -> Result<(), String> {
+    pub(crate) fn check_version_not_lost(&self, version: u32) -> Result<(), String> {
         if version > 0 || self.migrates_unversioned_files {
             return Ok(());
         }

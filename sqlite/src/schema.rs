@@ -40,8 +40,9 @@ pub(crate) struct Table {
 }
 
 impl Schema {
-    /// Reads the schema. Skips a table that cannot be queried, for example because a column name is
-    /// not valid UTF-8, so that commands on the other tables still work.
+    /// Lists the application's tables, whose rows are hashed to detect divergence. Skips a table
+    /// that cannot be queried, for example because a column name is not valid UTF-8, so that
+    /// commands on the other tables still work.
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
         // Collect the `CREATE` statements of each table. A virtual table has no root page.
         let select = format!(
@@ -64,7 +65,8 @@ impl Schema {
         let mut shadows =
             if virtual_definitions.is_empty() { Vec::new() } else { shadow_tables(connection)? };
         let reported_shadows = shadows.len();
-        // A table that the definition of the virtual table names belongs to the application.
+        // SQLite goes by the name, `<virtual table>_<suffix>`. But a table that the definition
+        // mentions, as in `fts5 (body, content = docs_content)`, belongs to the application.
         shadows.retain(|name| {
             let definition =
                 name.rsplit_once('_').and_then(|(owner, _)| virtual_definitions.get(owner));
@@ -72,7 +74,8 @@ impl Schema {
         });
         let has_false_shadow_table = shadows.len() < reported_shadows;
 
-        // Describe each table, except for full-text indexes.
+        // Describe each table. Skip full-text indexes, whose rows depend on how each server has
+        // batched commands into transactions.
         let mut tables = BTreeMap::new();
         for (name, definitions) in definitions {
             let is_shadow = shadows.contains(&name);
@@ -94,7 +97,8 @@ impl Schema {
 }
 
 impl Table {
-    /// Reads the key and the stored columns of a table.
+    /// Reads the key and the stored columns of a table, for the queries that hash its rows.
+    /// `definitions` has the `CREATE` statements of the table and its indexes.
     fn load(connection: &Connection, name: &str, definitions: Vec<String>) -> Result<Self> {
         let declared = declared_columns(connection, name)?;
         if declared.is_empty() {
@@ -128,7 +132,7 @@ impl Table {
         let stored = declared.iter().filter(|column| column.is_stored);
         columns.extend(stored.map(|column| quote(&column.name)));
         if columns.len() > MAX_COLUMNS {
-            // A result has no room for the rowid beside so many columns.
+            // The rowid has pushed the list over the column limit of a `SELECT`, so drop it.
             columns.remove(0);
         }
 

@@ -187,13 +187,16 @@ impl Server {
         Ok(())
     }
 
-    /// Encodes an operation with the current time, a new random seed, and this server's settings.
+    /// Encodes an operation for the log with the current time, a new random seed, and this server's
+    /// settings, so that all servers apply it with the same inputs. `max_steps` limits the steps of
+    /// SQLite's virtual machine, and 0 means no limit.
     pub(crate) fn envelope(
         &self,
         operation: Operation<'_>,
         max_steps: u64,
     ) -> Result<Bytes, BoxError> {
         let mut node = lock(&self.node);
+        // Use format version 8 once the cluster has activated it. That is final, so it is cached.
         if !node.is_version_8 {
             node.is_version_8 = node.peers.as_ref().is_some_and(uses_version_8);
         }

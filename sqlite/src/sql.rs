@@ -43,6 +43,7 @@ pub(crate) fn tokens(sql: &str) -> Vec<Range<usize>> {
     let mut start = 0;
     while let Some(first) = sql[start..].chars().next() {
         let rest = &sql[start..];
+        // The length up to and including `end`, which is searched after `skip` opening bytes.
         let until = |skip: usize, end: &str| {
             rest[skip..].find(end).map_or(rest.len(), |at| skip + at + end.len())
         };
@@ -50,7 +51,7 @@ pub(crate) fn tokens(sql: &str) -> Vec<Range<usize>> {
         let (len, is_token) = match first {
             _ if rest.starts_with("--") => (until(2, "\n"), false),
             _ if rest.starts_with("/*") => (until(2, "*/"), false),
-            // A doubled quote ends one token and begins the next, which has the same effect here.
+            // An escaped (doubled) quote yields two adjacent tokens, which are both quoted texts.
             '\'' | '"' | '`' => (until(1, &rest[..1]), true),
             '[' => (until(1, "]"), true),
             _ if is_in_word(first) => (rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()), true),

@@ -17,8 +17,12 @@ use crate::response::Rejection;
 use crate::server::Server;
 use crate::writer::{Resolution, STEP_LIMIT_EXCEEDED};
 
-/// Polls the peers until they show whether the `error` of the command at `index` is deterministic
-/// or local. Returns how the writer continues, or the reason why this server must stop.
+/// Decides whether the `error` of the command at `index` is deterministic, or local to this server,
+/// by polling the peers for their outcomes of the same command.
+///
+/// All servers must reject a command with a deterministic error. After a local error, such as a
+/// corrupt page, a rejection would make this replica diverge. Returns how to continue with the
+/// command, or the reason why this server must stop.
 pub(crate) async fn resolve(
     server: &Server,
     index: u64,
@@ -42,31 +46,33 @@ pub(crate) async fn resolve(
                 queries::send(&peers, Query::Outcome(index)).await.map_err(unconfirmed_error)?;
             let has_timed_out = runtime.now() >= began + LAGGING_PEER_TIMEOUT;
 
-            // If this release lacks a function, a quorum is not enough: a member that is down may
-            // have the function, and would later apply the command.
+            // If the error is about a SQL function that the cluster uses but this server lacks, a
+            // quorum is not enough: a member that is down may have the function, and would later
+            // apply the command.
             let needs_all = server.progress().missing_functions().is_named_in(&reason);
             let has_quorum = is_error_shared(&peers, &outcomes, error.code, needs_all);
 
             match evaluate_outcomes(&outcomes, has_quorum, has_timed_out) {
-                PeerEvidence::Confirmed => return Ok(Resolution::Reject(error)),
-                // A peer has finished within the step limit, so this server must finish, too.
-                PeerEvidence::Contradicted(_) if error.code == STEP_LIMIT_EXCEEDED => {
+                Verdict::Confirmed => return Ok(Resolution::Reject(error)),
+                // The command has exceeded its limit of SQLite VM steps here, but a peer has
+                // finished it within the limit. So this server must finish it, too.
+                Verdict::Contradicted(_) if error.code == STEP_LIMIT_EXCEEDED => {
                     server.progress().blocked_command = None;
                     return Ok(Resolution::IgnoreStepLimit);
                 }
-                PeerEvidence::Contradicted(peer) => {
+                Verdict::Contradicted(peer) => {
                     return Err(format!(
                         "{reason}; server {peer} did not get this error, so start this server \
                          with the same release, functions and version of SQLite; if it has these, \
                          its database is corrupt: {RESET_ADVICE}"
                     ));
                 }
-                PeerEvidence::Forgotten => {
+                Verdict::Forgotten => {
                     return Err(format!(
                         "{reason}; the others have forgotten this command; {RESET_ADVICE}"
                     ));
                 }
-                PeerEvidence::Inconclusive => {
+                Verdict::Inconclusive => {
                     if has_timed_out && !has_warned {
                         has_warned = true;
                         peers.report(waiting_message(index, &reason, needs_all));
@@ -74,7 +80,8 @@ pub(crate) async fn resolve(
                 }
             }
         } else if !server.expects_peers() {
-            // Without a companion, the peers never become available, so the wait would not end.
+            // The application wraps the state machine, and does not forward the call that connects
+            // it to the peers. They never become available, so the wait would not end.
             return Err(unconfirmed_error(crate::Error::NotStarted));
         }
 
@@ -110,8 +117,9 @@ fn waiting_message(index: u64, reason: &str, needs_all: bool) -> String {
     format!("the command {index} has failed ({reason}); {consequence}")
 }
 
+/// What the outcomes of the peers say about an error of this server.
 #[derive(Debug, Eq, PartialEq)]
-enum PeerEvidence {
+enum Verdict {
     /// A quorum has the same error, so the command is rejected.
     Confirmed,
     /// This peer has processed the command without the error.
@@ -121,33 +129,35 @@ enum PeerEvidence {
     Inconclusive,
 }
 
-/// Evaluates the peers' outcomes. `has_quorum` says whether a quorum, counting this server, has the
-/// same error. `has_timed_out` says whether [`LAGGING_PEER_TIMEOUT`] has elapsed.
+/// Decides whether the peers' `outcomes` of a command confirm the error that this server got.
+///
+/// `has_quorum` says whether a quorum, counting this server, has the same error. Until
+/// `has_timed_out`, even a quorum waits for the peers that have not reached the command.
 fn evaluate_outcomes(
     outcomes: &BTreeMap<NodeId, Outcome>,
     has_quorum: bool,
     has_timed_out: bool,
-) -> PeerEvidence {
+) -> Verdict {
     let peer_with =
-        |wanted| outcomes.iter().find(|(_, outcome)| **outcome == wanted).map(|(id, _)| *id);
+        |expected| outcomes.iter().find(|(_, outcome)| **outcome == expected).map(|(id, _)| *id);
     let have_all_forgotten =
         !outcomes.is_empty() && outcomes.values().all(|outcome| *outcome == Outcome::Forgotten);
 
     if peer_with(Outcome::Rejected).is_some() {
         // A quorum has confirmed the error earlier, and its servers have moved on to later
         // commands.
-        PeerEvidence::Confirmed
+        Verdict::Confirmed
     } else if let Some(peer) = peer_with(Outcome::Passed) {
         // That peer may have told a client that the command has succeeded, so a rejection could
         // lose an acknowledged write. This outweighs a quorum with the error, whose servers may all
         // have received the same corrupt file.
-        PeerEvidence::Contradicted(peer)
+        Verdict::Contradicted(peer)
     } else if has_quorum && (has_timed_out || peer_with(Outcome::Pending).is_none()) {
-        PeerEvidence::Confirmed
+        Verdict::Confirmed
     } else if has_timed_out && have_all_forgotten {
-        PeerEvidence::Forgotten
+        Verdict::Forgotten
     } else {
-        PeerEvidence::Inconclusive
+        Verdict::Inconclusive
     }
 }
 
@@ -163,8 +173,8 @@ mod tests {
     #[test]
     fn command_is_rejected_only_if_a_quorum_agrees_and_no_server_has_passed_it() {
         use Outcome::{Ambiguous, Forgotten, Passed, Pending, Rejected};
-        use PeerEvidence::{Confirmed, Contradicted, Inconclusive};
-        let cases: [(&[Outcome], bool, bool, PeerEvidence); 9] = [
+        use Verdict::{Confirmed, Contradicted, Inconclusive};
+        let cases: [(&[Outcome], bool, bool, Verdict); 9] = [
             (&[], true, false, Confirmed),
             (&[], false, true, Inconclusive),
             (&[Ambiguous(1), Pending], true, false, Inconclusive),
@@ -173,7 +183,7 @@ mod tests {
             (&[Passed, Rejected], false, false, Confirmed),
             (&[Forgotten, Pending], false, true, Inconclusive),
             (&[Forgotten], false, false, Inconclusive),
-            (&[Forgotten], false, true, PeerEvidence::Forgotten),
+            (&[Forgotten], false, true, Verdict::Forgotten),
         ];
         for (outcomes, has_quorum, has_timed_out, expected) in cases {
             let by_id = (1..).map(NodeId::from).zip(outcomes.iter().copied()).collect();

@@ -30,7 +30,7 @@ impl Companion for ServerCompanion {
         });
 
         // Commands that need a new function would be rejected until the history has it.
-        peers.delay_first_commands(releases::has_news(&server));
+        peers.delay_first_commands(releases::is_history_outdated(&server));
         peers.raft().spawn(|_| async move {
             let _ = migrations::run_when_possible(&server).await;
         });
@@ -49,23 +49,29 @@ impl Companion for ServerCompanion {
         VERSION
     }
 
+    /// Refuses to start the node if a pending migration is too large to be proposed, or might
+    /// change the data of a user-supplied file a second time.
     fn check(&self, start: &Starting) -> Result<(), BoxError> {
         let server = self.0.upgrade().ok_or(Error::Closed)?;
         let options = &server.options;
         let progress = server.progress();
+
+        // A user-supplied file that may begin a new cluster must show which migrations it has had.
         if progress.is_imported() && start.may_found {
-            options.check_doubtful_version(progress.schema_version)?;
+            options.check_version_not_lost(progress.schema_version)?;
         }
 
-        // A server that joins may receive a schema that has all migrations. And once the version of
-        // a migration is active, the previous release could not start either.
-        if start.version.is_unknown() && !start.may_found {
+        // A new server that joins a cluster cannot tell which migrations are pending: it may
+        // receive a schema that has all of them.
+        let is_joining = start.version.is_unknown() && !start.may_found;
+        if is_joining {
             return Ok(());
         }
 
-        // Each pending migration must fit into a command.
-        let known = progress.schema_version.max(start.version.application);
-        let mut pending = (1_u32..).zip(&options.migrations).skip(known as usize);
+        // Each pending migration must fit into a command. Skip those up to the active application
+        // version: the previous release can no longer start, so a refusal would permit no rollback.
+        let skipped = progress.schema_version.max(start.version.application);
+        let mut pending = (1_u32..).zip(&options.migrations).skip(skipped as usize);
         match pending.find(|(_, sql)| MIGRATION_HEAD_BYTES + sql.len() > start.max_envelope_bytes) {
             Some((number, sql)) => {
                 Err(format!("migration {number} is refused: {}", migrations::too_large(sql)).into())

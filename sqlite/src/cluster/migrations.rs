@@ -47,8 +47,9 @@ pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
     }
 }
 
-/// Waits for the migrations that can run now. Returns an error if the schema is older than
-/// `min_version` afterwards, or if there is no schema at all.
+/// Brings the schema up to date before a request that needs at least `min_version`. Waits for the
+/// migrations that can run now. Returns an error if the schema is still too old afterwards, or if
+/// there is no schema at all.
 pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(), Error> {
     if server.progress().schema_version >= server.options.schema_version().max(min_version) {
         return Ok(());
@@ -60,12 +61,12 @@ pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(
         let progress = server.progress();
         progress.schema_version >= min_version && progress.has_tables
     };
-    if can_serve() && (runnable(server, &peers).is_none() || obstacle(server).is_some()) {
+    if can_serve() && (runnable_migration(server, &peers).is_none() || obstacle(server).is_some()) {
         return Ok(());
     }
 
     match run_pending(server, &peers, None).await {
-        // The command itself would wait in vain, too.
+        // This server could not catch up with a leader, so the request would wait in vain, too.
         Err(Error::Read(error)) => Err(error.into()),
         // The old schema serves the commands that do not need the new one.
         Err(_) if can_serve() => Ok(()),
@@ -85,20 +86,22 @@ pub(crate) async fn has_got_function(server: &Server, reason: &str) -> bool {
         && is_hidden()
     {
         // After an error, the function stays hidden.
-        let _ = round(server, &peers, 0, None).await;
+        let _ = round(server, &peers, ANY_VERSION, None).await;
     }
     !is_hidden() && server.progress().own_functions.is_named_in(reason)
 }
 
-/// Keeps the history up to date, and runs the migrations as soon as all servers have them, also
-/// after a restore of an older schema.
+/// The background task that runs each migration as soon as all servers have its script, also after
+/// a restore of an older schema. It also updates the history: the replicated record of migration
+/// checksums, and of the SQL functions that commands may use.
 pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Error> {
     let peers = server.peers()?;
 
-    // The first commands wait until the history has this release. A new server does not know the
-    // version of its cluster yet, so retry until a round has reached the cluster.
-    while releases::has_news(server) {
-        let result = round(server, &peers, 0, None).await;
+    // The node delays its first commands, because they may need SQL functions that the history
+    // still lacks. Retry the update until this server has reached a leader. Do not check the data
+    // version first, because a new server does not know it yet.
+    while releases::is_history_outdated(server) {
+        let result = round(server, &peers, ANY_VERSION, None).await;
         if !matches!(result, Err(Error::Read(_))) {
             break;
         }
@@ -109,10 +112,10 @@ pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Err
 
     loop {
         publish_error(server, &peers);
-        let number = runnable(server, &peers);
-        if number.is_some() || (uses_version_8(&peers) && releases::has_news(server)) {
+        let number = runnable_migration(server, &peers);
+        if number.is_some() || (keeps_history(&peers) && releases::is_history_outdated(server)) {
             // After an error, the next round tries again.
-            let _ = round(server, &peers, number.unwrap_or(0), None).await;
+            let _ = round(server, &peers, number.unwrap_or(ANY_VERSION), None).await;
         }
         server.sleep(POLL_INTERVAL).await?;
     }
@@ -134,7 +137,7 @@ async fn run_pending(
             (due, _) => {
                 let version = match due {
                     Ok(Some(attempt)) => attempt.number,
-                    _ => 0,
+                    _ => ANY_VERSION,
                 };
                 let has_run = round(server, peers, version, requested).await?;
                 is_current = has_run || requested.is_none();
@@ -143,9 +146,12 @@ async fn run_pending(
     }
 }
 
-/// Waits for a `version` of the application, and proposes what is due. Returns `false` if another
-/// task has just run a round, or if a failed proposal may have been applied. An error therefore
-/// never has an unknown outcome, so a command can pass it on.
+/// Waits until the application `version` is active, and proposes the pending migrations. Only one
+/// task at a time runs such a round. `requested` permits the retry of a failed migration.
+///
+/// Returns `true` if this call has completed a round. Returns `false` if another task has just run
+/// one, or if a failed proposal may still have been applied. So an error never has an unknown
+/// outcome, and a command that waits for the schema can return it as its own.
 async fn round(
     server: &Server,
     peers: &Peers,
@@ -153,7 +159,7 @@ async fn round(
     requested: Option<Attempt>,
 ) -> Result<bool, Error> {
     let finished_rounds = &server.migrations.finished_rounds;
-    let before = finished_rounds.load(Ordering::Relaxed);
+    let rounds_before = finished_rounds.load(Ordering::Relaxed);
 
     // Catch up first, because the log may already have the outcome. Do so before taking the lock,
     // or the timeouts of all callers would add up.
@@ -161,7 +167,7 @@ async fn round(
     peers.ensure_version(version).await?;
 
     let _guard = server.migrations.round.lock().await;
-    if finished_rounds.load(Ordering::Relaxed) != before {
+    if finished_rounds.load(Ordering::Relaxed) != rounds_before {
         return Ok(false);
     }
 
@@ -174,29 +180,33 @@ async fn round(
     }
 }
 
-/// Proposes the due migrations in order, until one fails or must wait for other members.
+/// Proposes the pending schema migrations in order, until one fails or must wait for other members.
+/// `requested` permits the retry of a migration that has failed before.
 async fn propose_due(
     server: &Server,
     peers: &Peers,
     requested: Option<Attempt>,
 ) -> Result<(), Error> {
-    // A server with an older release must not get a schema that its commands do not expect.
+    // Migration n is due once application version n is active, which shows that all members have
+    // it. Otherwise, a server with an older release would get a schema that it does not expect.
     let active_version = peers.version().application;
     let due = || match due_attempt(server, requested) {
         Ok(Some(attempt)) if attempt.number <= active_version => Some(attempt),
         _ => None,
     };
 
-    // Since data version 8, the members compare their scripts and functions first.
+    // Compare the migration scripts and SQL functions of the members' releases, and store what they
+    // share in the replicated history. A cluster with an older data format keeps no history.
     let mut releases = None;
-    if uses_version_8(peers) && (due().is_some() || releases::has_news(server)) {
-        let compared = active_version.max(server.progress().schema_version);
-        releases = Some(Releases::compare(server, peers, compared).await?);
+    if keeps_history(peers) && (due().is_some() || releases::is_history_outdated(server)) {
+        let script_count = active_version.max(server.progress().schema_version);
+        releases = Some(Releases::compare(server, peers, script_count).await?);
     }
 
     while let Some(Attempt { number, failed_attempts }) = due() {
-        // Version 8 may have become active meanwhile. The next round then compares the releases.
-        if releases.is_none() && uses_version_8(peers) {
+        // The data format may have been upgraded since the check above. Leave the migration to the
+        // next call, which compares the releases first.
+        if releases.is_none() && keeps_history(peers) {
             break;
         }
 
@@ -213,8 +223,10 @@ async fn propose_due(
             Ok(_) if server.progress().schema_version >= number => {
                 tracing::info!(number, "a migration has run")
             }
-            // The writer records the outcome, which the next call of `due` reads.
+            // The migration has failed, or the proposal was a duplicate. The state machine has
+            // recorded any failure, and the next call of `due` sees it.
             Ok(_) | Err(Error::Constraint { .. } | Error::Rejected(_)) => {}
+            // The script never reaches the log, so only this process can remember the failure.
             Err(Error::Propose(ProposeError::TooLarge { .. })) => {
                 server.progress().unrecorded_failure = Some((number, too_large(sql)));
             }
@@ -222,6 +234,11 @@ async fn propose_due(
         }
     }
     Ok(())
+}
+
+/// Returns whether the cluster records migrations and usable functions, which needs data version 8.
+fn keeps_history(peers: &Peers) -> bool {
+    uses_version_8(peers)
 }
 
 /// Returns the reason why a script is refused.
@@ -234,7 +251,7 @@ pub(crate) fn too_large(sql: &str) -> String {
 }
 
 /// Returns the number of the next migration, if it is due, and if all members have announced it.
-fn runnable(server: &Server, peers: &Peers) -> Option<u32> {
+fn runnable_migration(server: &Server, peers: &Peers) -> Option<u32> {
     let Ok(Some(Attempt { number, .. })) = due_attempt(server, None) else { return None };
     peers.may_use_version(number).then_some(number)
 }
@@ -245,7 +262,9 @@ fn next_attempt(server: &Server) -> Attempt {
     Attempt { number, failed_attempts: progress.history.failed_attempts(number) }
 }
 
-/// Returns `None` if the schema is up to date, and an error if the next migration must not run.
+/// Returns the next migration to propose, or `None` if the schema is up to date. Returns an error
+/// if an earlier script has changed, or if the migration has failed before and is not to be
+/// retried. `requested` is a retry that the application has requested.
 fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Attempt>, Error> {
     let progress = server.progress();
     let history = &progress.history;
@@ -254,6 +273,7 @@ fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Att
     let Some(checksum) = server.options.checksum(number) else { return Ok(None) };
     let attempt = Attempt { number, failed_attempts: history.failed_attempts(number) };
 
+    // Only this process knows some failures, such as a script that is too large for the log.
     if let Some((failed_number, reason)) = &progress.unrecorded_failure
         && *failed_number == number
     {
@@ -288,7 +308,7 @@ fn obstacle(server: &Server) -> Option<Error> {
     Some(Error::Migration { number, reason })
 }
 
-/// Shows the reason why the schema is old in the status, and logs each failure once.
+/// Shows in the node's status why the next migration has not run, and logs each failure once.
 fn publish_error(server: &Server, peers: &Peers) {
     let mut published = lock(&server.migrations.published);
     let attempt @ Attempt { number, failed_attempts } = next_attempt(server);
@@ -297,13 +317,14 @@ fn publish_error(server: &Server, peers: &Peers) {
     let failure = failure.map(|reason| Error::Migration { number, reason });
     let error = due_attempt(server, None).err().or(failure).or_else(|| obstacle(server));
 
-    let new = error.as_ref().map(|error| (error.to_string(), failed_attempts));
-    // If an attempt has ended in between, the next call would log its error a second time.
-    if *published == new || attempt != next_attempt(server) {
+    let current = error.as_ref().map(|error| (error.to_string(), failed_attempts));
+    // Skip an unchanged error. Also skip if an attempt has ended during this call: its error would
+    // be stored with the old count of attempts, so the next call would log it again.
+    if *published == current || attempt != next_attempt(server) {
         return;
     }
     peers.set_migration_error(error.as_ref().map(Error::to_string));
-    *published = new;
+    *published = current;
 
     let Some(error) = error else { return };
     let mut report = error.to_string();
@@ -316,4 +337,6 @@ fn publish_error(server: &Server, peers: &Peers) {
     peers.report(report);
 }
 
+/// The application version for a round that waits for no migration. Every cluster has reached it.
+const ANY_VERSION: u32 = 0;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -38,18 +38,21 @@ pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, 
     }
 }
 
-/// Compares the running hash with the hashes of the peers, and records the result. Returns whether
-/// all members were compared at the last position of this server.
+/// Checks for divergence by comparing the running hash, which covers the effects of the applied
+/// commands, with the peers' hashes at the same log index. Records the result, and warns of peers
+/// with another version of SQLite. `sqlite_versions` has the versions seen so far.
+///
+/// Returns whether all members were compared at this server's applied index.
 async fn compare(
     server: &Server,
     peers: &Peers,
-    versions: &mut BTreeMap<NodeId, String>,
+    sqlite_versions: &mut BTreeMap<NodeId, String>,
 ) -> Result<bool, Error> {
     let applied = server.progress().applied;
     let mut index = applied;
     let mut own_hash = server.progress().hash_at(index);
     let mut responses = queries::send(peers, Query::RunningHash(index)).await?;
-    report_versions(peers, &responses, versions);
+    report_versions(peers, &responses, sqlite_versions);
 
     // A lagging peer has no hash for this index yet, so also try the slowest peer's index.
     if let Some(earlier) = hash_at_slowest_peer(server, &responses, applied) {

@@ -16,13 +16,14 @@ pub(super) struct Releases {
     own_id: NodeId,
     /// Includes this server.
     by_member: BTreeMap<NodeId, Release>,
-    silent: Option<NodeId>,
+    /// A member that has not responded, if there is one.
+    unresponsive: Option<NodeId>,
     /// Whether the responding members can commit without the others.
     is_quorum: bool,
 }
 
 /// Returns whether the history differs from what this server would record.
-pub(super) fn has_news(server: &Server) -> bool {
+pub(super) fn is_history_outdated(server: &Server) -> bool {
     if lacks_checksums(server) {
         return true;
     }
@@ -38,22 +39,25 @@ fn lacks_checksums(server: &Server) -> bool {
 }
 
 impl Releases {
-    /// Compares the functions and the first `migrations`, and extends the history.
+    /// Queries the members for their SQL functions and their first `script_count` migration
+    /// scripts. Proposes to add what they have in common to the replicated history.
     pub(super) async fn compare(
         server: &Server,
         peers: &Peers,
-        migrations: u32,
+        script_count: u32,
     ) -> Result<Self, Error> {
-        let mut by_member = queries::send(peers, Query::Release(migrations)).await?;
+        let mut by_member = queries::send(peers, Query::Release(script_count)).await?;
         let status = peers.raft().status();
-        by_member.insert(status.id, Release::of(server, migrations));
+        by_member.insert(status.id, Release::of(server, script_count));
 
         let responds = |id| by_member.contains_key(&id);
-        let silent = status.membership.members().map(|member| member.id).find(|id| !responds(*id));
+        let unresponsive =
+            status.membership.members().map(|member| member.id).find(|id| !responds(*id));
+        // With a witness as the tiebreaker, a leader may commit without the other server.
         let is_quorum = peers.is_quorum(responds) || status.alone_since.is_some();
-        let releases = Self { own_id: status.id, by_member, silent, is_quorum };
+        let releases = Self { own_id: status.id, by_member, unresponsive, is_quorum };
 
-        let agreement = releases.agreement(server, peers, migrations);
+        let agreement = releases.agreement(server, peers, script_count);
         if agreement != Agreement::default() {
             let json = serde_json::to_vec(&agreement).expect("it has no maps");
             match server.propose(Operation::Record(&json)).await {
@@ -69,7 +73,7 @@ impl Releases {
     /// version of the application already shows that the rollout is complete. A corrected release
     /// has the same version, so a retry needs the response of each member.
     pub(super) fn obstacle(&self, is_retry: bool) -> Option<String> {
-        if let Some(id) = self.other_scripts() {
+        if let Some(id) = self.member_with_other_scripts() {
             return Some(format!("server {id} has other scripts"));
         }
         if !is_retry {
@@ -79,36 +83,45 @@ impl Releases {
         if let Some(id) = self.find(|own, other| own.functions != other.functions) {
             return Some(format!("server {id} has other functions"));
         }
-        self.silent.map(|id| format!("server {id} does not respond"))
+        self.unresponsive.map(|id| format!("server {id} does not respond"))
     }
 
-    /// Returns what the members have in common and the history lacks.
-    fn agreement(&self, server: &Server, peers: &Peers, migrations: u32) -> Agreement {
+    /// Returns the update for the replicated history: the checksums of the first `script_count`
+    /// migrations, and the SQL functions that commands may use. A part stays empty if it needs no
+    /// update, or if the responses do not justify one.
+    fn agreement(&self, server: &Server, peers: &Peers, script_count: u32) -> Agreement {
         let mut agreement = Agreement::default();
-        if lacks_checksums(server) && self.silent.is_none() && self.other_scripts().is_none() {
-            agreement.checksums.extend(server.options.checksums.iter().take(migrations as usize));
+
+        // Add missing checksums only if every member has confirmed the same scripts.
+        if lacks_checksums(server)
+            && self.unresponsive.is_none()
+            && self.member_with_other_scripts().is_none()
+        {
+            agreement.checksums.extend(server.options.checksums.iter().take(script_count as usize));
         }
 
-        let usable = server.progress().history.functions.clone();
-        // A function becomes usable when no running member would stop for it. It stays usable until
-        // a quorum lacks it, so that one faulty release cannot make the cluster reject commands.
+        let recorded = server.progress().history.functions.clone();
+        // A function becomes usable when all responding members have it. It stays usable until a
+        // quorum lacks it, so that one faulty release cannot make the cluster reject commands.
         let is_usable = |function: &&Function| {
             let lacks = |id| {
                 self.by_member.get(&id).is_some_and(|release| !release.functions.has(function))
             };
             let is_everywhere = !self.by_member.keys().copied().any(lacks);
-            let was_usable = usable.as_ref().is_none_or(|usable| usable.has(function));
+            let was_usable = recorded.as_ref().is_none_or(|recorded| recorded.has(function));
             is_everywhere || (was_usable && !peers.is_quorum(lacks))
         };
-        let known = self.by_member.values().map(|release| &release.functions).chain(&usable);
-        let new = FunctionSet(known.flat_map(|set| &set.0).filter(is_usable).cloned().collect());
-        if self.is_quorum && usable.as_ref() != Some(&new) {
-            agreement.functions = Some(new);
+        let candidates = self.by_member.values().map(|release| &release.functions).chain(&recorded);
+        let usable =
+            FunctionSet(candidates.flat_map(|set| &set.0).filter(is_usable).cloned().collect());
+
+        if self.is_quorum && recorded.as_ref() != Some(&usable) {
+            agreement.functions = Some(usable);
         }
         agreement
     }
 
-    fn other_scripts(&self) -> Option<NodeId> {
+    fn member_with_other_scripts(&self) -> Option<NodeId> {
         self.find(|own, other| own.scripts != other.scripts)
     }
 

@@ -20,8 +20,9 @@ pub(crate) async fn compare(server: &Server) -> Result<Comparison, Error> {
     collect_hashes(server, index).await?.ok_or(Error::Interrupted)
 }
 
-/// Collects the result of each comparison, whichever server has proposed it. On the leader, also
-/// proposes the periodic comparisons.
+/// The background task that checks the content of the replicas for divergence. The leader
+/// periodically proposes a command at which all servers hash their tables. Each server compares the
+/// hashes after such a command, whichever server has proposed it.
 pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, Error> {
     let peers = server.peers()?;
     let runtime = server.runtime()?;
@@ -49,12 +50,13 @@ pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, 
     }
 }
 
-/// Waits for the hashes at a position, compares them, and records the result. Returns `None` if
-/// this server has no hashes for that position.
+/// Waits until the servers have hashed their tables at the log `index`, compares the hashes, and
+/// records the result. Returns `None` if this server has no hashes for that index.
 async fn collect_hashes(server: &Server, index: u64) -> Result<Option<Comparison>, Error> {
     let peers = server.peers()?;
     let responses = wait_for_hashes(server, &peers, index).await?;
 
+    // Get this server's hash of the whole content, and its hash of each table.
     let ContentStatus::Done { hash: own_hash, .. } = ContentStatus::at_index(server, index) else {
         return Ok(None);
     };
@@ -69,7 +71,7 @@ async fn collect_hashes(server: &Server, index: u64) -> Result<Option<Comparison
         }
     }
 
-    // A table differs if any peer lacks its hash.
+    // Peers send table hashes without names, so a table differs if a peer's list lacks its hash.
     let tables = listed_tables(&own_tables)
         .filter(|(_, hash)| peer_tables.iter().any(|hashes| !hashes.contains(hash)))
         .map(|(name, _)| name.clone())
@@ -93,6 +95,7 @@ async fn wait_for_hashes(
     let mut responses = BTreeMap::new();
 
     loop {
+        // Query the peers only after this server has stopped hashing.
         if ContentStatus::at_index(server, index) != ContentStatus::Computing {
             // Keep only finished results between rounds. A peer that reported `Computing` and then
             // crashed would otherwise block the comparison forever.

@@ -60,8 +60,11 @@ impl PinnedSnapshot {
         Err("another program keeps writing to the database, or making checkpoints".into())
     }
 
-    /// Returns `None` if another process has committed or run a WAL checkpoint at the same time.
+    /// Pins the current state for a snapshot with a read transaction, and notes which of its pages
+    /// are only in SQLite's WAL. Returns `None` if another process has committed or run a WAL
+    /// checkpoint at the same time, so that the caller must retry.
     fn try_pin(files: &Arc<DatabaseFiles>, writer: &Connection) -> Result<Option<Self>, BoxError> {
+        // SQLite changes this number whenever another connection commits.
         let data_version = unsigned_pragma(writer, "data_version")?;
 
         // Checkpoint first: a reader that begins on a fully checkpointed WAL does not keep SQLite
@@ -84,6 +87,7 @@ impl PinnedSnapshot {
             return Ok(None);
         }
 
+        // Hand the connection to the pool, which keeps its transaction open.
         reader.park();
         let files = Arc::clone(files);
         let at = position::get(writer)?;
@@ -100,11 +104,12 @@ impl PinnedSnapshot {
     pub(crate) fn write(&self, to: &mut dyn Write) -> Result<(), BoxError> {
         let files = &self.files;
         let cancel_token = Arc::<CancelToken>::default();
-        let check = || {
+        let check_integrity = || {
             let reader = Reader::new(files, ReaderKind::Scan, Arc::clone(&cancel_token))?;
             integrity::check(reader.connection()).inspect_err(|error| {
                 if let Some(Corrupt(fault)) = error.downcast_ref() {
                     files.server.report_corruption(fault);
+                    // Followers can only get a snapshot from a leader with an intact file.
                     files.server.transfer_leadership();
                 }
             })
@@ -112,15 +117,20 @@ impl PinnedSnapshot {
 
         thread::scope(|scope| {
             let name = "kontiki-sqlite-check".to_owned();
-            let mut check = Some(thread::Builder::new().name(name).spawn_scoped(scope, check)?);
-            let written = self.write_pages(to, |is_last| {
-                match check.take_if(|check| is_last || check.is_finished()) {
-                    Some(check) => {
-                        check.join().unwrap_or_else(|_| Err("the check has panicked".into()))
+            let mut checker =
+                Some(thread::Builder::new().name(name).spawn_scoped(scope, check_integrity)?);
+
+            // Before each block, fail if the check has failed.
+            let written = self.write_pages(to, |is_last_block| {
+                match checker.take_if(|thread| is_last_block || thread.is_finished()) {
+                    Some(thread) => {
+                        thread.join().unwrap_or_else(|_| Err("the check has panicked".into()))
                     }
                     None => Ok(()),
                 }
             });
+
+            // After a failed write, the check may still run, and the scope would wait for it.
             cancel_token.cancel();
             written
         })
@@ -249,7 +259,9 @@ pub(super) fn header(at: LogId, len: u64) -> Vec<u8> {
     [MAGIC, [at.term, at.index, len].map(u64::to_le_bytes).as_flattened()].concat()
 }
 
-/// Writes the database in a snapshot to the empty `file` at `path`, validates it, and opens it.
+/// Extracts the database from a snapshot stream into the empty `file` at `path`, and opens it.
+/// Fails if it is corrupt, or if the applied log position that is stored in the database differs
+/// from the one that the snapshot's header announces.
 pub(crate) fn load(
     from: &mut dyn Read,
     mut file: File,

@@ -14,7 +14,8 @@ use crate::content::TableHashes;
 use crate::hash::hash_rows;
 use crate::schema::{self, Schema};
 
-/// Starts a thread that hashes the current state, whose position is `index`.
+/// Starts a thread that hashes all tables as of the log `index`, which was just applied, for a
+/// comparison with the peers. A failure is recorded as a result without hashes.
 ///
 /// An earlier computation is cancelled. Otherwise, a server that catches up would be busy with an
 /// old comparison, and miss the one for which its peers wait.
@@ -36,6 +37,7 @@ pub(crate) fn start_hashing(files: &Arc<DatabaseFiles>, index: u64) -> Result<()
             drop(reader);
             server.content.finish(index, hashes.ok());
         };
+
         let thread = thread::Builder::new().name("kontiki-sqlite-hash".to_owned()).spawn(hash)?;
         content.set_running(cancel_token, thread);
         Ok(())

@@ -36,6 +36,7 @@ pub(crate) fn export(
     written
 }
 
+/// Copies the database to a temporary file, removes kontiki's metadata, and renames it to `path`.
 fn write_export(
     files: &Arc<DatabaseFiles>,
     path: &Path,
@@ -47,7 +48,8 @@ fn write_export(
     drop(files.create_private(&partial.0)?);
 
     let reader = Reader::new(files, ReaderKind::Scan, cancel_token)?;
-    // `on_connect` may enable WAL mode, in which the copy could not take over the page size.
+    // Open the copy without the application's `on_connect` hook. The hook may enable WAL mode, in
+    // which the copy could not take over the page size.
     let mut copy = Connection::open(&partial.0)?;
     reader
         .run(|db| connect::copy_pages(db, &mut copy, || reader.cancel_token.check_cancelled()))?;
@@ -71,8 +73,8 @@ pub(crate) struct Import {
 }
 
 impl Import {
-    /// Copies the file, which stays unchanged, and may be in use. The copy gets the migrations that
-    /// the current database has.
+    /// Turns the plain SQLite file at `path` into a snapshot that can replace the cluster's
+    /// content. Works on a copy, so the file stays unchanged, and may be in use.
     pub(crate) fn new(files: &DatabaseFiles, path: &Path) -> Result<Self, BoxError> {
         let options = &files.server.options;
         let name = files.path_with_suffix(IMPORT_SUFFIX);
@@ -95,8 +97,8 @@ impl Import {
             return Err("it has no tables".into());
         }
 
-        // If the migrations ran after the import, a failure would leave the cluster without its old
-        // content, and with a schema that the application cannot use.
+        // Migrate the copy to the cluster's schema now. If a migration failed after the import, the
+        // old content would be gone, and the application could not use the new schema.
         let target_version = files.server.progress().schema_version.min(options.schema_version());
         while copy.schema_version() < target_version {
             let now = files.server.runtime()?.wall_clock();
@@ -110,8 +112,8 @@ impl Import {
             return Err(fault.into());
         }
 
-        // Clear the history, because the cluster may not have data version 8 yet. If it has, its
-        // members record the checksums again.
+        // Remove the checksums that these migrations have recorded, because the cluster may still
+        // use a data format without them. If it does not, its members record them again.
         History::default().store(&connection)?;
         copy::close(connection)?;
 

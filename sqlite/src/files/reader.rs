@@ -22,7 +22,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Begins a transaction on the current state.
+    /// Begins a read transaction on the current state. `cancel_token` interrupts its queries.
     pub(crate) fn new(
         files: &Arc<DatabaseFiles>,
         kind: ReaderKind,
@@ -31,6 +31,7 @@ impl Reader {
         let readers = &files.readers;
         let server = &files.server;
         let (id, idle) = readers.register(kind, &cancel_token)?;
+        // Create the reader first, so that its `Drop` unregisters it if a later step fails.
         let mut reader =
             Self { files: Arc::clone(files), id, kind, connection: None, cancel_token };
         let connection = match idle {

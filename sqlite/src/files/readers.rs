@@ -53,7 +53,8 @@ pub(crate) enum ReaderKind {
 pub(super) struct ReadPause<'a>(&'a ReaderPool);
 
 impl ReaderPool {
-    /// Adds a reader, after the end of a pause. Returns its id, and an idle connection.
+    /// Adds a reader, and blocks while the writer has paused new reads. Returns its id, and an idle
+    /// connection to reuse, if any. Only queries of the application reuse connections.
     pub(super) fn register(
         &self,
         kind: ReaderKind,
@@ -67,6 +68,7 @@ impl ReaderPool {
 
         let id = state.next_id;
         state.next_id += 1;
+        // A new reader must not count as stalled.
         cancel_token.has_progressed.store(true, Ordering::Relaxed);
         let active = ActiveReader {
             kind,

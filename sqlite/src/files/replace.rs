@@ -65,10 +65,12 @@ impl DatabaseFiles {
             if let Some(file_lock) = RetiredFileLock::lock(self.path()) {
                 return self.rename(new, file_lock, &pause, writer);
             }
+            // Another connection uses the file, so reopen the writer for the next method.
             self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
         }
 
-        // Copying in place would overwrite what may be the only copy of the user's data.
+        // An imported file was supplied by the user, and may be the only copy of its data. The
+        // rename keeps it under another name, but copying in place would overwrite it.
         if self.server.progress().is_imported() {
             return Err("the database has content that is not from this cluster, and is open \
                         elsewhere; close it there, or give this server an empty database"
@@ -116,7 +118,8 @@ impl DatabaseFiles {
         }
         *writer = None;
 
-        // Without the lock, the other process would use the WAL of the new file, and corrupt it.
+        // Lock other processes out of the old file. SQLite finds the WAL by name, so a process that
+        // kept the old file open would use the WAL of the new file, and corrupt it.
         let Some(file_lock) =
             RetiredFileLock::lock_even_if_corrupt(self.path(), wal::READER_DRAIN_TIMEOUT)
         else {
@@ -132,6 +135,7 @@ impl DatabaseFiles {
     }
 
     /// Renames `new` over the database, and reopens the writer. All connections must be closed.
+    /// `old` locks other processes out of the old file.
     fn rename(
         &self,
         new: &Path,
@@ -139,7 +143,10 @@ impl DatabaseFiles {
         pause: &ReadPause<'_>,
         writer: &mut Option<Writer>,
     ) -> Result<(), BoxError> {
+        // An imported file was supplied by the user, and is kept under another name.
         let is_imported = self.server.progress().is_imported();
+
+        // Keep our handle of the old file open, because closing it would release the POSIX lock.
         old.handles.extend(lock(&self.file).take());
 
         // Only Unix needs the lock during the rename. Windows refuses to replace an open file.
@@ -155,7 +162,8 @@ impl DatabaseFiles {
         self.rename_durably(new, is_imported).inspect_err(|_| pause.fail_future_reads())?;
         self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
 
-        // Keep the old file locked, unless it was imported and now has another name for the user.
+        // Keep the old file locked, and only free its space: a process that opened it just before
+        // the rename would corrupt the WAL of the new file. Release an imported file for the user.
         let retired = if is_imported {
             drop(old);
             None

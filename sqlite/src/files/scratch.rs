@@ -48,7 +48,7 @@ impl ScratchCopy {
         if schema::has_tables(&copy)?
             && (purpose == Purpose::Import || position::get(&copy)?.index == 0)
         {
-            options.check_doubtful_version(version)?;
+            options.check_version_not_lost(version)?;
         }
         History::load(&copy)?.check(&options.checksums, version)?;
 
@@ -62,14 +62,16 @@ impl ScratchCopy {
         self.server.progress().schema_version
     }
 
-    /// Runs the next migration, which the options must have. Its failure is [`Error::Migration`].
+    /// Runs the next migration on this temporary copy, through the same code that applies commands
+    /// from the log. The migration must exist. Its failure is [`Error::Migration`].
     pub(crate) fn migrate(&mut self, now: SystemTime) -> Result<(), BoxError> {
         let options = &self.server.options;
         let version = self.schema_version();
         let number = version + 1;
         let sql = &options.migrations[version as usize];
 
-        // Build the envelope that a server would propose.
+        // Build the command that a server would propose, in the newest format and without a limit
+        // on its steps.
         let inputs = ProposerInputs {
             has_foreign_keys: options.has_foreign_keys,
             is_version_8: true,
@@ -87,8 +89,12 @@ impl ScratchCopy {
             is_typed: false,
             has_envelopes: true,
         };
-        let reason = match self.writer.apply(context, &[command], None, &mut Vec::new())? {
+        let end = self.writer.apply(context, &[command], None, &mut Vec::new())?;
+
+        let reason = match end {
+            // A server would ask its peers whether this error is local. The copy has no peers.
             BatchEnd::Ambiguous(error) => Some(error.reason),
+            // A rejected migration completes the batch, too, but records its failure.
             BatchEnd::Complete => {
                 self.server.progress().history.failure.take().map(|failure| failure.reason)
             }

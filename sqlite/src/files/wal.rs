@@ -16,7 +16,10 @@ use crate::compat::unsigned_pragma;
 use crate::connect::WAL_TRUNCATE_BYTES;
 
 impl DatabaseFiles {
-    /// Empties the WAL if it has become large. Call this with the writer's connection.
+    /// Empties SQLite's WAL if it has become large. Call this with the writer's connection.
+    ///
+    /// Open read transactions prevent the truncation. Attempts begin at half of `max_wal_bytes` at
+    /// the latest, but reads are cancelled only above that limit.
     pub(crate) fn limit_wal(&self, connection: &Connection) -> Result<()> {
         let max_bytes = self.server.options.max_wal_bytes;
         let bytes = self.wal_bytes();
@@ -32,7 +35,8 @@ impl DatabaseFiles {
         }
         self.next_truncation_bytes.store(bytes + threshold, Ordering::Relaxed);
 
-        // A scan that makes progress may finish, however large the WAL becomes.
+        // A scan reads the whole database, for example for a snapshot. As long as it makes
+        // progress, it may finish, however large the WAL becomes.
         self.readers.cancel_stalled(bytes, max_bytes);
         if self.readers.has_scans() {
             return Ok(());
