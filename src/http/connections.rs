@@ -26,18 +26,18 @@ struct Connection {
     /// The purpose of the last request.
     purpose: Purpose,
     /// The time at which the connection was opened, until its first request.
-    opened: Option<Instant>,
+    unused_since: Option<Instant>,
 }
 
 impl Connection {
     /// Returns whether the connection has just been opened, and has had no request yet.
     fn is_new(&self, now: Instant) -> bool {
-        self.opened.is_some_and(|opened| now < opened + FIRST_REQUEST_TIME)
+        self.unused_since.is_some_and(|unused_since| now < unused_since + FIRST_REQUEST_TIME)
     }
 
     /// Returns `false` if the connection is idle between two requests.
     fn is_in_use(&self) -> bool {
-        self.opened.is_some() || self.clock.idle_since().is_none()
+        self.unused_since.is_some() || self.clock.idle_since().is_none()
     }
 }
 
@@ -51,12 +51,12 @@ pub(super) enum Purpose {
     /// A request that changes nothing and may wait, or no request yet.
     Other,
     /// A request for the reserved path with this position in the list.
-    Path(usize),
+    ReservedPath(usize),
     /// A request that may change something.
     Write,
 }
 
-/// The place of a connection that was admitted.
+/// The pool to which a connection was admitted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Admitted {
     pub(super) is_reserved: bool,
@@ -82,7 +82,8 @@ impl Connections {
         clock: RequestClock,
     ) -> Option<Admitted> {
         let now = clock.now();
-        let connection = Connection { client, clock, purpose: Purpose::Other, opened: Some(now) };
+        let connection =
+            Connection { client, clock, purpose: Purpose::Other, unused_since: Some(now) };
         if let Some(admitted) = self.make_room(&connection.client, now) {
             self.add_ordinary(number, connection);
             return Some(admitted);
@@ -99,13 +100,20 @@ impl Connections {
         Some(Admitted { is_reserved: true, evicted })
     }
 
-    /// Records that the header of a request is complete, and moves its connection to the place for
-    /// such requests. Returns `None` if the request must be rejected.
+    /// Admits a request whose header has arrived on the connection `number`. Returns `None` if the
+    /// request must be rejected.
+    ///
+    /// Each connection counts against one of two pools: the ordinary connections, which clients can
+    /// fill, or the reserve, which keeps room for other servers, health checks and operators. The
+    /// purpose of a request can move its connection to the other pool.
     pub(super) fn begin(&mut self, number: u64, purpose: Purpose) -> Option<Admitted> {
         // The connection is missing if it was evicted just before the request arrived.
         let connection = self.connection_mut(number)?;
-        connection.clock.handle();
-        connection.opened = None;
+        connection.clock.begin_handling();
+        connection.unused_since = None;
+
+        // Each request of a server arrives as `NewServer`, that is, not yet authenticated. That
+        // must not downgrade a connection on which an earlier request was authenticated.
         let stays_known =
             connection.purpose == Purpose::KnownServer && purpose == Purpose::NewServer;
         if !stays_known {
@@ -116,9 +124,9 @@ impl Connections {
         let reserve_has_room = self.reserve.len() < self.config.max_reserved_connections;
         match purpose {
             Purpose::Other | Purpose::Write if is_reserved => self.leave_reserve(number),
-            Purpose::NewServer | Purpose::Path(_) if !is_reserved && reserve_has_room => {
-                // Move to the reserve, because a client could replace an ordinary connection
-                // between two requests.
+            Purpose::NewServer | Purpose::ReservedPath(_) if !is_reserved && reserve_has_room => {
+                // Move to the reserve: an ordinary connection that is idle between two requests can
+                // be evicted for a client.
                 let connection = self.remove_ordinary(number)?;
                 self.reserve.insert(number, connection);
                 Some(Admitted { is_reserved: true, evicted: None })
@@ -299,7 +307,8 @@ mod tests {
             ..ServerConfig::default()
         };
         let mut connections = Connections::new(limits);
-        let purposes = [Purpose::NewServer, Purpose::Other, Purpose::Path(0), Purpose::Write];
+        let purposes =
+            [Purpose::NewServer, Purpose::Other, Purpose::ReservedPath(0), Purpose::Write];
         for number in 20..5_000 {
             let client = rng.u8(..3).to_string();
             connections.open(number, client, RequestClock::new(sim.process(1))).unwrap();

@@ -90,8 +90,9 @@ impl rt::Read for HyperIo {
                     *unread = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
                 }
 
-                // hyper would discard a response that arrives before the request, so hold it back.
-                // The first write wakes the task.
+                // A server may reject a connection before it has received a request. hyper would
+                // discard such an early response, so hold it back until the request has begun. No
+                // waker is stored: the same task writes the request, and `poll_write` wakes it.
                 if *unread > 0 && !*has_written {
                     return Poll::Pending;
                 }

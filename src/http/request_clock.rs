@@ -43,7 +43,7 @@ impl RequestClock {
     }
 
     /// Records that the header of a request is complete.
-    pub(super) fn handle(&self) {
+    pub(super) fn begin_handling(&self) {
         self.set(ClockState::Handling);
     }
 

@@ -221,7 +221,7 @@ impl ServerState {
 
 /// What the task of a connection must do.
 #[derive(Clone, Copy, Eq, PartialEq)]
-enum Order {
+enum Action {
     /// Close the connection now, because another one has replaced it.
     Close,
     /// Complete the current request, because the server shuts down.
@@ -249,8 +249,10 @@ struct Accepted {
     is_reserved: bool,
 }
 
-/// Accepts connections until the server is shut down. Arguments are dropped in reverse order, so
-/// the address is free when the task counts as ended.
+/// Accepts connections until the server is shut down.
+///
+/// A shutdown waits until `guard` is dropped. Arguments are dropped in reverse order, so the
+/// listener has released its port by then.
 async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
     let shared = &guard.shared;
     loop {
@@ -269,8 +271,8 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
         match accepted {
             Some(Ok((stream, from))) => {
                 shared.admit(listener.handshake(stream), &from);
-                // Let the tasks of the connections run before accepting more. Only they close a
-                // replaced connection, and read from a new one.
+                // Let the tasks of the connections run before accepting more. An evicted connection
+                // is closed, and a new one is read, only when its task runs.
                 yield_now().await;
             }
             Some(Err(error)) => {
@@ -295,9 +297,10 @@ impl SharedServer {
         let number = state.accepted;
         let Some(admitted) = state.connections.open(number, client, clock.clone()) else {
             drop(state);
-            // A connection that needs a handshake is closed without a response.
+            // Respond with status 429 if the stream is usable at once. If its handshake, such as
+            // TLS, would have to wait, close it without a response.
             if let Some(Ok(stream)) = handshake.now_or_never() {
-                reject(stream, from);
+                reject_with_429(stream, from);
             }
             return;
         };
@@ -308,7 +311,8 @@ impl SharedServer {
             waker.wake();
         }
 
-        // Create the guard outside of the task, which the runtime may drop before its first poll.
+        // Dropping the guard undoes the registration above. Create it outside of the task, because
+        // the runtime may drop the task before its first poll.
         let guard = RunningTask { shared: Arc::clone(self), connection: Some(number) };
         let from = ClientAddress(from.to_owned());
         let accepted = Accepted { number, from, clock, is_reserved: admitted.is_reserved };
@@ -329,7 +333,7 @@ impl SharedServer {
             if let Poll::Ready(result) = handshake.as_mut().poll(cx) {
                 return Poll::Ready(result);
             }
-            if self.order(number, cx) != Order::Serve {
+            if self.next_action(number, cx) != Action::Serve {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
 
@@ -342,21 +346,24 @@ impl SharedServer {
     }
 
     /// Serves the requests of a connection until it ends or is evicted, and then closes it.
+    ///
+    /// A connection above the normal limits begins in the reserve (`is_reserved`), a small pool for
+    /// important requests, such as those of other servers. It is admitted only provisionally,
+    /// because its first request has yet to show whether it belongs there.
     async fn serve(self: &Arc<Self>, stream: BoxStream, accepted: Accepted) {
         let Accepted { number, from, clock, is_reserved } = accepted;
         let has_unread_body = Arc::new(AtomicBool::new(false));
-        // Until its first request, it is unknown whether a connection may use the reserve.
-        let is_undecided = AtomicBool::new(is_reserved);
+        let is_provisional = AtomicBool::new(is_reserved);
 
         let io = HyperIo::server(stream, self.stall_timeout(), clock.clone());
         let service = service_fn(|request| {
-            is_undecided.store(false, Ordering::Relaxed);
+            is_provisional.store(false, Ordering::Relaxed);
             let request = self.convert_request(request, &from, &has_unread_body);
             self.begin(number, request).map(Ok::<_, std::convert::Infallible>)
         });
-        let mut connection = self.settings(clock).serve_connection(io, service);
+        let mut connection = self.hyper_builder(clock).serve_connection(io, service);
 
-        // A connection in the reserve must send its first request soon.
+        // A provisional connection must not occupy the reserve for long without a request.
         let mut first_request_timer = None;
         if is_reserved {
             let deadline = self.runtime.now() + RESERVE_HEADER_TIMEOUT;
@@ -366,17 +373,17 @@ impl SharedServer {
         // Each poll checks for an eviction or a shutdown, then drives hyper, then the timer.
         let mut is_shutting_down = false;
         let ending = poll_fn(|cx| {
-            match self.order(number, cx) {
-                Order::Close => return Poll::Ready(Ending::Aborted),
-                Order::Finish if !is_shutting_down => {
+            match self.next_action(number, cx) {
+                Action::Close => return Poll::Ready(Ending::Aborted),
+                Action::Finish if !is_shutting_down => {
                     is_shutting_down = true;
                     Pin::new(&mut connection).graceful_shutdown();
                 }
-                Order::Finish | Order::Serve => {}
+                Action::Finish | Action::Serve => {}
             }
 
             let served = Pin::new(&mut connection).poll(cx);
-            if !is_undecided.load(Ordering::Relaxed) {
+            if !is_provisional.load(Ordering::Relaxed) {
                 first_request_timer = None;
             }
             if served.is_pending()
@@ -390,7 +397,9 @@ impl SharedServer {
 
         let mut stream = connection.into_parts().io.into_stream();
         match ending {
-            Ending::Aborted if is_undecided.load(Ordering::Relaxed) => reject(stream, &from.0),
+            Ending::Aborted if is_provisional.load(Ordering::Relaxed) => {
+                reject_with_429(stream, &from.0)
+            }
             Ending::Aborted => {
                 let _ = stream.close().now_or_never();
             }
@@ -401,7 +410,7 @@ impl SharedServer {
                 }
                 // Closing with unread input would reset the connection, and may lose the response.
                 if is_malformed || has_unread_body.load(Ordering::Relaxed) {
-                    self.discard(stream, number).await;
+                    self.drain_input(stream, number).await;
                 }
             }
         }
@@ -428,7 +437,7 @@ impl SharedServer {
     }
 
     /// Returns the settings of hyper for a connection.
-    fn settings(&self, clock: RequestClock) -> http1::Builder {
+    fn hyper_builder(&self, clock: RequestClock) -> http1::Builder {
         let ServerConfig { header_timeout, max_header_bytes, .. } = self.config;
         let idle_timeout = lock(&self.state).idle_timeout;
         let mut builder = http1::Builder::new();
@@ -442,7 +451,11 @@ impl SharedServer {
         builder
     }
 
-    /// Decides at once whether there is room for a request, and returns its response.
+    /// Admits or rejects a request on the connection `number` at once, and returns the future of
+    /// its response.
+    ///
+    /// `is_reserved` means that the connection is in the reserve: a small pool beyond the normal
+    /// limits, for other servers, health checks, operators and a few writes.
     fn begin(
         self: &Arc<Self>,
         number: u64,
@@ -469,8 +482,8 @@ impl SharedServer {
             };
             let mut response = shared.respond(request).await;
 
-            // Any client can claim to be a server. The transport confirms the claim with a header
-            // in its response.
+            // Connections of other servers are evicted last, but any client can claim to be a
+            // server. The Raft transport sets this header only if it has authenticated the request.
             if purpose == Purpose::NewServer && response.headers().contains_key(PEER_HEADER) {
                 lock(&shared.state).connections.confirm_server(number);
             }
@@ -494,7 +507,7 @@ impl SharedServer {
             path == *reserved || (reserved.ends_with('/') && path.starts_with(reserved))
         };
         match self.config.reserved_paths.iter().position(covers_path) {
-            Some(position) => Purpose::Path(position),
+            Some(position) => Purpose::ReservedPath(position),
             None if is_safe => Purpose::Other,
             None => Purpose::Write,
         }
@@ -502,13 +515,13 @@ impl SharedServer {
 
     /// Reads the rest of a rejected request until the client closes the connection. Otherwise, the
     /// system would reset the connection, and the client might report this instead of the response.
-    async fn discard(&self, mut stream: BoxStream, number: u64) {
+    async fn drain_input(&self, mut stream: BoxStream, number: u64) {
         let mut timer = self.runtime.timer(self.runtime.now() + DISCARD_TIMEOUT);
         let mut buffer = vec![0; DISCARD_BUFFER];
         let mut remaining_bytes = MAX_DISCARDED_BYTES;
 
         poll_fn(|cx| {
-            if self.order(number, cx) != Order::Serve || timer.as_mut().poll(cx).is_ready() {
+            if self.next_action(number, cx) != Action::Serve || timer.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }
 
@@ -544,13 +557,13 @@ impl SharedServer {
     }
 
     /// Returns what the task of a connection must do. The task is woken when this changes.
-    fn order(&self, number: u64, cx: &Context<'_>) -> Order {
+    fn next_action(&self, number: u64, cx: &Context<'_>) -> Action {
         let mut state = lock(&self.state);
         state.wakers.insert(number, cx.waker().clone());
         if !state.connections.contains(number) {
-            return Order::Close;
+            return Action::Close;
         }
-        if self.closing.is_set() { Order::Finish } else { Order::Serve }
+        if self.closing.is_set() { Action::Finish } else { Action::Serve }
     }
 
     fn close(&self) {
@@ -564,7 +577,7 @@ impl SharedServer {
 }
 
 /// Sends status 429 on a connection without a request, and closes it.
-fn reject(mut stream: BoxStream, from: &str) {
+fn reject_with_429(mut stream: BoxStream, from: &str) {
     tracing::debug!(%from, "rejected a connection: too many connections");
     let response = [TOO_MANY_CONNECTIONS_HEAD, TOO_MANY_CONNECTIONS].concat();
     // Makes one attempt without blocking. The send buffer of a new connection has enough space.

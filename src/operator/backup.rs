@@ -49,8 +49,8 @@ impl OperatorApi {
 
     /// Returns a backup of the state, and its hash.
     ///
-    /// The hash precedes the backup, so the backup is created twice. This takes CPU time, but
-    /// neither memory nor disk space.
+    /// The hash is sent in a header, before the body. To avoid buffering the backup in memory or on
+    /// disk, the archive is created twice from the same snapshot.
     pub(super) async fn save(&self) -> Result<ApiReply, ApiError> {
         let (meta, [reader_for_hash, reader_for_body]) =
             self.raft.open_snapshot().await.map_err(|error| ApiError::backup(&error))?;
@@ -64,7 +64,8 @@ impl OperatorApi {
         })?;
         let digest = format!("sha-256={}", STANDARD.encode(hash.into_inner().finalize()));
 
-        // Second pass: produce the archive while the client reads the response.
+        // Second pass: `writing` produces the archive into a buffer. The body of the response polls
+        // it whenever the client has emptied that buffer.
         let buffer = Buffer::default();
         let shared = buffer.clone();
         let mut writer = Inspect(move |_: &mut Context<'_>, bytes: &[u8]| shared.poll_write(bytes));
@@ -115,7 +116,8 @@ impl AsyncRead for TaskOutput {
                 return Poll::Ready(Ok(read));
             }
 
-            // The buffer is empty, so let the task write more.
+            // The buffer is empty, so poll the future that fills it. Once that future has
+            // completed, an empty buffer is the end of the data.
             let Some(writing) = &mut self.writing else { return Poll::Ready(Ok(0)) };
             if let Poll::Ready(done) = writing.as_mut().poll(cx) {
                 self.writing = None;

@@ -91,6 +91,7 @@ impl RequestedChange {
             Self::Promote(id) => Change::Promote(id.0),
             Self::Remove(id) => Change::Remove(id.0),
             Self::Replace { old, new } => {
+                // The new server is a voter if either of the two is one.
                 let role = find(old)?.role.max(find(new)?.role);
                 Change::Replace { old: old.0, new: with_role(new, role)? }
             }
@@ -109,10 +110,10 @@ impl RequestedChange {
 impl OperatorApi {
     /// Returns the state of the cluster, as far as this server knows it.
     pub(super) async fn cluster_status(&self, deadline: Instant) -> ApiReply {
-        // Read the commit index first. The leader keeps committing while it reports the progress
-        // of the members, so with a later index they would seem to be behind.
+        // Read the commit index before the progress of the members. The leader keeps committing in
+        // the meantime, so against a later index they would seem to be behind.
         let commit = self.raft.status().commit;
-        let contacts = self.examine(deadline).await;
+        let contacts = self.contacts_with_health(deadline).await;
         let status = self.status();
         let servers = self.server_states(&status, &contacts, commit);
         let health = status.health();
@@ -147,24 +148,28 @@ impl OperatorApi {
             "ToleratedFailures": contacts.tolerated_failures(self, &status.membership),
             "VersionHeld": status.membership.is_version_held(),
             "Witness": witness(&status),
+            "Outage": contacts.outage(self, &status),
+            "MigrationError": status.migration_error,
         });
 
-        reply["Outage"] = contacts.outage(self, &status).into();
-        reply["MigrationError"] = status.migration_error.into();
         if self.groups.is_some() {
             reply["HasGroups"] = true.into();
         }
         ApiReply::Json(reply)
     }
 
-    /// Returns each member with its health, and the number of entries up to `commit` that it lacks.
+    /// Describes each member for the status response: its replication lag and its health.
+    ///
+    /// `commit` is the commit index of this server. `contacts` has the progress of all members as
+    /// the leader has reported it, or no progress if the leader did not respond.
     fn server_states(&self, status: &Status, contacts: &PeerContacts, commit: u64) -> Vec<Value> {
         let peers = self.raft.transport_stats().peers;
 
-        // The commit index of a follower never exceeds its own log, so the follower would never
-        // seem to be behind. While it catches up, measure against the log of the leader instead.
+        // Lag is normally measured against `commit`. But the commit index of a follower never
+        // exceeds its own log, so a follower that catches up would report no lag for itself. While
+        // this server is not ready, measure against the log of the leader instead.
         let leader_progress = status.leader.and_then(|id| contacts.progress_of(id));
-        let newest = match leader_progress {
+        let reference_index = match leader_progress {
             Some(leader) if status.health() != Health::Ready => leader.matched.max(commit),
             _ => commit,
         };
@@ -187,11 +192,14 @@ impl OperatorApi {
             let knows_commit = progress.is_some() || is_leader;
             server["MatchedIndex"] = matched.into();
             server["MissingEntries"] = match matched {
-                Some(matched) if knows_commit => entries_in(matched..newest, status).into(),
+                Some(matched) if knows_commit => {
+                    entries_in(matched..reference_index, status).into()
+                }
                 _ => Value::Null,
             };
 
-            // Report whether the member is healthy, and how fast it responds.
+            // Report the health of the member. `responds` is `None` if that is unknown. The last
+            // round-trip time is omitted only if the member is known to be silent.
             let responds = contacts.responds(member.id);
             let round_trip = match peers.iter().find(|peer| peer.id == Some(member.id)) {
                 Some(peer) if responds != Some(false) => peer.round_trip,
@@ -240,7 +248,7 @@ impl OperatorApi {
         let membership =
             self.apply_request(request, deadline).await.map_err(|error| rejected(&error))?;
 
-        let contacts = self.examine(deadline).await;
+        let contacts = self.contacts_with_health(deadline).await;
         let servers: Vec<Value> =
             membership.members().map(|member| server(member, &membership)).collect();
         Ok(ApiReply::Json(json!({
@@ -252,6 +260,9 @@ impl OperatorApi {
     }
 
     /// Makes or previews the requested change, and returns the resulting membership.
+    ///
+    /// With `request.index`, the change is a compare-and-swap: it is rejected unless the current
+    /// membership has that log index.
     async fn apply_request(
         &self,
         request: ChangeRequest,
@@ -260,8 +271,8 @@ impl OperatorApi {
         let membership = self.raft.status().membership;
         let change = match request.change.resolve(&membership) {
             Ok(change) => change,
-            // An operator may delete a server that is reported as not found, so a quorum must know
-            // of its removal first.
+            // The request names a server that was removed earlier. An operator who reads "not
+            // found" may delete that server, so first wait until a quorum knows of the removal.
             Err(error @ MembershipError::NotFound { id }) if membership.removal(id).is_some() => {
                 self.confirm_removals(deadline).await?;
                 return Err(error);
@@ -383,7 +394,11 @@ fn rejected(error: &MembershipError) -> ApiError {
     }
 }
 
-/// Returns the state of the witness as a keyword and as text.
+/// Returns the state of the witness, the tiebreaker of a two-server cluster, as a keyword and as
+/// text. Returns `None` if there is no witness.
+///
+/// "Alone" means degraded: the leader commits with the witness instead of the other server. The
+/// text also mentions this if the keyword reports another state.
 fn witness(status: &Status) -> Option<Value> {
     let witness = status.witness.as_ref()?;
     let state = match witness {

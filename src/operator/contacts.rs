@@ -76,6 +76,8 @@ impl PeerContacts {
     /// Returns why the commands of this server fail although it knows a leader, or `None` if no
     /// such outage is known.
     pub(super) fn outage(&self, api: &OperatorApi, status: &Status) -> Option<String> {
+        // The survey is the leader's report on the health of all members. Without it, the only
+        // outage that this server can detect is that it cannot reach the leader.
         let Some(survey) = &self.survey else {
             let is_cut_off = status.health() == Health::LeaderUnreachable;
             return is_cut_off.then(|| status.health().to_string());
@@ -89,9 +91,10 @@ impl PeerContacts {
         let is_commit_stuck = survey.commit_wait >= hang_timeout;
         let any_member_applies =
             survey.members.iter().any(|member| member.health.responds && member.health.applies);
+        let is_apply_stuck = status.stalled_at.is_some() && !any_member_applies;
         let effect = if is_commit_stuck || disks_prevent_quorum(survey, status) {
             "nothing can commit"
-        } else if status.stalled_at.is_some() && !any_member_applies {
+        } else if is_apply_stuck {
             "no server applies commands"
         } else {
             return None;
@@ -112,7 +115,7 @@ impl PeerContacts {
 
     /// Returns whether it is worth waiting for more evidence about a member, after a survey has run
     /// for the time `waited`.
-    fn expects_evidence(&self, finding: &Finding, waited: Duration) -> bool {
+    fn is_result_pending(&self, finding: &Finding, waited: Duration) -> bool {
         if finding.health.responds {
             return is_disk_untested(finding);
         }
@@ -169,9 +172,12 @@ impl OperatorApi {
         }
     }
 
-    /// Returns the [`contacts`](Self::contacts) together with a survey of the health of the
-    /// servers. Idle servers test their disks first.
-    pub(super) async fn examine(&self, deadline: Instant) -> PeerContacts {
+    /// Returns which members respond, together with the leader's report on their health (the
+    /// survey). The survey is missing if the leader does not respond.
+    ///
+    /// An idle member must first test its disk with an fsync, so this polls the leader for a
+    /// limited time. A disk whose test has not finished by then is reported as hung.
+    pub(super) async fn contacts_with_health(&self, deadline: Instant) -> PeerContacts {
         let mut contacts = self.contacts(deadline).await;
         let runtime = self.raft.runtime();
         let (tick, hang_timeout) =
@@ -179,7 +185,7 @@ impl OperatorApi {
         let max_wait = (hang_timeout / 2).min(MAX_TEST_TIME);
         let started_at = runtime.now();
 
-        // A survey needs a leader that responds.
+        // `progress` comes from the leader, so without it there is no leader to poll.
         if contacts.progress.is_none() {
             return contacts;
         }
@@ -191,11 +197,14 @@ impl OperatorApi {
             let Some(mut survey) = self.raft.survey(&request, request_deadline).await else {
                 return contacts;
             };
+
+            // The first response fixes the time from which test results count. Later requests
+            // repeat it, so that they wait for the same tests.
             request.since = survey.since;
 
             let waited = runtime.now().saturating_duration_since(started_at);
             let is_complete =
-                !survey.members.iter().any(|member| contacts.expects_evidence(member, waited));
+                !survey.members.iter().any(|member| contacts.is_result_pending(member, waited));
             if is_complete || waited >= max_wait {
                 mark_untested_disks_as_hung(&mut survey);
                 contacts.survey = Some(survey);

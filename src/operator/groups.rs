@@ -127,7 +127,7 @@ impl Groups {
         self.host.may_stop_server(server, wait).await
     }
 
-    /// Returns all groups, those with problems first, and the servers.
+    /// Lists the Raft groups of a multi-group cluster, those with problems first, and its servers.
     pub(super) fn list(&self, membership: &Membership, contacts: &PeerContacts) -> ApiReply {
         let groups = self.host.groups();
         let mut count_by_state = BTreeMap::new();

@@ -14,6 +14,9 @@ use crate::results::may_stop::MayStopError;
 
 impl OperatorApi {
     /// Checks whether `server` may be stopped without quorum loss. `None` selects this server.
+    ///
+    /// On a multi-group server, this covers all Raft groups, and the response names the group that
+    /// prevents the stop.
     pub(super) async fn may_stop(
         &self,
         server: Option<&str>,

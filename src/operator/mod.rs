@@ -174,8 +174,11 @@ impl OperatorApi {
         }
     }
 
-    /// Returns an error if the call cannot be executed. The order of the checks is the same as in
-    /// Nomad: address format, region, leader (except for stale reads), and token.
+    /// Checks the preconditions of a call. Unless the call accepts `stale` data, also waits until
+    /// this server is up to date.
+    ///
+    /// The API is compatible with HashiCorp Nomad, so the checks have the same order as there:
+    /// address format, region, leader, and token.
     async fn check(
         &self,
         call: &ApiCall,
@@ -193,7 +196,8 @@ impl OperatorApi {
 
         self.check_region(call)?;
 
-        // A stale read needs no leader, but a removed server rejects most operations.
+        // A stale read needs no leader. But if the cluster has removed this server, it fails for
+        // the operations that only a member can serve.
         if !stale {
             self.wait_for_leader(deadline).await?;
         } else if operation.needs_membership()
@@ -215,6 +219,7 @@ impl OperatorApi {
         match self.catch_up(operation, deadline).await {
             Some(Ok(_)) => Ok(()),
             Some(Err(error)) => Err(ApiError::read(error)),
+            // `None` means that the deadline has passed.
             None if self.raft.status().leader.is_some() => Err(ApiError::not_ready()),
             None => Err(ApiError::no_leader()),
         }
@@ -269,7 +274,7 @@ impl OperatorApi {
 
     async fn list_groups(&self, deadline: Instant) -> Result<ApiReply, ApiError> {
         let groups = self.groups()?;
-        let contacts = self.examine(deadline).await;
+        let contacts = self.contacts_with_health(deadline).await;
         Ok(groups.list(&self.raft.status().membership, &contacts))
     }
 

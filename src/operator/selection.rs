@@ -17,7 +17,8 @@ use crate::membership::{Member, Membership};
 use crate::results::status::Status;
 
 impl OperatorApi {
-    /// Returns the API of the selected group, or `None` if the call concerns the servers.
+    /// Returns an API for the Raft group that the call names, on a multi-group server. Returns
+    /// `None` if the call names no group or the default one, which `self` serves.
     pub(super) fn select(
         &self,
         call: &ApiCall,
@@ -27,7 +28,8 @@ impl OperatorApi {
         let Some(group) = selected else { return Ok(None) };
 
         self.check_region(call)?;
-        // Always require a token: if the group is on other servers, the error has their metadata.
+        // Require a token even for operations that normally need none: if the group is on other
+        // servers, the error of `node` below reveals their metadata.
         let permission = call.operation.permission().unwrap_or(Permission::NodeRead);
         self.check_token(token, permission)?;
         if call.operation.changes_members() {

@@ -47,7 +47,7 @@ pub struct OsFiles {
 #[derive(Default)]
 struct Table {
     open: BTreeMap<u64, Arc<File>>,
-    count: u64,
+    last_id: u64,
     lock: Option<File>,
     /// Stays open as long as the lock is held, so that syncing the directory needs no new file
     /// descriptor.
@@ -104,8 +104,10 @@ impl OsFiles {
 
     /// Runs `work` on the thread of `worker`, and waits for its result.
     ///
-    /// `work` also returns a function for a last write. The thread normally calls that function
-    /// after it has sent the result, or before if `waits_for_last_write` is set.
+    /// `work` gets the directory and the table of its open files. Besides the result, it returns a
+    /// best-effort write (see [`Files::run_then_write`]), which normally runs after the caller has
+    /// received the result. With `waits_for_last_write`, it runs first: the write keeps its file
+    /// open, so on Windows the caller could not move the directory.
     async fn on_then<T: Send + 'static, F: FnOnce() + 'static>(
         &self,
         worker: &mpsc::Sender<Job>,
@@ -119,8 +121,8 @@ impl OsFiles {
         let job: Job = Box::new(move || {
             let (result, last_write) = work(&directory, &table);
 
-            // Drop the table before sending the result, so that the lock is free when the caller
-            // drops the last handle afterwards.
+            // The table owns the lock file of the directory. Release this reference before
+            // responding, so that the directory is unlocked as soon as the caller drops its own.
             drop(table);
 
             // The caller may have been dropped. The operation was executed anyway.
@@ -150,6 +152,8 @@ impl fmt::Debug for OsFiles {
 
 #[async_trait]
 impl Files for OsFiles {
+    /// Takes the exclusive lock on the directory, and creates the directory if necessary. Fails
+    /// with `WouldBlock` if this instance or another one already holds the lock.
     async fn lock(&self) -> io::Result<()> {
         let owner = self.owner;
         self.on(&self.changes, move |directory, table| {
@@ -169,6 +173,7 @@ impl Files for OsFiles {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
 
+            // Keep the directory open, to notice later if its path leads to another directory.
             let opened = os_directory::open(directory)?;
             let mut table = lock(table);
             table.lock = Some(file);
@@ -194,14 +199,15 @@ impl Files for OsFiles {
 
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<FileId> {
         let name = name.to_owned();
-        // The log opens a segment to read entries. This must not wait for a sync.
+        // Reads have their own thread, so that opening a log segment to read entries does not wait
+        // behind an fsync.
         let worker = if mode == OpenMode::Read { &self.reads } else { &self.changes };
         let owner = self.owner;
 
         self.on(worker, move |directory, table| {
             let path = path(directory, &name)?;
             if mode != OpenMode::Read {
-                check_own(directory, table)?;
+                ensure_directory_not_replaced(directory, table)?;
             }
 
             let mut options = OpenOptions::new();
@@ -213,8 +219,8 @@ impl Files for OsFiles {
             }
 
             let mut table = lock(table);
-            table.count += 1;
-            let id = table.count;
+            table.last_id += 1;
+            let id = table.last_id;
             table.open.insert(id, Arc::new(file));
             Ok(FileId(id))
         })
@@ -297,7 +303,7 @@ impl Files for OsFiles {
         let name = name.to_owned();
         let deleter = Arc::clone(&self.deleter);
         self.on(&self.changes, move |directory, table| {
-            check_own(directory, table)?;
+            ensure_directory_not_replaced(directory, table)?;
             deleter.discard(&path(directory, &name)?)
         })
         .await
@@ -339,7 +345,7 @@ fn name_and_len(entry: &DirEntry) -> io::Result<Option<(String, u64)>> {
 
 /// Returns an error if the path leads to the directory of another store now. Files there have the
 /// same names, and may be the only copy of their data.
-fn check_own(directory: &Path, table: &Mutex<Table>) -> io::Result<()> {
+fn ensure_directory_not_replaced(directory: &Path, table: &Mutex<Table>) -> io::Result<()> {
     let opened = lock(table).directory.clone();
     let is_replaced = opened.is_some_and(|opened| os_directory::is_replaced(directory, &opened));
     if is_replaced && directory.join(LOCK_NAME).exists() {
@@ -359,7 +365,7 @@ fn run_all(directory: &Path, table: &Mutex<Table>, ops: Vec<FileOp>) -> io::Resu
 
 fn run(directory: &Path, table: &Mutex<Table>, op: FileOp) -> io::Result<()> {
     if matches!(op, FileOp::Remove { .. } | FileOp::Rename { .. }) {
-        check_own(directory, table)?;
+        ensure_directory_not_replaced(directory, table)?;
     }
 
     match op {

@@ -222,11 +222,12 @@ impl Settings {
             None => net,
         };
 
-        // The operator API always exists, because it also serves the probes and the metrics.
-        // Without an authorizer, it accepts no token.
+        // The operator API is enabled by an authorizer. Its handler is needed even without one,
+        // because it also serves the health checks and the metrics, and then accepts no token.
         let raft = self.raft;
         let has_operator_api = self.authorizer.is_some();
-        let authorizer = self.authorizer.unwrap_or_else(|| Arc::new(TokenList::new(None::<&str>)));
+        let no_tokens = None::<&str>;
+        let authorizer = self.authorizer.unwrap_or_else(|| Arc::new(TokenList::new(no_tokens)));
         let mut operator = match self.host.clone() {
             Some(host) => OperatorApi::for_host(host, authorizer, self.api_config),
             None => OperatorApi::new(raft.clone(), authorizer, self.api_config),

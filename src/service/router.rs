@@ -30,7 +30,7 @@ pub(super) struct Router {
 
 impl Router {
     /// Returns an error during a shutdown. Otherwise, counts the request if it is a write.
-    fn admit(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
+    fn admit_unless_shutting_down(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
         let Some(pass) = self.writes.enter() else {
             return Err(HttpError::refused(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -43,20 +43,21 @@ impl Router {
 
     /// Passes a request to a mounted handler, the operator API or the application, in this order.
     async fn route(&self, request: Request) -> HttpResult {
+        // Protect against cross-site request forgery (CSRF).
         let (head, body) = request.into_parts();
         if self.rejects_cross_site && !head.method.is_safe() && is_forged(&head) {
             return Err(HttpError::refused(StatusCode::FORBIDDEN, FORGED));
         }
         let request = Request::from_parts(head, body);
 
-        // Mounted handlers also serve requests during a shutdown.
+        // A handler that is mounted at this exact path also serves requests during a shutdown.
         let path = request.uri().path();
         if let Some((_, handler)) = self.mounted.iter().find(|(mounted, _)| mounted == path) {
             return Ok(without_sniffing(handler.handle(request).await));
         }
 
-        // HTTP/1.1 requires `Host`. The check is opt-in, because earlier releases serve requests
-        // without it, and handwritten clients may rely on that.
+        // HTTP/1.1 requires `Host`. Only applications that opt in to the CSRF protection enforce
+        // this, so that existing handwritten clients without the header keep working.
         let lacks_host =
             request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
         if lacks_host && self.rejects_cross_site {
@@ -65,7 +66,7 @@ impl Router {
 
         // The readiness probe fails as soon as a shutdown begins.
         if path == "/ready" {
-            self.admit(&request)?;
+            self.admit_unless_shutting_down(&request)?;
         }
 
         let is_api = self.has_operator_api && OperatorApi::handles_path(path);
@@ -73,8 +74,8 @@ impl Router {
             return Ok(self.operator.handle(request).await);
         }
 
-        // A shutdown waits for a write until its pass is dropped.
-        let _pass = self.admit(&request)?;
+        // For a write, the guard makes a shutdown wait until the application has responded.
+        let _write_guard = self.admit_unless_shutting_down(&request)?;
         let response = self.call_application(request).await;
         Ok(without_sniffing(response))
     }

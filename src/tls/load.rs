@@ -65,8 +65,8 @@ impl Loaded {
         let key = private_key(&key_path)?;
         let key_error = |error| TlsError::new(&key_path, error);
 
-        // Outgoing connections accept any server of the cluster, because a joining server knows
-        // only addresses.
+        // A joining server knows only the addresses of its peers, not their names. Outgoing
+        // connections therefore accept the certificate of any server of the cluster.
         let verifier = ServerVerifier {
             roots: Arc::clone(&roots),
             algorithms: provider.signature_verification_algorithms,
@@ -79,7 +79,8 @@ impl Loaded {
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(chain.clone(), key.clone_key())
             .map_err(key_error)?;
-        // The name of the peer is checked after the handshake, so it is not sent unencrypted.
+        // SNI would send a name unencrypted. It is not needed, because the name of the peer is
+        // checked after the handshake.
         dial.enable_sni = false;
 
         // Incoming connections from other servers must present a certificate.
@@ -99,6 +100,8 @@ impl Loaded {
             .with_single_cert(chain, key.clone_key())
             .map_err(key_error)?;
 
+        // Derive a secret that only this server knows, and that survives a restart. The QUIC
+        // transport uses it as the key for stateless resets.
         let secret = Sha256::digest([b"kontiki", key.secret_der()].concat()).into();
         Ok(Self {
             name,

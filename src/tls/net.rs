@@ -117,11 +117,13 @@ impl TlsListener {
         self.handshakes.remove(crowded).map(|handshake| handshake.from)
     }
 
-    /// Begins the handshake of a new connection. Returns the address of another one that was closed
-    /// to make room.
+    /// Adds a new connection to the pending TLS handshakes. If there are too many, closes another
+    /// one, and returns the address of its client.
     fn begin(&mut self, stream: BoxStream, from: String) -> io::Result<Option<String>> {
+        // Other servers must present a certificate, whose name is checked against `cluster_tls`
+        // after the handshake. HTTPS clients need none.
         let loaded = self.tls.load()?;
-        let (config, tls) = if self.needs_certificate {
+        let (config, cluster_tls) = if self.needs_certificate {
             (loaded.accept_servers, Some(self.tls.clone()))
         } else {
             (loaded.accept_clients, None)
@@ -139,8 +141,10 @@ impl TlsListener {
         let address = from.clone();
         let connection = Box::pin(async move {
             let accepted = accepting.await;
-            let stream = accepted.and_then(|stream| TlsStream::boxed(stream.into(), tls.as_ref()));
-            // A failed handshake is an error of this connection, not of the listener.
+            let stream =
+                accepted.and_then(|stream| TlsStream::boxed(stream.into(), cluster_tls.as_ref()));
+            // A failed handshake must not look like a failure of the listener, so return a stream
+            // that reports the error when it is used.
             let stream = stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error)));
             (stream, from)
         });

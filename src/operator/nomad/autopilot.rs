@@ -166,6 +166,8 @@ impl OperatorApi {
 
     /// Replaces the settings of autopilot. With `cas`, this is a compare-and-swap: the response is
     /// `false` if the current settings have another index.
+    ///
+    /// The settings are stored in the membership, so this is a membership change.
     pub(crate) async fn set_autopilot(
         &self,
         cas: Option<&str>,
@@ -176,7 +178,7 @@ impl OperatorApi {
             ApiError::bad_request(format!("Error parsing cas value: {reason}"))
         })?;
 
-        // Start a new timeout, because a slow client may have used up the first one.
+        // Start the timeout only now, because a slow client may have taken long to send the body.
         let deadline = self.deadline();
         loop {
             let membership = self.raft.status().membership;
@@ -184,7 +186,8 @@ impl OperatorApi {
                 return Ok(ApiReply::Json(false.into()));
             }
 
-            // Nomad's tools do not know this setting, so it keeps its value if it is missing.
+            // `dead_server_timeout` is an extension of the API of HashiCorp Nomad. Nomad's tools do
+            // not send it, so a request without it keeps the current value.
             let current_timeout = membership.autopilot().dead_server_timeout;
             config.dead_server_timeout = dead_server_timeout.unwrap_or(current_timeout);
 
@@ -231,11 +234,11 @@ impl OperatorApi {
         let servers: Vec<NomadServer> =
             members.iter().filter_map(|member| self.server_health(member, &status)).collect();
 
-        let responds =
+        let is_healthy_id =
             |id: NodeId| members.iter().any(|member| member.id == id && is_healthy(member));
         let voters = servers.iter().filter(|server| server.voter);
         let report = Report {
-            failure_tolerance: self.tolerated_failures(&status.membership, responds),
+            failure_tolerance: self.tolerated_failures(&status.membership, is_healthy_id),
             healthy: servers.iter().all(|server| server.healthy),
             leader: status.leader.map(|id| id.to_string()).unwrap_or_default(),
             voters: voters.map(|voter| voter.id.clone()).collect(),

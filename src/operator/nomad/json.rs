@@ -107,7 +107,8 @@ impl OperatorApi {
         }
     }
 
-    /// Returns the configuration and the state of this server.
+    /// Returns the configuration and the state of this server, in the format of HashiCorp Nomad's
+    /// `/v1/agent/self`.
     pub(crate) fn describe(&self) -> ApiReply {
         let status = self.status();
         let member = status.member().map(|member| self.member(member, "alive"));
@@ -154,8 +155,10 @@ impl OperatorApi {
         }))
     }
 
-    /// Returns the state of this server as metrics. Counters since the start are gauges, because
-    /// Nomad's counters are those of an interval.
+    /// Returns the metrics of this server in the JSON format of HashiCorp Nomad.
+    ///
+    /// Nomad's counters cover one interval, while those of kontiki are totals since the start. They
+    /// are therefore reported as gauges.
     pub(crate) fn metrics(&self) -> ApiReply {
         let status = self.status();
         let node = status.member().map_or("", |member| &member.name);

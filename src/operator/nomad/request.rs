@@ -72,7 +72,7 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
         Operation::AgentSelf | Operation::Metrics | Operation::Ping | Operation::Prometheus => {
             Ok(true)
         }
-        // This check reports a missing leader itself.
+        // This operation reports a missing leader in its own response.
         Operation::MayStop { .. } => Ok(true),
 
         // Changes always need a leader.
@@ -88,16 +88,16 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
         | Operation::ClusterStatus
         | Operation::Console
         | Operation::Groups => {
-            query.read_options()?;
+            query.parse_read_options()?;
             Ok(true)
         }
         // Only the leader knows the health of the other servers.
         Operation::AutopilotHealth => {
-            query.read_options()?;
+            query.parse_read_options()?;
             Ok(false)
         }
         // For all other reads, the client decides.
-        _ => Ok(query.read_options()?.stale),
+        _ => Ok(query.parse_read_options()?.stale),
     }
 }
 
@@ -236,7 +236,7 @@ struct ReadOptions {
 
 impl QueryParameters {
     /// Parses the common parameters of a read request.
-    fn read_options(&self) -> Result<ReadOptions, ApiError> {
+    fn parse_read_options(&self) -> Result<ReadOptions, ApiError> {
         let stale = match self.first("stale") {
             None | Some("0" | "f" | "F" | "FALSE" | "false" | "False") => false,
             Some("" | "1" | "t" | "T" | "TRUE" | "true" | "True") => true,

@@ -39,7 +39,8 @@ pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Respon
         Ok(ApiReply::Json(value)) => (Some("application/json"), format_json(&value, is_pretty)),
         Ok(ApiReply::Ordered { status, mut json }) => {
             *response.status_mut() = status;
-            // As in Nomad, `pretty` adds only a final line break to these responses.
+            // This JSON is already serialized, with its fields in a fixed order. As in Nomad,
+            // `pretty` adds only a final line break to it.
             if is_pretty {
                 json.push('\n');
             }

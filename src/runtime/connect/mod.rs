@@ -67,7 +67,7 @@ struct Resolved {
     addresses: Vec<String>,
     /// A lookup that was too slow for its connection. The next connection polls it, because a task
     /// would keep the sockets of the [`Net`] open after the connector is dropped.
-    refresh: Option<BoxFuture<'static, io::Result<Vec<String>>>>,
+    pending_lookup: Option<BoxFuture<'static, io::Result<Vec<String>>>>,
 }
 
 /// A connection could not be opened.
@@ -183,8 +183,9 @@ impl Connector {
         };
         let result = within(runtime, limit, handshakes).await;
 
-        // The next connection begins with the same address. After a failed handshake, it begins
-        // with the next one in the order of the lookup, so that each address gets its turn.
+        // Choose the address that the next connection tries first: the same one after a success.
+        // After a failed handshake, choose its successor in the result of the lookup, so that each
+        // address gets its turn.
         let position = resolved.iter().position(|candidate| candidate == used).unwrap_or_default();
         let next = if result.is_ok() { position } else { (position + 1) % resolved.len() };
         self.prefer(address, &resolved, next);
@@ -193,26 +194,27 @@ impl Connector {
             .map_err(|source| ConnectError::Handshake { address: describe(address, used), source })
     }
 
-    /// Returns the addresses of a name, or its earlier ones if the lookup is slow.
+    /// Looks up the addresses of a name. If the lookup is slow and an earlier result is cached,
+    /// returns that result, and keeps the unfinished lookup for the next call.
     ///
-    /// A joining server needs several short-lived connections at once. If each of them waited for
-    /// a slow lookup, one could always be missing.
+    /// A joining server needs several short-lived connections at the same time. If each of them
+    /// waited for a slow lookup, they might never all be open together.
     async fn resolve(&self, name: &str) -> io::Result<Vec<String>> {
         let known = self.take_known(name);
-        let lookup = match known.refresh {
+        let lookup = match known.pending_lookup {
             Some(lookup) => lookup,
             None => self.new_lookup(name),
         };
 
         let resolved = if known.addresses.is_empty() {
-            Resolved { addresses: lookup.await?, refresh: None }
+            Resolved { addresses: lookup.await?, pending_lookup: None }
         } else {
             let timer = self.runtime.timer(self.runtime.now() + MAX_LOOKUP_DELAY);
             match select(lookup, timer).await {
-                Either::Left((result, _)) => Resolved { addresses: result?, refresh: None },
+                Either::Left((result, _)) => Resolved { addresses: result?, pending_lookup: None },
                 // The lookup is slow. Keep it for the next connection.
                 Either::Right(((), lookup)) => {
-                    Resolved { addresses: known.addresses, refresh: Some(lookup) }
+                    Resolved { addresses: known.addresses, pending_lookup: Some(lookup) }
                 }
             }
         };
@@ -225,21 +227,22 @@ impl Connector {
     /// Returns the last known addresses of a name, if any, and takes over its pending lookup.
     fn take_known(&self, name: &str) -> Resolved {
         let mut known = match lock(&self.resolved).get_mut(name) {
-            Some(cached) => {
-                Resolved { addresses: cached.addresses.clone(), refresh: cached.refresh.take() }
-            }
+            Some(cached) => Resolved {
+                addresses: cached.addresses.clone(),
+                pending_lookup: cached.pending_lookup.take(),
+            },
             None => Resolved::default(),
         };
 
         // The result of a lookup that has completed in the meantime may be old by now. It only
         // updates the known addresses, and another lookup follows.
-        if let Some(lookup) = &mut known.refresh
+        if let Some(lookup) = &mut known.pending_lookup
             && let Some(result) = lookup.now_or_never()
         {
             if let Ok(addresses) = result {
                 known.addresses = addresses;
             }
-            known.refresh = None;
+            known.pending_lookup = None;
         }
         known
     }

@@ -101,8 +101,8 @@ pub(super) struct SimTimer {
     number: u64,
     /// In the local time of the process, since the start of the simulation.
     deadline: Duration,
-    /// The virtual time at which the waker is registered.
-    registered_at: Option<Duration>,
+    /// The virtual time for which the wakeup is scheduled, if a waker is registered.
+    scheduled_for: Option<Duration>,
 }
 
 impl SimTimer {
@@ -111,7 +111,7 @@ impl SimTimer {
         let number = state.number();
         let deadline = deadline.saturating_duration_since(state.epoch);
         drop(state);
-        Self { sim, process, number, deadline, registered_at: None }
+        Self { sim, process, number, deadline, scheduled_for: None }
     }
 }
 
@@ -121,12 +121,12 @@ impl Timer for SimTimer {
         let mut state = this.sim.lock();
         this.deadline = deadline.saturating_duration_since(state.epoch);
 
-        let Some(at) = this.registered_at.take() else { return };
+        let Some(at) = this.scheduled_for.take() else { return };
         // Move the registered waker to the new deadline.
         if let Some(waker) = state.timers.remove(&(at, this.number)) {
             let at = state.clocks.of(this.process).virtual_time(this.deadline);
             state.timers.insert((at, this.number), waker);
-            this.registered_at = Some(at);
+            this.scheduled_for = Some(at);
         }
     }
 }
@@ -139,9 +139,11 @@ impl Future for SimTimer {
         let mut state = this.sim.lock();
         let clock = state.clocks.of(this.process);
 
+        // The deadline refers to the clock of the process, which may differ from the virtual time
+        // of the simulation. `state.timers` is keyed by the virtual time.
         if clock.local(state.now) >= this.deadline {
-            let old_waker = match this.registered_at.take() {
-                Some(registered_at) => state.timers.remove(&(registered_at, this.number)),
+            let old_waker = match this.scheduled_for.take() {
+                Some(scheduled_for) => state.timers.remove(&(scheduled_for, this.number)),
                 None => None,
             };
             drop(state);
@@ -157,12 +159,12 @@ impl Future for SimTimer {
         }
 
         // Replace the earlier registration, if there is one.
-        let old_waker = match this.registered_at {
-            Some(registered_at) => state.timers.remove(&(registered_at, this.number)),
+        let old_waker = match this.scheduled_for {
+            Some(scheduled_for) => state.timers.remove(&(scheduled_for, this.number)),
             None => None,
         };
         state.timers.insert(key, cx.waker().clone());
-        this.registered_at = Some(due_at);
+        this.scheduled_for = Some(due_at);
         drop(state);
         drop(old_waker);
         Poll::Pending
@@ -171,7 +173,7 @@ impl Future for SimTimer {
 
 impl Drop for SimTimer {
     fn drop(&mut self) {
-        let Some(at) = self.registered_at else { return };
+        let Some(at) = self.scheduled_for else { return };
         let waker = self.sim.lock().timers.remove(&(at, self.number));
         drop(waker);
     }

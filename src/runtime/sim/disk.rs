@@ -347,7 +347,9 @@ impl Inode {
     fn crash(&mut self, rng: &mut fastrand::Rng) {
         let mut surviving = std::mem::take(&mut self.durable);
 
-        // A change of the length survives in half of the cases.
+        // An unsynced change of the length survives in half of the cases. `shortest` is the minimum
+        // length since the last fsync: the data beyond it was truncated, so it reads as zeros if
+        // the file has grown again.
         if let Some(shortest) = self.shortest.take()
             && rng.bool()
         {
@@ -462,14 +464,19 @@ impl SimFiles {
         self.directory.change(|disk| disk.max_bytes = max_bytes);
     }
 
-    /// Executes the operations in a separate task after the previous run, so that dropping the
-    /// caller does not stop them. If `ops` succeed, `afterwards` follows without a result.
+    /// Executes `ops` after the operations of all earlier calls, and returns their result. A
+    /// separate task does this, so that dropping the caller does not stop them.
+    ///
+    /// If `ops` succeed, the task then executes `afterwards`. The caller does not wait for those
+    /// operations, but the next call does.
     async fn start(&self, ops: Vec<FileOp>, afterwards: Vec<FileOp>) -> io::Result<()> {
-        let (ended, end) = oneshot::channel::<()>();
-        let previous = self.directory.with(|disk| Ok(disk.last_run.replace(end)))?;
+        let (end_sender, end_receiver) = oneshot::channel::<()>();
+        let previous = self.directory.with(|disk| Ok(disk.last_run.replace(end_receiver)))?;
 
-        let (done, result) = oneshot::channel();
+        let (result_sender, result) = oneshot::channel();
         let directory = self.directory.clone();
+
+        // Keep the directory locked until `ops` are done, even if `self` is dropped.
         let held_lock = lock(&self.held_lock).clone();
         self.directory.process.spawn(Box::pin(async move {
             if let Some(previous) = previous {
@@ -481,12 +488,12 @@ impl SimFiles {
             let has_succeeded = result.is_ok();
             drop(held_lock);
             // The caller may have been dropped.
-            let _ = done.send(result);
+            let _ = result_sender.send(result);
 
             if has_succeeded {
                 let _ = directory.run(afterwards).await;
             }
-            drop(ended);
+            drop(end_sender);
         }));
 
         // The task is dropped if the process is killed.

@@ -197,6 +197,8 @@ impl Sim {
     /// Drops the tasks of a process, resets its connections, and calls `end` for each of its disks.
     fn end_process(&self, id: u64, event: TraceEvent, end: impl Fn(&mut Disk, &mut fastrand::Rng)) {
         let mut state = self.lock();
+
+        // A new generation invalidates the existing handles of the process.
         *state.generations.entry(id).or_insert(0) += 1;
         state.trace.event(event, &[id]);
         state.faults.remove_process(id);
@@ -343,7 +345,8 @@ impl Sim {
         let Some(mut future) = task.future.take() else { return };
         let waker = task.waker.clone();
 
-        // Tasks that never wait would stop the virtual time, so no time limit would end the test.
+        // Virtual time advances only while all tasks wait. A task that is always ready would
+        // therefore hang the test without reaching any timeout, so limit the polls per instant.
         state.polls += 1;
         if state.polls > MAX_POLLS_PER_INSTANT {
             let SimState { seed, now, .. } = *state;
