@@ -62,7 +62,8 @@ impl Net for GrpcNet {
 }
 
 impl GrpcNet {
-    /// Begins HTTP/2 and a call on a new socket.
+    /// Starts a bidirectional gRPC call on a new socket, and returns it as a byte stream. If a
+    /// shared secret is configured, both ends first prove that they know it.
     async fn call(&self, address: &str, socket: BoxStream) -> io::Result<BoxStream> {
         socket.set_max_unacknowledged(self.settings.config.stall_timeout);
 
@@ -82,7 +83,7 @@ impl GrpcNet {
         let path = PathAndQuery::from_static(METHOD);
         let response = client.streaming(request.map(|()| messages), path, BytesValue).await;
         let incoming = response.map_err(call::failure)?.into_inner().map(move |message| {
-            // The channel and its tasks live as long as the connection.
+            // Capture both values, so that the channel and its tasks live as long as this stream.
             let _ = (&client, &in_use);
             message
         });

@@ -33,7 +33,8 @@ impl Secret {
     }
 }
 
-/// Performs the handshake of the end that has received the call.
+/// Performs the server side of the challenge-response authentication: first the client, and then
+/// the server proves that it knows the shared secret. Without a secret, only announces that.
 pub(crate) async fn accept(
     secret: Option<Secret>,
     runtime: Arc<dyn Runtime>,

@@ -28,7 +28,8 @@ pub(crate) struct HttpNet {
 }
 
 impl HttpNet {
-    /// Opens a session with the server at `address`, whose first request uses `stream`.
+    /// Opens a session with the server at `address`: a byte stream that is tunneled through a
+    /// series of POST requests. The first request uses the socket `stream`.
     async fn open(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
         let nonce = random_id(&*self.runtime);
 

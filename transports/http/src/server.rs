@@ -54,6 +54,10 @@ impl Sessions {
 
     /// Authenticates and handles a request, which either opens a session or carries its data.
     /// Returns the body of the response.
+    ///
+    /// A session is a byte stream that is tunneled through numbered POST requests and their
+    /// responses. `proof` authenticates a request: with the shared secret for the first one, and
+    /// with the key of the session for the others.
     async fn respond(
         self: &Arc<Self>,
         from: &str,

@@ -34,7 +34,7 @@ struct State {
     reader: Option<Waker>,
     /// The task of a write that waits until a response has taken the output.
     writer: Option<Waker>,
-    request: Option<Waker>,
+    request_handler: Option<Waker>,
 }
 
 impl State {
@@ -82,7 +82,7 @@ impl Session {
 
         wake(state.reader.take());
         // A proxy may still hold an earlier request that the client has dropped.
-        wake(state.request.take());
+        wake(state.request_handler.take());
         true
     }
 
@@ -94,7 +94,7 @@ impl Session {
         let is_output_full = state.output.len() >= MAX_OUTPUT;
         let must_respond = was_read || is_outdated || state.output_ended || is_output_full;
         if !must_respond {
-            state.request = Some(cx.waker().clone());
+            state.request_handler = Some(cx.waker().clone());
             return Poll::Pending;
         }
 
@@ -154,9 +154,9 @@ impl Drop for ServerStream {
     fn drop(&mut self) {
         let mut state = self.session.lock();
         state.output_ended = true;
-        let request = state.request.take();
+        let handler = state.request_handler.take();
         drop(state);
-        wake(request);
+        wake(handler);
 
         if let Some(on_drop) = self.on_drop.take() {
             on_drop();
@@ -167,6 +167,7 @@ impl Drop for ServerStream {
 impl Stream for ServerStream {}
 
 impl AsyncRead for ServerStream {
+    /// Reads the data that the HTTP requests of this session bring, one request at a time.
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -187,16 +188,16 @@ impl AsyncRead for ServerStream {
             return Poll::Ready(Ok(0));
         }
 
-        // All input has been read. Let the current request respond, and wait for the next one until
-        // the session expires.
+        // The handler of the current request delays its response until all input has been read, so
+        // wake it now. Then wait for the next request, or until the session expires.
         if !state.is_waiting {
             state.is_waiting = true;
             expiry.as_mut().reset(runtime.now() + SESSION_TIMEOUT);
         }
         state.reader = Some(cx.waker().clone());
-        let request = state.request.take();
+        let handler = state.request_handler.take();
         drop(state);
-        wake(request);
+        wake(handler);
 
         ready!(expiry.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
@@ -222,7 +223,7 @@ impl AsyncWrite for ServerStream {
 
         // The output is full. Wait until a response has taken it.
         state.writer = Some(cx.waker().clone());
-        wake(state.request.take());
+        wake(state.request_handler.take());
         Poll::Pending
     }
 
@@ -234,7 +235,7 @@ impl AsyncWrite for ServerStream {
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.session.lock();
         state.output_ended = true;
-        wake(state.request.take());
+        wake(state.request_handler.take());
         Poll::Ready(Ok(()))
     }
 }

@@ -205,6 +205,9 @@ impl Route {
 impl State {
     /// Finds the inbox for a message from the address `from`. Returns the reason if the message
     /// cannot be delivered.
+    ///
+    /// If the receiver knows that the cluster has removed the sender, the message is still
+    /// delivered, and the route also has a `removal` notice for the sender.
     fn route(&self, from: &str, peer: &Peer, message: &Message) -> Result<Route, String> {
         if self.is_partitioned(from, &peer.address) {
             return Err(format!("{from} cannot reach {} because of a partition", peer.address));
@@ -225,15 +228,15 @@ impl State {
             Admission::Removed(removed) => Some(removed),
         };
 
-        // The message may come from an earlier server at this address, whose removal does not
-        // concern the current one.
+        // Find the inbox of the sender for the notice. Another server may have taken over its
+        // address, and must not be told that it was removed.
         let sender = self
             .inboxes
             .get(&(from.to_owned(), message.group()))
             .filter(|sender| sender.local().node == message.from());
 
-        // Only a receiver that was addressed by its id may report a removal. As on a real network,
-        // any other receiver could be an unknown host.
+        // The sender trusts a notice only from a receiver that it has addressed by its id. As on a
+        // real network, any other receiver could be an unknown host.
         let removal = match (removed, sender, peer.id) {
             (Some(removed), Some(sender), Some(reported_by)) => {
                 Some(Removal { sender: Arc::clone(sender), reported_by, removed })
@@ -301,12 +304,13 @@ impl Transport for MemoryTransport {
         let duplicate_delay = if is_duplicated { Some(state.delay()) } else { None };
         let delay = state.delay();
         state.counters.delivered += if is_duplicated { 2 } else { 1 };
-        let encoded = state.encoded;
+        let uses_wire_format = state.encoded;
         drop(state);
 
-        // Deliver the message without the lock of the network.
+        // Call the inboxes without the lock of the network. If the cluster has removed the sender,
+        // it is notified first.
         let inbox = route.report_removal();
-        let message = if encoded { encode_and_decode(message) } else { message };
+        let message = if uses_wire_format { encode_and_decode(message) } else { message };
         if let Some(duplicate_delay) = duplicate_delay {
             self.network.deliver_later(duplicate_delay, Arc::clone(&inbox), message.clone());
         }
@@ -346,7 +350,8 @@ impl Transport for MemoryTransport {
             (route, delay, running_stream, registration)
         };
 
-        // The receiver reads the body within this task, after the delay of the network.
+        // Notify the sender if the cluster has removed it. The receiver then reads the body within
+        // this task, after the delay of the network.
         let inbox = route.report_removal();
         let runtime = Arc::clone(&self.network.shared.runtime);
         let receiving = async move {
@@ -357,7 +362,8 @@ impl Transport for MemoryTransport {
         };
         let received = Abortable::new(receiving, registration).await;
 
-        // Drop `running_stream` last: the stream counts as ended only after its data was dropped.
+        // Dropping `running_stream` marks the stream as ended. That must happen only now, after
+        // `receiving` has dropped the body and the inbox.
         drop(running_stream);
         match received {
             Ok(result) => result.map_err(TransportError::Rejected),

@@ -23,11 +23,11 @@ pub(crate) struct Connection {
 struct State {
     input: VecDeque<Bytes>,
     /// The number of the next message with data.
-    expected: u64,
+    next_number: u64,
     /// Messages that have arrived before an earlier one.
     early: BTreeMap<u64, Bytes>,
     /// The number that follows the last message with data, if the peer has sent all.
-    end: Option<u64>,
+    end_number: Option<u64>,
     /// The bytes that have arrived.
     received: u64,
     /// The bytes that this end has read, and the part of them that the peer knows of.
@@ -44,8 +44,8 @@ struct State {
 impl State {
     /// Moves the messages that are next in order to the input, and enforces the limits.
     fn take_in_order(&mut self, window_bytes: u64) {
-        while let Some(next) = self.early.remove(&self.expected) {
-            self.expected += 1;
+        while let Some(next) = self.early.remove(&self.next_number) {
+            self.next_number += 1;
             self.received += next.len() as u64;
             self.input.push_back(next);
         }
@@ -65,9 +65,9 @@ impl Connection {
         let mut state = self.lock();
         let Packet { kind, number, data, .. } = packet;
         match kind {
-            Kind::Close => state.end = Some(number),
+            Kind::Close => state.end_number = Some(number),
             Kind::Credit => state.read_by_peer = state.read_by_peer.max(number).min(state.sent),
-            Kind::Data if number >= state.expected => {
+            Kind::Data if number >= state.next_number => {
                 state.early.insert(number, data);
                 state.take_in_order(window_bytes);
             }
@@ -114,7 +114,7 @@ impl MessageStream {
     /// Fails if the other end has sent nothing for a long time. A process that was killed cannot
     /// close its connections, and this end would never notice. The end that has opened the
     /// connection closes it earlier if it needs no connection.
-    fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn poll_idle_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.key.is_dialer {
             return Poll::Pending;
         }
@@ -155,6 +155,8 @@ impl Drop for MessageStream {
 impl Stream for MessageStream {}
 
 impl AsyncRead for MessageStream {
+    /// Reads from a byte stream that is carried in numbered messages. `input` has the data of the
+    /// messages that have arrived, in order.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -168,13 +170,13 @@ impl AsyncRead for MessageStream {
             if state.failed {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
-            let has_received_all = state.end == Some(state.expected);
+            let has_received_all = state.end_number == Some(state.next_number);
             if has_received_all {
                 return Poll::Ready(Ok(0));
             }
             state.reader = Some(cx.waker().clone());
             drop(state);
-            return self.poll_silence(cx);
+            return self.poll_idle_timeout(cx);
         };
         self.silence = None;
 
@@ -192,7 +194,8 @@ impl AsyncRead for MessageStream {
                 self.shared.send(&self.peer, self.key, Kind::Credit, state.consumed, None);
             drop(state);
             self.shared.runtime.spawn(Box::pin(async move {
-                // If a lost credit stalls the other end, the connection is opened again.
+                // An error can be ignored: if the peer stalls because this message is lost, the
+                // transport replaces the connection.
                 let _ = crediting.await;
             }));
         }
@@ -282,7 +285,7 @@ mod tests {
             connection.handle(data(number, 10), 100);
         }
         let state = connection.lock();
-        assert_eq!((state.received, state.expected, state.failed), (30, 3, false));
+        assert_eq!((state.received, state.next_number, state.failed), (30, 3, false));
     }
 
     #[test]

@@ -120,12 +120,13 @@ async fn receive(shared: Arc<Shared>, mut accepted: mpsc::Sender<Accepted>) {
 
 /// Accepts the connection that a packet opens, or passes the packet to an existing connection.
 fn dispatch(shared: &Arc<Shared>, packet: Packet, accepted: &mut mpsc::Sender<Accepted>) {
+    // The packet names the sender's end of the connection, but the table has the local ends.
     let key = packet.key.other_end();
 
     let opens_connection = packet.kind == Kind::Open && !key.is_dialer;
     if opens_connection && !shared.lock().contains_key(&key) {
         let stream = shared.stream(key, packet.from.as_str().into());
-        // If the transport is busy, the connection ends immediately.
+        // If the accept queue is full, the stream is dropped, which closes the connection.
         let _ = accepted.try_send((Box::new(stream), packet.from));
         return;
     }
@@ -134,6 +135,7 @@ fn dispatch(shared: &Arc<Shared>, packet: Packet, accepted: &mut mpsc::Sender<Ac
     match connection {
         Some(connection) => connection.handle(packet, shared.window_bytes),
         None if packet.kind == Kind::Data => {
+            // The connection is unknown, so tell the peer. A reset has no number and no data.
             let resetting = shared.send(&packet.from, key, Kind::Reset, 0, None);
             shared.runtime.spawn(Box::pin(async move {
                 // If the reset is lost, the next data of the peer causes another one.

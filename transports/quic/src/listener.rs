@@ -24,7 +24,7 @@ pub(crate) struct QuicListener {
     endpoint: Endpoint,
     tls: Tls,
     /// The streams of all connections.
-    accepted: SelectAll<Streams<'static, (BoxStream, String)>>,
+    streams: SelectAll<Streams<'static, (BoxStream, String)>>,
     /// A token for each host. Each of its pending handshakes holds a reference.
     handshakes: BTreeMap<IpAddr, Weak<()>>,
 }
@@ -32,11 +32,11 @@ pub(crate) struct QuicListener {
 impl QuicListener {
     pub(crate) fn new(endpoint: Endpoint, tls: Tls) -> Self {
         let handshakes = BTreeMap::new();
-        Self { endpoint, tls, accepted: SelectAll::new(), handshakes }
+        Self { endpoint, tls, streams: SelectAll::new(), handshakes }
     }
 
     /// Begins the handshake of a new connection. Returns an error if its host has too many.
-    fn begin(&mut self, incoming: Incoming) -> io::Result<()> {
+    fn begin_handshake(&mut self, incoming: Incoming) -> io::Result<()> {
         self.handshakes.retain(|_, token| token.strong_count() > 0);
         let host = incoming.remote_address().ip();
         if self.handshakes.len() >= MAX_HOSTS && !incoming.remote_address_validated() {
@@ -54,7 +54,7 @@ impl QuicListener {
 
         let config = Arc::new(server_config(&self.tls)?);
         let streams = accept_streams(incoming, config, self.tls.clone(), token);
-        self.accepted.push(streams.flatten_stream().boxed());
+        self.streams.push(streams.flatten_stream().boxed());
         Ok(())
     }
 }
@@ -86,16 +86,18 @@ async fn next_stream(link: Arc<Link>) -> Option<(BoxStream, Arc<Link>)> {
 
 #[async_trait]
 impl Listener for QuicListener {
+    /// Returns the next stream that a peer opens on any QUIC connection, with the address of the
+    /// peer. Accepts new connections in the meantime.
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
         loop {
             // Wait for a new stream in any connection, or for a new connection.
             let incoming = {
                 let accepting = Box::pin(self.endpoint.accept());
-                // Without connections, `accepted` has ended and would be ready immediately.
-                if self.accepted.is_empty() {
+                // Without connections, `streams` has ended and would be ready immediately.
+                if self.streams.is_empty() {
                     accepting.await
                 } else {
-                    match select(self.accepted.next(), accepting).await {
+                    match select(self.streams.next(), accepting).await {
                         Either::Left((Some(accepted), _)) => return Ok(accepted),
                         Either::Left((None, _)) => continue,
                         Either::Right((incoming, _)) => incoming,
@@ -105,7 +107,10 @@ impl Listener for QuicListener {
 
             let incoming = incoming.ok_or(io::ErrorKind::NotConnected)?;
             let from = incoming.remote_address();
-            if let Err(error) = self.begin(incoming) {
+
+            // An error concerns only this connection, not the listener, so return it as a stream
+            // that fails when it is used.
+            if let Err(error) = self.begin_handshake(incoming) {
                 return Ok((Box::new(FailedStream::new(&error)), from.to_string()));
             }
         }

@@ -183,7 +183,7 @@ fn check_hello(
     if is_for_other_node || is_from_this_node {
         return Err(HelloResponse::WrongNode);
     }
-    if !has_name_of(&*group_task.inbox, hello, name) {
+    if !certificate_matches_sender(&*group_task.inbox, hello, name) {
         return Err(HelloResponse::WrongName);
     }
 
@@ -195,7 +195,7 @@ fn check_hello(
 
 /// Returns whether `name`, which is in the certificate of the peer, permits it to be the server
 /// that it claims to be.
-fn has_name_of(inbox: &dyn Inbox, hello: &Hello, name: Option<&str>) -> bool {
+fn certificate_matches_sender(inbox: &dyn Inbox, hello: &Hello, name: Option<&str>) -> bool {
     name.is_none_or(|name| inbox.is_name_of(hello.from, name))
 }
 
@@ -265,6 +265,9 @@ impl Session<'_> {
     /// Delivers the messages of the peer until the connection ends, and reports why it has ended.
     async fn serve_messages(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
+
+        // If the protocol of the peer supports it, report that its data arrives, so that the peer
+        // can tell a slow link from a dead one.
         if self.hello.common_version() >= progress::FIRST_VERSION {
             stream.get_mut().start_reports(Arc::clone(&shared.runtime));
         }
@@ -272,8 +275,9 @@ impl Session<'_> {
         let mut deadlines = Some(Deadlines::new(&shared.config, shared.runtime.now()));
         let mut is_write_closed = false;
         loop {
-            // The deadlines apply only until the peer is known to belong to this cluster. That can
-            // also happen during the connection, when this server joins the cluster.
+            // An unknown host may keep a connection only for a limited time, and can be evicted.
+            // Both end once the cluster id in its handshake is that of this server. Check each
+            // time, because this server may join that cluster while the connection is open.
             if deadlines.is_some() && self.has_named_own_cluster() {
                 deadlines = None;
                 self.slot.identify();
@@ -285,12 +289,13 @@ impl Session<'_> {
                 Err(end) => return end.report(shared, from),
             };
             if let Some(deadlines) = &mut deadlines {
+                // Only the first message must come promptly. The total time stays limited.
                 deadlines.allow_silence();
             }
 
             // Check the name in the certificate again: this server may have joined the cluster
             // since the handshake, and learned the names of its members.
-            if !has_name_of(self.inbox, &self.hello, stream.get_ref().peer_name()) {
+            if !certificate_matches_sender(self.inbox, &self.hello, stream.get_ref().peer_name()) {
                 return ConnectionEnd::Forged.report(shared, from);
             }
             if let Err(end) = self.deliver_all(payload) {
@@ -500,7 +505,8 @@ async fn wait_for_data(stream: &mut BufReader<Reporting>) -> Result<(), Connecti
     }
 }
 
-/// Returns the body of a stream: all chunks before the end frame. Any other frame is an error.
+/// Returns a reader for the body of a stream, such as a snapshot: the data of all chunk frames
+/// before the end frame. Any other frame is an error.
 fn body(
     shared: Arc<Shared>,
     stream: impl AsyncRead + Send + Unpin + 'static,
@@ -510,18 +516,19 @@ fn body(
         let shared = Arc::clone(&shared);
         let from = from.clone();
         async move {
-            let end = match next_frame(&shared, &mut stream, CHUNK_BYTES as u64).await {
+            let failure = match next_frame(&shared, &mut stream, CHUNK_BYTES as u64).await {
                 Ok((KIND_CHUNK, bytes)) => {
+                    // A chunk counts as bytes, but not as a message.
                     shared.stats().received.add(0, bytes.len() as u64);
                     return Ok(Some((bytes, stream)));
                 }
                 Ok((KIND_END, _)) => return Ok(None),
                 Ok((kind, _)) => unexpected_frame(kind),
-                Err(end) => end,
+                Err(failure) => failure,
             };
 
-            end.report(&shared, &from);
-            Err(io::Error::other(format!("the stream ended early: {end:?}")))
+            failure.report(&shared, &from);
+            Err(io::Error::other(format!("the stream ended early: {failure:?}")))
         }
     });
 

@@ -63,8 +63,8 @@ impl Dialer<'_> {
     /// outbox is closed or idle.
     async fn run(&mut self) {
         loop {
-            // Connect only when there is a message to send, or to find out whether the process of
-            // the peer still runs.
+            // Normally, wait for a message before connecting. But after the peer has closed a
+            // connection, reconnect without one, to check whether its process still runs.
             let first_batch = if self.redial.is_checking() {
                 None
             } else {
@@ -95,7 +95,7 @@ impl Dialer<'_> {
 
                 // After a failed attempt, retry as soon as the peer connects to this server,
                 // because it has probably just started. After a lost connection, wait for the whole
-                // pause: nothing sets the new signal.
+                // pause, by using a signal that is never set.
                 let retry_early =
                     if self.redial.has_failed() { peer_connected } else { Signal::default() };
                 if self.source.outbox.while_open(retry_early.until(timer)).await.is_none() {
@@ -251,13 +251,18 @@ impl MessageSource<'_> {
         }
     }
 
-    /// Handles responses to pings until the connection ends. Returns the reason for its end.
+    /// Reads the responses to pings from an outgoing connection, and records the round-trip time.
+    /// Completes only when the connection ends, with the reason. Stays pending without a
+    /// connection.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         stream: Option<&mut BoxStream>,
     ) -> Poll<io::Error> {
         let Some(stream) = stream else { return Poll::Pending };
+
+        // An attempt to read can cost a system call, so skip it unless the socket has signaled
+        // readiness since the last one. The read uses a waker that records this signal.
         let Some(waker) = self.readiness.next_attempt(cx) else { return Poll::Pending };
         let cx = &mut Context::from_waker(&waker);
 
@@ -292,6 +297,7 @@ async fn connect(
 
     if let Err(error) = &connected {
         if peer.id.is_some() {
+            // If file descriptors have run out, free some for the connection to this known server.
             shared.make_room_after(error);
         }
 
@@ -347,8 +353,8 @@ async fn shake_hands(
             inbox.removed(peer_id, removed);
             version
         }
-        // All other responses are rejections. This includes a removal from a peer that was
-        // addressed without an id, because such a peer may be an unknown host.
+        // All other responses are rejections. So is `Removed` from a peer that was dialed only by
+        // its address: it may be an unknown host, whose report must not be trusted.
         (reason, _) => {
             if shared.may_warn("rejected by peer") {
                 let address = &peer.address;
@@ -398,7 +404,8 @@ async fn write_within(
     flushed.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Sends a stream over a connection of its own, and waits for the result of the receiver.
+/// Sends a message with a large body, such as a snapshot, over a connection of its own. Waits until
+/// the receiver has accepted or rejected it.
 pub(crate) async fn send_stream(
     shared: &Arc<Shared>,
     inbox: &dyn Inbox,
@@ -417,7 +424,8 @@ pub(crate) async fn send_stream(
     }
 
     // Read the result even if sending has failed: the receiver may have rejected the stream early,
-    // and stopped reading. Only a complete stream needs time to be stored.
+    // and stopped reading. The snapshot timeout applies only after a complete transfer, because the
+    // receiver then needs time to store the data.
     let reading = read_frame(&mut stream, handshake::MAX_RESULT_BYTES);
     let config = &shared.config;
     let limit = if sent.is_ok() { config.snapshot_ack_timeout } else { config.handshake_timeout };
@@ -455,6 +463,8 @@ async fn send_all(
             break;
         }
         write(shared, stream, vec![frame(KIND_CHUNK, &chunk[..read])]).await?;
+
+        // A chunk counts as bytes, but not as a message.
         shared.stats().sent.add(0, read as u64);
     }
 

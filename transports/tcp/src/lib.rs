@@ -360,6 +360,8 @@ impl Transport for TcpTransport {
     /// Queues a message for `peer`, and starts the task that connects to it if there is none.
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError> {
         let config = &self.shared.config;
+
+        // The lane is the priority of the message in the queue of the peer (its outbox).
         let lane = Lane::of(&message);
         let frame = message.encode();
         let bytes = frame.len() as u64;
@@ -367,7 +369,8 @@ impl Transport for TcpTransport {
             return Err(TransportError::TooLarge { bytes, max_bytes: config.max_message_bytes });
         }
 
-        // Find the outbox of the peer, or create it.
+        // Find the outbox of the peer in the Raft group of the message. A new outbox needs a dialer
+        // task, and may evict another outbox.
         let now = self.shared.runtime.now();
         let mut state = lock(&self.shared.state);
         let State { groups, rng, .. } = &mut *state;

@@ -169,8 +169,10 @@ impl Outbox {
 
     /// Removes and returns the messages of the next write. Returns `None` if the outbox is closed.
     ///
-    /// Each write ends with a request if there is one, so that a long series of appends does not
-    /// block requests and responses.
+    /// The queues have this priority: Raft's control messages (heartbeats, votes,
+    /// acknowledgements), appends, and then the requests and responses outside of Raft. Each write
+    /// takes at least one message from the last queue, so that a long series of appends cannot
+    /// starve it.
     pub(crate) fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<Batch>> {
         let mut state = lock(&self.state);
         if state.closed {

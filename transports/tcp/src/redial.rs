@@ -14,7 +14,7 @@ pub(crate) struct Redial {
     /// The number of pauses since the last connection, without those of a check.
     pauses: u32,
     /// The number of failed attempts of the current check.
-    check: Option<u32>,
+    check_attempt: Option<u32>,
     has_failed: bool,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct Retry {
 
 impl Redial {
     pub(crate) fn new(rng: fastrand::Rng) -> Self {
-        Self { rng, pauses: 0, check: None, has_failed: false }
+        Self { rng, pauses: 0, check_attempt: None, has_failed: false }
     }
 
     /// Returns the pause after the end of a connection that has lasted for the time `age`.
@@ -46,22 +46,26 @@ impl Redial {
         let is_closed_locally =
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
         if !is_member || is_closed_locally {
-            self.check = None;
+            self.check_attempt = None;
             return self.back_off();
         }
 
         // Begin a check. A peer that closes each connection at once must not cause a busy loop.
-        self.check = Some(0);
+        self.check_attempt = Some(0);
         MIN_BACKOFF.saturating_sub(age)
     }
 
-    /// Returns the pause after a failed attempt, and whether the peer seems to be gone.
+    /// Handles a failed attempt to connect. Returns the pause before the next one, and whether the
+    /// process of the peer seems to have ended, which permits a fast failover.
+    ///
+    /// When a process ends, its system closes the open connections and refuses new ones. So after
+    /// the peer has closed a connection, a liveness check makes a few attempts in quick succession.
+    /// Only a refusal during that check shows that the peer is gone.
     pub(crate) fn handle_failure(&mut self, error: &ConnectError) -> Retry {
         self.has_failed = true;
 
-        // A refusal is evidence only during a check, that is, after the peer has closed a
-        // connection.
-        let Some(attempt) = self.check else {
+        // Outside of a liveness check, use the normal backoff.
+        let Some(attempt) = self.check_attempt else {
             return Retry { pause: self.back_off(), is_peer_gone: false };
         };
         let is_refused = match error {
@@ -71,16 +75,16 @@ impl Redial {
             _ => false,
         };
 
-        // Retry the first attempt after any error: the system may close the listener of a process
-        // last, and then resets that attempt. Also retry after a refusal, because the last messages
-        // of the peer may still arrive and cancel the evidence.
+        // The check continues in two cases. The first attempt may have reached the listener of an
+        // exiting process, and was then reset instead of refused. And a refusal must be reported
+        // repeatedly, because a late message of the peer makes the node forget the report.
         let is_first_attempt = attempt == 0;
-        let has_attempts_left = attempt + 1 < CHECKS;
+        let has_attempts_left = attempt + 1 < MAX_CHECK_ATTEMPTS;
         let pause = if is_first_attempt || (is_refused && has_attempts_left) {
-            self.check = Some(attempt + 1);
+            self.check_attempt = Some(attempt + 1);
             FIRST_CHECK_PAUSE * (1 << attempt)
         } else {
-            self.check = None;
+            self.check_attempt = None;
             self.back_off()
         };
 
@@ -89,7 +93,7 @@ impl Redial {
 
     /// Returns whether the next attempt is due even without a message.
     pub(crate) fn is_checking(&self) -> bool {
-        self.check.is_some()
+        self.check_attempt.is_some()
     }
 
     /// Returns whether the last attempt to connect has failed.
@@ -115,7 +119,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(50);
 /// The maximum pause between two attempts to connect.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// The maximum number of attempts of a check. Its pauses double, and add up to a quarter second.
-const CHECKS: u32 = 8;
+const MAX_CHECK_ATTEMPTS: u32 = 8;
 const FIRST_CHECK_PAUSE: Duration = Duration::from_millis(2);
 
 #[cfg(test)]

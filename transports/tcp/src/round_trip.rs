@@ -16,7 +16,7 @@ use crate::{TcpConfig, progress};
 #[derive(Default)]
 pub(crate) struct RoundTrip {
     /// Whether the peer reports its progress while a ping waits behind other data.
-    has_progress: bool,
+    peer_reports_progress: bool,
     ping: Option<Ping>,
     next_at: Option<Instant>,
     /// How much of the data since the last ping the peer may receive without any response.
@@ -33,19 +33,19 @@ struct Ping {
     silent_since: Option<Instant>,
     silent_bytes: usize,
     /// The data that its response confirms.
-    confirms: usize,
+    bytes_before: usize,
 }
 
 impl RoundTrip {
     pub(crate) fn new(version: u8) -> Self {
-        Self { has_progress: version >= progress::FIRST_VERSION, ..Self::default() }
+        Self { peer_reports_progress: version >= progress::FIRST_VERSION, ..Self::default() }
     }
 
     /// Adds a ping to the data of a write if one is due.
     pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(bytes);
-        self.silent_bytes = if self.has_progress {
+        self.silent_bytes = if self.peer_reports_progress {
             // The peer reports its progress, but gRPC and HTTP deliver a write in large pieces, or
             // as a whole.
             self.silent_bytes.max(bytes).min(PIECE_BYTES)
@@ -57,8 +57,8 @@ impl RoundTrip {
         if is_ping_due {
             parts.push(frame(KIND_PING, &[]));
             let silent_bytes = std::mem::take(&mut self.silent_bytes);
-            let confirms = self.unconfirmed_bytes;
-            self.ping = Some(Ping { sent_at: now, silent_since: None, silent_bytes, confirms });
+            let bytes_before = self.unconfirmed_bytes;
+            self.ping = Some(Ping { sent_at: now, silent_since: None, silent_bytes, bytes_before });
             self.next_at = Some(now + INTERVAL);
         }
     }
@@ -70,14 +70,16 @@ impl RoundTrip {
         }
     }
 
-    /// Handles received bytes. Returns the round-trip time if the response is complete.
+    /// Handles the next bytes of a frame from the peer. Returns the round-trip time if they
+    /// complete the response to the pending ping, and otherwise `None`.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) -> io::Result<Option<Duration>> {
         self.received.extend_from_slice(bytes);
 
-        // The peer sends only pongs and progress reports, both without a payload.
+        // The peer sends only pongs, and progress reports while a ping waits behind other data.
+        // Neither has a payload, so the bytes so far must be a prefix of one of two fixed frames.
         let is_start_of = |kind| frame(kind, &[]).starts_with(&self.received);
         let is_pong = self.is_waiting() && is_start_of(KIND_PONG);
-        let is_expected = is_pong || (self.has_progress && is_start_of(KIND_PROGRESS));
+        let is_expected = is_pong || (self.peer_reports_progress && is_start_of(KIND_PROGRESS));
         if !is_expected {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data"));
         }
@@ -94,8 +96,9 @@ impl RoundTrip {
             return Ok(None);
         }
 
+        // The pong proves that all data before the ping has arrived.
         let Some(ping) = self.ping.take() else { return Ok(None) };
-        self.unconfirmed_bytes -= ping.confirms;
+        self.unconfirmed_bytes -= ping.bytes_before;
         Ok(Some(now.saturating_duration_since(ping.sent_at)))
     }
 
