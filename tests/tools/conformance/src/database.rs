@@ -153,14 +153,21 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Checks that data from before kontiki is protected, and reaches a server that joins.
+    /// Checks the adoption of a database that already has data, which is in no Raft log. Its server
+    /// must not form a cluster with empty servers, but must pass the data to a server that joins
+    /// it.
     async fn replicate_existing_data(&self) -> Result<(), Violation> {
+        // `claim` stores the id of the server that owns the database. That must not count as data.
         let mut database = self.open(0);
         required(database.claim(1.into()).await, "`claim`")?;
-        let found = required(database.has_existing_data().await, "`has_existing_data`")?;
-        ensure!(found == Some(false), "`has_existing_data` returned {found:?} for an empty store");
+        let has_data = required(database.has_existing_data().await, "`has_existing_data`")?;
+        ensure!(
+            has_data == Some(false),
+            "`has_existing_data` returned {has_data:?} for an empty store"
+        );
 
-        // Simulate a database from before kontiki: it has data, but no position and no owner.
+        // Create a database with data, but without an applied index or an owner, by restoring a
+        // snapshot with empty metadata.
         let data = Cursor::new(capture(&mut apply_all(&self.databases).await?).await?);
         required(database.restore(&SnapshotMeta::default(), Box::pin(data)).await, "`restore`")?;
         drop(database);
@@ -196,8 +203,8 @@ impl Cluster {
         }
         stop(original).await?;
 
-        // Restore the backup on two separate servers.
-        // The first database is ahead of the backup, and has an owner. The second one is empty.
+        // Restore the backup on two separate servers. Server 0 reuses the database from above,
+        // which is ahead of the backup and belongs to the old cluster. Server 1 has an empty one.
         for server in 0..2 {
             let log = MemoryLogStore::new();
             let snapshots = Arc::new(MemorySnapshotStore::new());

@@ -52,7 +52,7 @@ struct Reported {
     /// The position that `sync` has returned last.
     synced: u64,
     /// Whether the process has made its owner durable, and restored nothing since.
-    is_owner: bool,
+    is_owner_durable: bool,
     steps: u64,
     failure: Option<Violation>,
 }
@@ -62,11 +62,11 @@ impl Reported {
     fn add_step(&mut self, line: &str) {
         match line.split_once(' ') {
             Some(("failed", reason)) => self.failure = Some(Violation::new(reason)),
-            Some(("restoring", _)) => self.is_owner = false,
+            Some(("restoring", _)) => self.is_owner_durable = false,
             Some(("synced", index)) => self.synced = index.parse().unwrap_or_default(),
             Some(("owned", index)) => {
                 self.synced = index.parse().unwrap_or_default();
-                self.is_owner = true;
+                self.is_owner_durable = true;
             }
             _ => {}
         }
@@ -127,7 +127,8 @@ impl KillTest {
         Self { after_kill: Box::new(change), ..self }
     }
 
-    /// Runs the test.
+    /// Runs the test: repeatedly starts a child process that uses a new database, kills it, and
+    /// checks what the database has kept.
     ///
     /// # Errors
     ///
@@ -135,14 +136,15 @@ impl KillTest {
     pub fn run(mut self) -> Result<(), Violation> {
         // The child process runs the same test, and works on the database until it is killed.
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
-            if let Err(violation) = block_on(self.work(&PathBuf::from(directory)))? {
+            if let Err(violation) = block_on(self.run_child(&PathBuf::from(directory)))? {
                 report(&format!("failed {violation}"));
             }
             process::exit(0);
         }
 
+        // An undisturbed run provides the expected responses, and the snapshots for the children.
         let root = tempfile::tempdir_in(&self.parent).required("creating a directory")?;
-        let responses = block_on(self.write_snapshots(root.path()))??;
+        let expected_responses = block_on(self.write_snapshots(root.path()))??;
 
         let mut steps = 0;
         for round in 0..self.kills {
@@ -151,7 +153,7 @@ impl KillTest {
             let reported = self.kill(&directory, &mut Rng::with_seed(round))?;
             (self.after_kill)(&directory);
 
-            let checked = block_on(self.check(&directory, &reported, &responses))?;
+            let checked = block_on(self.check(&directory, &reported, &expected_responses))?;
             checked
                 .map_err(|violation| Violation::new(format!("after kill {round}: {violation}")))?;
             fs::remove_dir_all(&directory).required("removing a directory")?;
@@ -184,7 +186,8 @@ impl KillTest {
         Ok(responses)
     }
 
-    /// Starts a process, and kills it soon after one of its steps has begun.
+    /// Starts a child process that uses the database in `directory`, and prints a line for each of
+    /// its steps. Kills it soon after a random line, and returns what it has reported.
     fn kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
         // Run the current test again. The test harness names each thread after its test.
         let test = std::thread::current().name().unwrap_or_default().to_owned();
@@ -196,12 +199,12 @@ impl KillTest {
         let lines = BufReader::new(child.stdout.take().required("the output is missing")?).lines();
 
         // Follow the reports of the process, including those still in the pipe after the kill.
-        let last_step = rng.u64(1..30);
+        let kill_at_step = rng.u64(1..30);
         let mut reported = Reported::default();
         for line in lines.map_while(Result::ok) {
             let Some(line) = line.strip_prefix(PREFIX) else { continue };
             reported.add_step(line);
-            if reported.steps == last_step {
+            if reported.steps == kill_at_step {
                 // A random delay lets the kill hit different parts of the step.
                 let spins = 1_u32 << rng.u32(..18);
                 for _ in 0..spins {
@@ -221,8 +224,12 @@ impl KillTest {
 
     /// Runs in the process that is killed. Restores snapshots, fsyncs and applies commands in a
     /// random order, and reports each step to the parent process.
-    async fn work(&self, directory: &Path) -> Result<(), Violation> {
-        // The directory is named after the round, which determines the steps.
+    ///
+    /// The owner is the server id that `claim` stores in the database. From the reports, the parent
+    /// learns which commands, and whether the owner, must survive the kill.
+    async fn run_child(&self, directory: &Path) -> Result<(), Violation> {
+        // The directory is named after the round. The parent uses that number as its seed, so
+        // invert it to get other random numbers.
         let round = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
         let mut rng = Rng::with_seed(!round.unwrap_or(0_u64));
 
@@ -267,13 +274,14 @@ impl KillTest {
         Ok(())
     }
 
-    /// Checks the position, the owner and the state of a database after a kill. `wanted` has the
-    /// responses to all commands, from the first one on.
+    /// Checks the applied index, the owner and the state of a database after a kill. `reported` is
+    /// what the killed process had made durable. `expected` has the responses of an undisturbed
+    /// run, from command 1 to `LAST_COMMAND + SNAPSHOT_EVERY`.
     async fn check(
         &self,
         directory: &Path,
         reported: &Reported,
-        wanted: &[Bytes],
+        expected: &[Bytes],
     ) -> Result<(), Violation> {
         let mut machine = (self.open)(directory);
 
@@ -285,11 +293,12 @@ impl KillTest {
             "`applied` returned {applied}, but `sync` had returned {synced}"
         );
 
-        // A durable owner must withstand the claim of another server. Without a durable owner, the
-        // claim of this server must succeed.
+        // `claim` stores a server id as the owner unless there is one, and returns the owner. If
+        // the killed server was durably the owner, the claim of another server must not replace it.
+        // Otherwise, its own claim must succeed.
         let own_id = NodeId::from(OWN_ID);
         let other_id = NodeId::from(OTHER_ID);
-        let claimed = if reported.is_owner { other_id } else { own_id };
+        let claimed = if reported.is_owner_durable { other_id } else { own_id };
         let owner = required(machine.claim(claimed).await, "`claim`")?;
         ensure!(
             owner == own_id,
@@ -297,13 +306,13 @@ impl KillTest {
              `restore` must remove that of the snapshot"
         );
 
-        // The state matches its position if the next commands have the wanted responses.
+        // The state matches its applied index if the next commands have the expected responses.
         let last =
             applied.saturating_add(self.compared_commands).min(LAST_COMMAND + SNAPSHOT_EVERY);
         let responses = self.apply(&mut *machine, applied + 1..=last).await?;
-        let wanted = (1..=last).zip(wanted).filter(|(number, _)| *number > applied);
+        let expected = (1..=last).zip(expected).filter(|(number, _)| *number > applied);
         ensure!(
-            responses.iter().eq(wanted.map(|(_, response)| response)),
+            responses.iter().eq(expected.map(|(_, response)| response)),
             "the state is not that of its position {applied}: later commands have other responses"
         );
         Ok(())

@@ -216,7 +216,7 @@ async fn waiting_reader(
         let mut pending_signal = Some(pending_signal);
         let read = poll_fn(|cx| {
             let polled = Pin::new(&mut reading).poll_read(cx, &mut [0]);
-            // The caller polls the other half only after this signal.
+            // Tell the caller that the read is pending, so that it can use the write half.
             if polled.is_pending()
                 && let Some(signal) = pending_signal.take()
             {
@@ -227,12 +227,13 @@ async fn waiting_reader(
         let _ = result_sender.send(read.await);
     }));
 
-    // If the read completed instead, its result shows the error.
+    // If the read completes at once, the signal is dropped, and the caller gets the result.
     let _ = became_pending.await;
     read
 }
 
-/// Spawns a task that writes until one write has been pending. Returns when that write is pending.
+/// Spawns a task that fills the send buffer. Returns as soon as a write is pending, with a receiver
+/// for the eventual result of that write.
 async fn waiting_writer(
     runtime: &dyn Runtime,
     mut writing: WriteHalf<BoxStream>,
@@ -256,7 +257,9 @@ async fn waiting_writer(
                 polled
             })
             .await;
-            if pending_signal.is_none() || last_write.is_err() {
+
+            let was_pending = pending_signal.is_none();
+            if was_pending || last_write.is_err() {
                 break;
             }
         }

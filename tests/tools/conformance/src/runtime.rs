@@ -348,12 +348,13 @@ async fn timer_wakes_its_task(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     check_prompt(&*runtime, began, "a timer in a task")
 }
 
+/// Checks that a timer which moves to another task wakes that task, and not its first waker.
 async fn timer_wakes_the_last_poller(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
     let began = runtime.now();
     let mut wait = Duration::from_millis(50);
 
-    // First polled with a waker that does nothing, then by a task.
+    // Poll a timer once with a waker that does nothing.
     let timer = loop {
         let deadline = runtime.now() + wait;
         let mut timer = runtime.timer(deadline);

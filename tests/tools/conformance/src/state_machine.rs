@@ -390,6 +390,8 @@ async fn failing_sink_is_an_error(fixture: Arc<dyn StateMachineFixture>) -> Case
     PASSED
 }
 
+/// Checks that a state machine on disk, which is closed and reopened between commands, reaches the
+/// same state as one that applies all commands without interruption.
 async fn reopened_state_continues_where_it_ended(
     fixture: Arc<dyn StateMachineFixture>,
 ) -> CaseResult {
@@ -441,6 +443,8 @@ async fn restored_position_survives_reopening(fixture: Arc<dyn StateMachineFixtu
     PASSED
 }
 
+/// Checks that `size` predicts the number of bytes that a snapshot writes, and does not change
+/// those bytes, even after later commands.
 async fn snapshot_has_its_size(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let mut machine = apply_all(&*fixture).await?;
     let mut first = required(machine.snapshot().await, "`snapshot`")?;
@@ -466,10 +470,13 @@ async fn snapshot_has_its_size(fixture: Arc<dyn StateMachineFixture>) -> CaseRes
     PASSED
 }
 
+/// Checks that `restore` removes the owner: the server id that `claim` stores with the state.
+/// `claim` keeps an existing owner, and returns whichever id is the owner afterwards.
 async fn restore_removes_the_owner(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let [sender, old, new] = [1, 2, 3].map(NodeId::from);
 
-    // Take a snapshot of a state that has an owner.
+    // Take a snapshot of a state that `sender` owns. If a second claim succeeds, the state machine
+    // does not store owners.
     let mut machine = apply_all(&*fixture).await?;
     required(machine.claim(sender).await, "`claim`")?;
     let stored_owner = required(machine.claim(old).await, "`claim`")?;
@@ -515,23 +522,24 @@ pub(super) async fn compare_state(
     compare_responses(fixture, &responses, &expected, 10_000, what)
 }
 
-/// Checks that a replica has returned the wanted responses to the commands from number `first` on.
+/// Checks that a replica has returned the expected responses to the commands from number `first`
+/// on.
 fn compare_responses(
     fixture: &dyn StateMachineFixture,
-    found: &[Bytes],
-    wanted: &[Bytes],
+    actual: &[Bytes],
+    expected: &[Bytes],
     first: u64,
     replica: &str,
 ) -> Result<(), Violation> {
     ensure!(
-        found.len() == wanted.len(),
+        actual.len() == expected.len(),
         "{replica} returned {} responses instead of {}",
-        found.len(),
-        wanted.len()
+        actual.len(),
+        expected.len()
     );
 
-    for (number, (found, wanted)) in (first..).zip(found.iter().zip(wanted)) {
-        if let Some(difference) = fixture.response_difference(found, wanted) {
+    for (number, (actual, expected)) in (first..).zip(actual.iter().zip(expected)) {
+        if let Some(difference) = fixture.response_difference(actual, expected) {
             let command = excerpt(&fixture.command(number));
             return Err(Violation::new(format!(
                 "{replica} returned another response for command {number}, `{command}`: \

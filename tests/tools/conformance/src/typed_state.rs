@@ -185,6 +185,8 @@ where
         difference::<S, S::Response>(found, wanted)
     }
 
+    /// Checks that `State::needs`, the application version that a command requires, is consistent
+    /// with `State::VERSION`. Returns `None` if there is nothing to check.
     fn check_needs(&self) -> Option<Result<(), Violation>> {
         let version = S::VERSION;
         let needs = |number| S::needs(&(self.command)(number));
@@ -196,6 +198,9 @@ where
             ))));
         }
 
+        // If no command needs the newest version, `needs` was probably forgotten. The exceptions:
+        // the test declares that there are no new commands, or the version was raised for the
+        // `membership_changed` callback.
         let is_version_unused = version > 1 && highest < version;
         if is_version_unused && self.has_new_commands && !self.adds_membership_changed() {
             return Some(Err(Violation::new(format!(

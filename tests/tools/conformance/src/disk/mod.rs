@@ -36,7 +36,7 @@ struct State {
     /// The current content, including data that was not synced.
     current: Image,
     open: BTreeMap<u64, OpenFile>,
-    /// The last number that was assigned to a `Files`, a node or an open file.
+    /// The last number that was assigned to a `Files`, an inode or an open file.
     last_number: u64,
     /// The number of the `Files` that locked the directory.
     locked: Option<u64>,
@@ -49,7 +49,7 @@ struct State {
 }
 
 struct OpenFile {
-    node: u64,
+    inode: u64,
     is_writable: bool,
 }
 
@@ -89,11 +89,11 @@ impl Disk {
         for step in &trace {
             replay.apply(step);
         }
-        self.insert(replay.crash(Unsynced::Random(seed)));
+        self.replace_content(replay.crash(Unsynced::Random(seed)));
     }
 
     /// Replaces the content of the disk, as after a crash. Earlier `Files` return errors.
-    pub(crate) fn insert(&self, image: Image) {
+    pub(crate) fn replace_content(&self, image: Image) {
         let mut state = self.lock();
         let generation = state.generation + 1;
         let last_number = state.last_number;
@@ -196,13 +196,13 @@ impl State {
             }
             FileOp::SetLen { file, len } => {
                 let len = usize::try_from(len).map_err(io::Error::other)?;
-                Step::SetLen { node: self.writable_node(file)?, len }
+                Step::SetLen { inode: self.writable_node(file)?, len }
             }
-            FileOp::SyncData { file } => Step::Sync { node: self.opened(file)?.node },
+            FileOp::SyncData { file } => Step::Sync { inode: self.opened(file)?.inode },
             FileOp::SyncDir => Step::SyncNames,
             FileOp::Write { file, at, parts } => {
                 let at = usize::try_from(at).map_err(io::Error::other)?;
-                Step::Write { node: self.writable_node(file)?, at, bytes: parts.concat().into() }
+                Step::Write { inode: self.writable_node(file)?, at, bytes: parts.concat().into() }
             }
         };
         self.step(step)
@@ -212,8 +212,8 @@ impl State {
     fn step(&mut self, step: Step) -> io::Result<()> {
         if self.fail_at == Some(self.trace.len()) {
             self.fail_at = None;
-            if let Step::Sync { node } = step {
-                self.trace.push(Step::SyncFailed { node });
+            if let Step::Sync { inode } = step {
+                self.trace.push(Step::SyncFailed { inode });
             }
             return Err(io::Error::other("injected disk failure"));
         }
@@ -232,27 +232,27 @@ impl State {
         if !opened.is_writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        Ok(opened.node)
+        Ok(opened.inode)
     }
 
     fn open(&mut self, name: &str, mode: OpenMode) -> io::Result<FileId> {
-        let node = match (self.current.names.get(name).copied(), mode) {
-            (Some(node), OpenMode::Create) => {
-                self.step(Step::Empty { node })?;
-                node
+        let inode = match (self.current.names.get(name).copied(), mode) {
+            (Some(inode), OpenMode::Create) => {
+                self.step(Step::Empty { inode })?;
+                inode
             }
-            (Some(node), _) => node,
+            (Some(inode), _) => inode,
             (None, OpenMode::Create) => {
                 self.last_number += 1;
-                let node = self.last_number;
-                self.step(Step::Create { name: name.to_owned(), node })?;
-                node
+                let inode = self.last_number;
+                self.step(Step::Create { name: name.to_owned(), inode })?;
+                inode
             }
             (None, _) => return Err(io::ErrorKind::NotFound.into()),
         };
 
         self.last_number += 1;
-        self.open.insert(self.last_number, OpenFile { node, is_writable: mode != OpenMode::Read });
+        self.open.insert(self.last_number, OpenFile { inode, is_writable: mode != OpenMode::Read });
         Ok(FileId(self.last_number))
     }
 }
@@ -304,8 +304,8 @@ impl Files for DiskFiles {
 
     async fn read(&self, file: FileId, at: u64, len: usize) -> io::Result<Bytes> {
         self.with(|state| {
-            let node = state.opened(file)?.node;
-            let data = state.current.nodes.get(&node).ok_or(io::ErrorKind::NotFound)?;
+            let inode = state.opened(file)?.inode;
+            let data = state.current.inodes.get(&inode).ok_or(io::ErrorKind::NotFound)?;
             let start = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
             let end = start.saturating_add(len).min(data.len());
             Ok(Bytes::copy_from_slice(&data[start..end]))

@@ -9,7 +9,7 @@ use bytes::Bytes;
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Image {
     /// Copied on write, because the results of successive crashes differ in few files.
-    pub(super) nodes: BTreeMap<u64, Arc<Vec<u8>>>,
+    pub(super) inodes: BTreeMap<u64, Arc<Vec<u8>>>,
     pub(super) names: BTreeMap<String, u64>,
 }
 
@@ -18,10 +18,10 @@ pub(crate) struct Image {
 pub(super) enum Step {
     Create {
         name: String,
-        node: u64,
+        inode: u64,
     },
     Empty {
-        node: u64,
+        inode: u64,
     },
     Remove {
         name: String,
@@ -31,19 +31,19 @@ pub(super) enum Step {
         to: String,
     },
     SetLen {
-        node: u64,
+        inode: u64,
         len: usize,
     },
     Sync {
-        node: u64,
+        inode: u64,
     },
     /// A failed sync, after which the system discarded the data.
     SyncFailed {
-        node: u64,
+        inode: u64,
     },
     SyncNames,
     Write {
-        node: u64,
+        inode: u64,
         at: usize,
         bytes: Bytes,
     },
@@ -62,8 +62,8 @@ pub(crate) enum Unsynced {
 impl Image {
     /// Returns the names and lengths of all files.
     pub(crate) fn list(&self) -> Vec<(String, usize)> {
-        let len = |node| self.nodes.get(node).map_or(0, |bytes| bytes.len());
-        self.names.iter().map(|(name, node)| (name.clone(), len(node))).collect()
+        let len = |inode| self.inodes.get(inode).map_or(0, |bytes| bytes.len());
+        self.names.iter().map(|(name, inode)| (name.clone(), len(inode))).collect()
     }
 
     /// Returns the total length of all files that have a name.
@@ -88,29 +88,29 @@ impl Image {
     }
 
     fn file(&mut self, name: &str) -> Option<&mut Vec<u8>> {
-        let node = self.names.get(name)?;
-        self.nodes.get_mut(node).map(Arc::make_mut)
+        let inode = self.names.get(name)?;
+        self.inodes.get_mut(inode).map(Arc::make_mut)
     }
 
     pub(super) fn apply(&mut self, step: &Step) {
         match step {
-            Step::Create { name, node } => {
-                self.nodes.insert(*node, Arc::default());
-                self.names.insert(name.clone(), *node);
+            Step::Create { name, inode } => {
+                self.inodes.insert(*inode, Arc::default());
+                self.names.insert(name.clone(), *inode);
             }
             Step::Remove { name } => {
                 self.names.remove(name);
             }
             Step::Rename { from, to } => {
-                if let Some(node) = self.names.remove(from) {
-                    self.names.insert(to.clone(), node);
+                if let Some(inode) = self.names.remove(from) {
+                    self.names.insert(to.clone(), inode);
                 }
             }
-            Step::Empty { node } => self.node(*node).clear(),
-            Step::SetLen { node, len } => set_len(self.node(*node), *len),
-            Step::Write { node, at, bytes } => {
+            Step::Empty { inode } => self.inode(*inode).clear(),
+            Step::SetLen { inode, len } => set_len(self.inode(*inode), *len),
+            Step::Write { inode, at, bytes } => {
                 let end = at + bytes.len();
-                let file = self.node(*node);
+                let file = self.inode(*inode);
                 set_len(file, file.len().max(end));
                 file[*at..end].copy_from_slice(bytes);
             }
@@ -118,8 +118,8 @@ impl Image {
         }
     }
 
-    fn node(&mut self, node: u64) -> &mut Vec<u8> {
-        Arc::make_mut(self.nodes.entry(node).or_default())
+    fn inode(&mut self, inode: u64) -> &mut Vec<u8> {
+        Arc::make_mut(self.inodes.entry(inode).or_default())
     }
 }
 
@@ -191,19 +191,19 @@ impl Replay {
     pub(super) fn apply(&mut self, step: &Step) {
         match step {
             // Changes of names stay volatile until the directory is synced.
-            Step::Create { node, .. } => {
-                self.durable.nodes.entry(*node).or_default();
+            Step::Create { inode, .. } => {
+                self.durable.inodes.entry(*inode).or_default();
                 self.names.push(step.clone());
             }
             Step::Remove { .. } | Step::Rename { .. } => self.names.push(step.clone()),
 
             // Changes of a file stay volatile until that file is synced.
-            Step::Empty { node } => self.dirty.entry(*node).or_default().cut(0),
-            Step::SetLen { node, len } => self.dirty.entry(*node).or_default().cut(*len),
-            Step::Write { node, at, bytes } if !bytes.is_empty() => {
-                let len = self.current.node(*node).len();
+            Step::Empty { inode } => self.dirty.entry(*inode).or_default().cut(0),
+            Step::SetLen { inode, len } => self.dirty.entry(*inode).or_default().cut(*len),
+            Step::Write { inode, at, bytes } if !bytes.is_empty() => {
+                let len = self.current.inode(*inode).len();
                 let end = at + bytes.len();
-                let dirty = self.dirty.entry(*node).or_default();
+                let dirty = self.dirty.entry(*inode).or_default();
                 let first_sector = at / SECTOR;
                 let last_sector = (end - 1) / SECTOR;
                 dirty.sectors.extend(first_sector..=last_sector);
@@ -213,9 +213,11 @@ impl Replay {
             }
             Step::Write { .. } => {}
 
-            Step::Sync { node } => self.make_durable(*node),
-            Step::SyncFailed { node } => {
-                self.dirty.remove(node);
+            Step::Sync { inode } => self.make_durable(*inode),
+            Step::SyncFailed { inode } => {
+                // After a failed fsync, the system forgets the changes, so no later one stores
+                // them.
+                self.dirty.remove(inode);
             }
             Step::SyncNames => {
                 for step in std::mem::take(&mut self.names) {
@@ -228,10 +230,10 @@ impl Replay {
     }
 
     /// Makes the changes of a file durable, except those discarded by a failed sync.
-    fn make_durable(&mut self, node: u64) {
-        let Some(dirty) = self.dirty.remove(&node) else { return };
-        let current = self.current.node(node);
-        let durable = self.durable.node(node);
+    fn make_durable(&mut self, inode: u64) {
+        let Some(dirty) = self.dirty.remove(&inode) else { return };
+        let current = self.current.inode(inode);
+        let durable = self.durable.inode(inode);
         if dirty.resized {
             dirty.resize(durable, current.len());
         }
@@ -246,6 +248,8 @@ impl Replay {
     }
 
     /// Returns the content of the disk after a crash at this point.
+    ///
+    /// The result has all synced data. `unsynced` decides which of the later changes survive.
     pub(crate) fn crash(&self, unsynced: Unsynced) -> Image {
         let mut image = self.durable.clone();
         let mut survival = match unsynced {
@@ -261,9 +265,9 @@ impl Replay {
         }
 
         // The new length of a file and each of its changed sectors survive independently.
-        for (node, dirty) in &self.dirty {
-            let Some(current) = self.current.nodes.get(node) else { continue };
-            let file = image.node(*node);
+        for (inode, dirty) in &self.dirty {
+            let Some(current) = self.current.inodes.get(inode) else { continue };
+            let file = image.inode(*inode);
             if dirty.resized && survival.keeps_length() {
                 dirty.resize(file, current.len());
             }
@@ -317,8 +321,8 @@ impl Image {
     /// Applies a change of names, without changing files.
     fn apply_name_change(&mut self, step: &Step) {
         match step {
-            Step::Create { name, node } => {
-                self.names.insert(name.clone(), *node);
+            Step::Create { name, inode } => {
+                self.names.insert(name.clone(), *inode);
             }
             step => self.apply(step),
         }
@@ -327,7 +331,7 @@ impl Image {
     /// Removes files that no longer have a name.
     fn without_unnamed_files(mut self) -> Self {
         let named: BTreeSet<u64> = self.names.values().copied().collect();
-        self.nodes.retain(|node, _| named.contains(node));
+        self.inodes.retain(|inode, _| named.contains(inode));
         self
     }
 }

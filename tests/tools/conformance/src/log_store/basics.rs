@@ -6,8 +6,8 @@ use futures::future::join;
 use kontiki::storage::{Entry, HardState, Identity, LogReader, LogStore, StorageError, WriteBatch};
 use kontiki::{ClusterId, GroupId};
 
-use super::model::{Model, at, base, change, entries, entry, identity};
-use super::{LogStoreFixture, expect, open_and_read};
+use super::model::{Model, PAYLOAD_LEN, at, base, change, entries, entry, identity};
+use super::{LogStoreFixture, open_and_read, open_and_verify};
 use crate::{CaseResult, PASSED, Required as _, Violation};
 
 type Fixture = Arc<dyn LogStoreFixture>;
@@ -22,7 +22,7 @@ struct TestedLog {
 impl TestedLog {
     async fn new(fixture: Fixture) -> Result<Self, Violation> {
         let model = Model::default();
-        let store = expect(&*fixture, &model, "initially").await?;
+        let store = open_and_verify(&*fixture, &model, "initially").await?;
         Ok(Self { fixture, store, model })
     }
 
@@ -32,17 +32,18 @@ impl TestedLog {
     }
 
     /// Opens the store again and checks its content.
-    async fn reopen(self, when: &str) -> Result<Self, Violation> {
+    async fn reopen_and_verify(self, when: &str) -> Result<Self, Violation> {
         let Self { fixture, store, model } = self;
         drop(store);
-        let store = expect(&*fixture, &model, &format!("after {when} and a restart")).await?;
+        let store =
+            open_and_verify(&*fixture, &model, &format!("after {when} and a restart")).await?;
         Ok(Self { fixture, store, model })
     }
 }
 
 pub(super) async fn new_store_is_empty(fixture: Fixture) -> CaseResult {
     let log = TestedLog::new(fixture).await?;
-    log.reopen("no writes").await?;
+    log.reopen_and_verify("no writes").await?;
     PASSED
 }
 
@@ -54,14 +55,14 @@ pub(super) async fn all_data_is_recovered(fixture: Fixture) -> CaseResult {
         ..entries(3, 1..=5)
     };
     log.write(first).await?;
-    log = log.reopen("one batch with all fields").await?;
+    log = log.reopen_and_verify("one batch with all fields").await?;
 
     log.write(entries(4, 6..=6)).await?;
     log.write(entries(4, 7..=9)).await?;
-    log = log.reopen("three batches").await?;
+    log = log.reopen_and_verify("three batches").await?;
 
     log.write(entries(5, 10..=10)).await?;
-    log.reopen("a batch that follows a restart").await?;
+    log.reopen_and_verify("a batch that follows a restart").await?;
     PASSED
 }
 
@@ -77,7 +78,7 @@ pub(super) async fn entries_are_preserved_exactly(fixture: Fixture) -> CaseResul
         let read = read(&*log.store.reader(), index, index + 1).await?;
         ensure!(read == [written], "an entry of {len} bytes was returned changed");
     }
-    log.reopen("entries of many lengths").await?;
+    log.reopen_and_verify("entries of many lengths").await?;
     PASSED
 }
 
@@ -88,10 +89,12 @@ pub(super) async fn last_hard_state_is_recovered(fixture: Fixture) -> CaseResult
         let batch =
             WriteBatch { hard_state: Some(hard_state), sync: true, ..WriteBatch::default() };
         log.write(batch).await?;
-        log = log.reopen(&format!("a hard state of term {term} and vote {vote:?}")).await?;
+        log = log
+            .reopen_and_verify(&format!("a hard state of term {term} and vote {vote:?}"))
+            .await?;
     }
     log.write(entries(8, 1..=2)).await?;
-    log.reopen("entries without a hard state").await?;
+    log.reopen_and_verify("entries without a hard state").await?;
     PASSED
 }
 
@@ -103,14 +106,14 @@ pub(super) async fn identity_is_kept(fixture: Fixture) -> CaseResult {
     let identified =
         |identity| WriteBatch { identity: Some(identity), sync: true, ..WriteBatch::default() };
     log.write(identified(uninitialized)).await?;
-    log = log.reopen("writing the identity of an uninitialized server").await?;
+    log = log.reopen_and_verify("writing the identity of an uninitialized server").await?;
 
     log.write(identified(Identity { cluster: ClusterId::from_random(8, 8), ..uninitialized }))
         .await?;
     log.write(entries(1, 1..=3)).await?;
     let reset = WriteBatch { reset_to: Some(base(at(2, 9), "")), ..entries(2, 10..=10) };
     log.write(reset).await?;
-    log.reopen("an identity and a reset").await?;
+    log.reopen_and_verify("an identity and a reset").await?;
     PASSED
 }
 
@@ -127,7 +130,8 @@ pub(super) async fn entries_replace_the_tail(fixture: Fixture) -> CaseResult {
             found.len(),
             expected.len(),
         );
-        log = log.reopen(&format!("entries {first} to {last} replaced the tail")).await?;
+        log =
+            log.reopen_and_verify(&format!("entries {first} to {last} replaced the tail")).await?;
     }
     PASSED
 }
@@ -140,17 +144,19 @@ pub(super) async fn compaction_removes_older_entries(fixture: Fixture) -> CaseRe
     for (term, index) in [(1, 1), (1, 7), (2, 11), (2, 19), (2, 20)] {
         let compact_to = Some(base(at(term, index), &format!("membership at {index}")));
         log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
-        log = log.reopen(&format!("compaction to {index}")).await?;
+        log = log.reopen_and_verify(&format!("compaction to {index}")).await?;
     }
 
     log.write(entries(2, 21..=30)).await?;
     let large = "x".repeat(100_000);
     let compact_to = Some(base(at(2, 25), &large));
     log.write(WriteBatch { compact_to, ..entries(3, 31..=31) }).await?;
-    log.reopen("compaction with a large base, and new entries").await?;
+    log.reopen_and_verify("compaction with a large base, and new entries").await?;
     PASSED
 }
 
+/// Checks that a reset, as after the installation of a snapshot, discards all entries and lets the
+/// log continue at any index.
 pub(super) async fn reset_starts_a_new_log(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
     let reset = |term, index| WriteBatch {
@@ -159,25 +165,27 @@ pub(super) async fn reset_starts_a_new_log(fixture: Fixture) -> CaseResult {
         ..WriteBatch::default()
     };
     log.write(reset(2, 1_000)).await?;
-    log = log.reopen("a reset of an empty store").await?;
+    log = log.reopen_and_verify("a reset of an empty store").await?;
 
     log.write(entries(3, 1_001..=1_010)).await?;
     log.write(reset(5, 5_000)).await?;
-    log = log.reopen("a reset far beyond the log").await?;
+    log = log.reopen_and_verify("a reset far beyond the log").await?;
 
     log.write(entries(5, 5_001..=5_003)).await?;
     log.write(reset(6, 5_002)).await?;
-    log = log.reopen("a reset into the middle of the log").await?;
+    log = log.reopen_and_verify("a reset into the middle of the log").await?;
 
     log.write(entries(6, 5_003..=5_004)).await?;
     log.write(reset(7, 10)).await?;
-    log = log.reopen("a reset to an index before the log").await?;
+    log = log.reopen_and_verify("a reset to an index before the log").await?;
 
     log.write(entries(7, 11..=12)).await?;
-    log.reopen("entries after the last reset").await?;
+    log.reopen_and_verify("entries after the last reset").await?;
     PASSED
 }
 
+/// Checks that a batch first resets the log (discards all entries), then compacts it, and then
+/// appends its entries. `entries` and `at` take the term first, and then the indexes.
 pub(super) async fn batch_fields_apply_in_order(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=9)).await?;
@@ -191,13 +199,13 @@ pub(super) async fn batch_fields_apply_in_order(fixture: Fixture) -> CaseResult 
         sync: true,
     };
     log.write(with_reset).await?;
-    log = log.reopen("a batch with a reset, entries and a hard state").await?;
+    log = log.reopen_and_verify("a batch with a reset, entries and a hard state").await?;
 
     // The compaction affects existing entries, and the new entries replace the tail.
     let with_compaction =
         WriteBatch { compact_to: Some(base(at(5, 102), "compacted")), ..entries(6, 104..=110) };
     log.write(with_compaction).await?;
-    log = log.reopen("a batch that compacts entries and replaces the tail").await?;
+    log = log.reopen_and_verify("a batch that compacts entries and replaces the tail").await?;
 
     // If the compaction came first, the log would start after 200 and the entries leave a gap.
     let with_both = WriteBatch {
@@ -206,12 +214,15 @@ pub(super) async fn batch_fields_apply_in_order(fixture: Fixture) -> CaseResult 
         ..entries(7, 202..=205)
     };
     log.write(with_both).await?;
-    log.reopen("a batch with a reset, a compaction and entries").await?;
+    log.reopen_and_verify("a batch with a reset, a compaction and entries").await?;
     PASSED
 }
 
+/// Checks that a reopened store reports exactly the membership changes that are still in its log.
 pub(super) async fn membership_changes_are_reported(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
+
+    // Every fourth entry is a membership change. 50 and 10 are the lengths of the payloads.
     let mixed = |term, indexes: std::ops::RangeInclusive<u64>| WriteBatch {
         entries: indexes
             .map(|index| match index % 4 {
@@ -223,15 +234,15 @@ pub(super) async fn membership_changes_are_reported(fixture: Fixture) -> CaseRes
         ..WriteBatch::default()
     };
     log.write(mixed(1, 1..=21)).await?;
-    log = log.reopen("five membership changes").await?;
+    log = log.reopen_and_verify("five membership changes").await?;
 
     log.write(entries(2, 16..=17)).await?;
-    log = log.reopen("two membership changes were replaced").await?;
+    log = log.reopen_and_verify("two membership changes were replaced").await?;
 
     log.write(mixed(3, 18..=24)).await?;
     let compact_to = Some(base(at(1, 8), "contains the second change"));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
-    log.reopen("two membership changes were compacted").await?;
+    log.reopen_and_verify("two membership changes were compacted").await?;
     PASSED
 }
 
@@ -242,14 +253,14 @@ pub(super) async fn term_starts_are_reported(fixture: Fixture) -> CaseResult {
         log.write(entries(term, first..=first + count - 1)).await?;
         first += count;
     }
-    log = log.reopen("five terms").await?;
+    log = log.reopen_and_verify("five terms").await?;
 
     log.write(entries(10, 7..=8)).await?;
-    log = log.reopen("replacing the end of a term").await?;
+    log = log.reopen_and_verify("replacing the end of a term").await?;
 
     let compact_to = Some(base(at(5, 5), ""));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
-    log.reopen("compaction within a term").await?;
+    log.reopen_and_verify("compaction within a term").await?;
     PASSED
 }
 
@@ -258,7 +269,9 @@ pub(super) async fn read_respects_its_limits(fixture: Fixture) -> CaseResult {
     log.write(entries(1, 1..=9)).await?;
     let reader = log.store.reader();
 
-    let entry_bytes = (Entry::HEAD_LEN + 20) as u64;
+    let entry_bytes = (Entry::HEAD_LEN + PAYLOAD_LEN) as u64;
+
+    // Each limit in bytes, with the expected number of entries. A read returns at least one.
     let limits = [
         (0, 1),
         (1, 1),
@@ -281,6 +294,7 @@ pub(super) async fn read_respects_its_limits(fixture: Fixture) -> CaseResult {
     PASSED
 }
 
+/// Checks that a reader sees the entries that are appended or replaced after its creation.
 pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     let mut log = TestedLog::new(fixture).await?;
     let reader = log.store.reader();
@@ -288,7 +302,7 @@ pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     for index in 1..=50 {
         log.write(entries(1, index..=index)).await?;
         let read = read(&*reader, index, index + 1).await?;
-        ensure!(read == [entry(at(1, index), 20)], "a reader did not return a new entry");
+        ensure!(read == [entry(at(1, index), PAYLOAD_LEN)], "a reader did not return a new entry");
     }
 
     // While the tail is being replaced, each entry may be the old or the new one.
@@ -297,8 +311,8 @@ pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     written.required("a write during a read")?;
     for found in concurrent.required("a read during a write")? {
         let log_id = found.log_id();
-        let is_known_position = log_id.term == 1 || log_id.index >= 30;
-        let was_written = is_known_position && found == entry(log_id, 20);
+        let is_old_or_replaced = log_id.term == 1 || log_id.index >= 30;
+        let was_written = is_old_or_replaced && found == entry(log_id, PAYLOAD_LEN);
         ensure!(
             was_written,
             "a read during a write returned entry {log_id}, which was not written"
@@ -320,7 +334,7 @@ pub(super) async fn reading_compacted_entries_fails(fixture: Fixture) -> CaseRes
     let compact_to = Some(base(at(1, 12), ""));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
     check_compacted(reader, "with an old reader").await?;
-    log = log.reopen("compaction").await?;
+    log = log.reopen_and_verify("compaction").await?;
 
     check_compacted(log.store.reader(), "after a restart").await?;
     PASSED
@@ -350,10 +364,12 @@ pub(super) async fn large_batches_are_accepted(fixture: Fixture) -> CaseResult {
     let long = (10_001..=10_008).map(|index| entry(at(1, index), 1 << 20)).collect();
     log.write(WriteBatch { entries: long, sync: true, ..WriteBatch::default() }).await?;
     log.write(entries(2, 10_009..=10_009)).await?;
-    log.reopen("a batch of 10,000 entries and one of 8 MiB").await?;
+    log.reopen_and_verify("a batch of 10,000 entries and one of 8 MiB").await?;
     PASSED
 }
 
+/// Checks that the store rejects a batch that would leave a gap or undo a compaction. The base is
+/// the point up to which the log is compacted, and `entries` takes a term and indexes.
 pub(super) async fn invalid_batch_is_rejected(fixture: Fixture) -> CaseResult {
     // Begin with a log that has the entries 11 to 20.
     let mut log = TestedLog::new(fixture).await?;
@@ -378,11 +394,11 @@ pub(super) async fn invalid_batch_is_rejected(fixture: Fixture) -> CaseResult {
         let is_rejected = log.store.write(batch).await.is_err();
         ensure!(is_rejected, "a batch {what} was accepted");
         // The store may reject later writes, but the batch must have no effect.
-        log = log.reopen(&format!("rejecting a batch {what}")).await?;
+        log = log.reopen_and_verify(&format!("rejecting a batch {what}")).await?;
     }
 
     log.write(entries(2, 21..=22)).await?;
-    log.reopen("a valid batch").await?;
+    log.reopen_and_verify("a valid batch").await?;
     PASSED
 }
 
@@ -400,7 +416,7 @@ pub(super) async fn only_one_opener_can_write(fixture: Fixture) -> CaseResult {
     // The second store was rejected, so the first one continues.
     written.required("a write of the first store after the second `open` failed")?;
     log.model.write(&entries(2, 4..=4));
-    log.reopen("a rejected second `open`").await?;
+    log.reopen_and_verify("a rejected second `open`").await?;
     PASSED
 }
 

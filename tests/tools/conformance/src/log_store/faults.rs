@@ -8,19 +8,20 @@ use kontiki::storage::StorageError;
 
 use super::crashes::{History, NO_DISK, Written};
 use super::model::{BatchGenerator, Contents, Model, at, entries, entry};
-use super::{LogStoreFixture, expect, open_and_read, try_open_and_read};
+use super::{LogStoreFixture, open_and_read, open_and_verify, try_open_and_read};
 use crate::disk::{Disk, Image};
 use crate::{CaseResult, PASSED, Required as _, Violation, not_applicable};
 
 type Fixture = Arc<dyn LogStoreFixture>;
 
+/// Checks that a failed disk operation, followed by a crash, loses no acknowledged batch.
 pub(super) async fn disk_failure_keeps_acknowledged_batches(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
 
     // Let each disk operation fail in turn, until the writes end before the failure.
     let mut step = 0;
     loop {
-        disk.insert(Image::default());
+        disk.replace_content(Image::default());
         disk.fail_at(step);
         let (history, acknowledged) = write_until_it_fails(&fixture).await;
         if !disk.has_failed() {
@@ -28,9 +29,10 @@ pub(super) async fn disk_failure_keeps_acknowledged_batches(fixture: Fixture) ->
         }
 
         disk.crash_with_seed(step as u64);
-        let found = try_open_and_read(&*fixture).await;
-        let (_, found) = found.required(&format!("opening after disk operation {step} failed"))?;
-        if let Err(why) = history.find(&found, acknowledged, history.models.len() - 1) {
+        let recovered = try_open_and_read(&*fixture).await;
+        let (_, recovered) =
+            recovered.required(&format!("opening after disk operation {step} failed"))?;
+        if let Err(why) = history.match_prefix(&recovered, acknowledged, history.models.len() - 1) {
             return Err(Violation::new(format!(
                 "after disk operation {step} failed and a crash, {why}"
             )));
@@ -58,7 +60,7 @@ pub(super) async fn failed_write_is_final(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let mut failed = 0;
     for step in 0..40 {
-        disk.insert(Image::default());
+        disk.replace_content(Image::default());
         let Ok((mut store, _)) = try_open_and_read(&*fixture).await else { continue };
         disk.fail_at(disk.steps() + step);
 
@@ -104,9 +106,9 @@ pub(super) async fn cancelled_write_is_atomic(fixture: Fixture) -> CaseResult {
 
     // The log must have all three batches, or else the first and possibly the cancelled one.
     drop(store);
-    let (_, found) = open_and_read(&*fixture).await?;
-    let (least, most) = if is_written { (3, 3) } else { (1, 2) };
-    let batches = history.find(&found, least, most);
+    let (_, recovered) = open_and_read(&*fixture).await?;
+    let (min_batches, max_batches) = if is_written { (3, 3) } else { (1, 2) };
+    let batches = history.match_prefix(&recovered, min_batches, max_batches);
     batches.map_err(|why| Violation::new(format!("after a write was cancelled, {why}")))?;
     PASSED
 }
@@ -141,10 +143,10 @@ pub(super) async fn flipped_bits_are_detected(fixture: Fixture) -> CaseResult {
     for (number, (name, offset)) in offsets.into_iter().enumerate() {
         let mut image = intact.clone();
         image.flip(&name, offset, 1 << (number % 8));
-        disk.insert(image);
+        disk.replace_content(image);
 
-        let Some(found) = read_corrupt_log(&fixture).await? else { continue };
-        if let Err(why) = written.history.find(&found, count - 1, count) {
+        let Some(recovered) = read_corrupt_log(&fixture).await? else { continue };
+        if let Err(why) = written.history.match_prefix(&recovered, count - 1, count) {
             return Err(Violation::new(format!(
                 "a flipped bit in byte {offset} of {name} was not detected: {why}"
             )));
@@ -153,6 +155,8 @@ pub(super) async fn flipped_bits_are_detected(fixture: Fixture) -> CaseResult {
     PASSED
 }
 
+/// Checks that a store with a missing or truncated file either reports an error, or returns only
+/// data that was once written to it.
 pub(super) async fn truncated_log_returns_only_written_data(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let (written, intact) = closed_log(&fixture, &disk).await?;
@@ -166,12 +170,12 @@ pub(super) async fn truncated_log_returns_only_written_data(fixture: Fixture) ->
             None => image.remove(&name),
             Some(len) => image.cut(&name, len),
         }
-        disk.insert(image);
-        let Some(found) = read_corrupt_log(&fixture).await? else { continue };
+        disk.replace_content(image);
+        let Some(recovered) = read_corrupt_log(&fixture).await? else { continue };
 
-        // The content need not match any single moment: the missing part may have recorded that
-        // older parts were deleted.
-        if let Some(unwritten) = written.history.find_unwritten_data(&found) {
+        // The log may mix data from different moments, because the lost bytes may have recorded
+        // that older data was deleted. So check only that each part was written at some time.
+        if let Some(unwritten) = written.history.find_unwritten_data(&recovered) {
             let what = match cut {
                 None => "missing".to_owned(),
                 Some(len) => format!("truncated to {len} bytes"),
@@ -187,14 +191,14 @@ async fn closed_log(fixture: &Fixture, disk: &Disk) -> Result<(Written, Image), 
     let written = Written::new(fixture, disk, 5, 20).await?;
     // Open the store once more, so that recovery has cleaned up.
     let last = &written.history.models[written.history.models.len() - 1];
-    drop(expect(&**fixture, last, "after a restart").await?);
+    drop(open_and_verify(&**fixture, last, "after a restart").await?);
     Ok((written, disk.image()))
 }
 
 /// Returns the content of the store, or `None` if the store rejects the corrupt data.
 async fn read_corrupt_log(fixture: &Fixture) -> Result<Option<Contents>, Violation> {
     match try_open_and_read(&**fixture).await {
-        Ok((_, found)) => Ok(Some(found)),
+        Ok((_, recovered)) => Ok(Some(recovered)),
         Err(StorageError::Compacted { first }) => {
             Err(Violation::new(format!("damage was reported as a compaction to {first}")))
         }

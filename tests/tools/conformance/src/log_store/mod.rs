@@ -209,7 +209,7 @@ async fn try_open_and_read(
 }
 
 /// Opens the store and compares its content with the model.
-async fn expect(
+async fn open_and_verify(
     fixture: &dyn LogStoreFixture,
     wanted: &model::Model,
     when: &str,

@@ -166,7 +166,8 @@ impl BatchGenerator {
         }
 
         if self.rng.bool() || batch.entries.is_empty() {
-            batch.hard_state = Some(HardState::new(self.term, Some(3.into()), last.index));
+            let vote = Some(3.into());
+            batch.hard_state = Some(HardState::new(self.term, vote, last.index));
         }
         self.model.write(&batch);
         batch
@@ -229,6 +230,9 @@ pub(super) fn at(term: u64, index: u64) -> LogId {
 
 /// Returns a synced batch with entries of one term.
 pub(super) fn entries(term: u64, indexes: std::ops::RangeInclusive<u64>) -> WriteBatch {
-    let entries = indexes.map(|index| entry(at(term, index), 20)).collect();
+    let entries = indexes.map(|index| entry(at(term, index), PAYLOAD_LEN)).collect();
     WriteBatch { entries, sync: true, ..WriteBatch::default() }
 }
+
+/// The length of each payload that [`entries`] creates.
+pub(super) const PAYLOAD_LEN: usize = 20;

@@ -84,8 +84,8 @@ struct Progress {
     at: Place,
     /// The last committed position. A single voter commits later ones when it starts, but the
     /// result must not depend on how far it gets.
-    end: u64,
-    unchecked: Unchecked,
+    commit_index: u64,
+    since_last_state: Unchecked,
     total: Rehearsed,
     /// The reason why the node was stopped.
     error: Option<RehearsalError>,
@@ -108,18 +108,18 @@ impl Observer {
             machine: None,
             has_state: false,
             at: Place::default(),
-            end: 0,
-            unchecked: Unchecked::default(),
+            commit_index: 0,
+            since_last_state: Unchecked::default(),
             total: Rehearsed::default(),
             error: None,
         })))
     }
 
-    /// Begins a group whose last committed position is `end`.
-    pub(super) async fn begin_group(&self, group: Option<GroupId>, end: u64) {
+    /// Begins a group whose last committed position is `commit_index`.
+    pub(super) async fn begin_group(&self, group: Option<GroupId>, commit_index: u64) {
         let mut progress = self.0.lock().await;
         progress.at = Place { group, log_id: LogId::default() };
-        progress.end = end;
+        progress.commit_index = commit_index;
         progress.machine = Some((progress.release.open)());
         progress.total.groups += 1;
     }
@@ -147,7 +147,7 @@ impl Observer {
         if progress.total.commands == 0 {
             return Err(RehearsalError::NothingToCompare);
         }
-        progress.handle(Step { kind: Kind::End, ..Step::default() }).await?;
+        progress.record_or_compare(Step { kind: Kind::End, ..Step::default() }).await?;
         Ok(progress.total)
     }
 
@@ -308,10 +308,13 @@ impl Progress {
         Ok(responses)
     }
 
-    /// Applies one command, and records or compares the result. Skips a command after the last
-    /// committed position.
+    /// Applies one command in an upgrade test, in which two releases of an application replay the
+    /// same log: the old release records each result, and the new one compares its own with it.
+    ///
+    /// Skips commands after the stored commit index. The node may commit those during the replay,
+    /// but the result must not depend on how far it gets.
     async fn apply(&mut self, command: Command, method: Method) -> Result<Bytes, RehearsalError> {
-        if command.log_id.index > self.end {
+        if command.log_id.index > self.commit_index {
             return Ok(Bytes::new());
         }
 
@@ -320,14 +323,14 @@ impl Progress {
         let data = command.data.clone();
         let failed = |reason| RehearsalError::Command { at, command: excerpt(&data), reason };
         let applying = method.apply(self.machine(), command);
-        let responses = call(applying).await.map_err(failed)?;
+        let responses = catch_failure(applying).await.map_err(failed)?;
         let [response] = <[Bytes; 1]>::try_from(responses).map_err(|responses| {
             failed(format!("`apply` returned {} responses", responses.len()))
         })?;
 
         self.total.commands += 1;
-        self.unchecked.commands += 1;
-        self.unchecked.last_command = data.clone();
+        self.since_last_state.commands += 1;
+        self.since_last_state.last_command = data.clone();
         let step = Step {
             kind: Kind::Command,
             at,
@@ -335,7 +338,7 @@ impl Progress {
             response: response.clone(),
             state: None,
         };
-        self.handle(step).await?;
+        self.record_or_compare(step).await?;
         Ok(response)
     }
 
@@ -347,51 +350,57 @@ impl Progress {
         name: &str,
         method: impl FnOnce(&mut dyn StateMachine) -> BoxFuture<'_, Result<(), BoxError>>,
     ) -> Result<(), BoxError> {
-        if !self.has_state || log_id.index > self.end {
+        if !self.has_state || log_id.index > self.commit_index {
             return Ok(());
         }
 
         let at = Place { log_id, ..self.at };
         let command = name.to_owned();
-        let result = call(method(self.machine())).await;
+        let result = catch_failure(method(self.machine())).await;
         self.stop_at_error(result.map_err(|reason| RehearsalError::Command { at, command, reason }))
     }
 
-    /// Restores the first snapshot of a group or a later backup, and records or compares the state.
+    /// Restores a snapshot during the replay of a log. The old release of the application records
+    /// the resulting state, and the new one compares its own with it.
+    ///
+    /// The first call restores the snapshot from which the replay starts. Any later call is for a
+    /// backup that was restored through the log, and is skipped if that entry was not committed.
     async fn restore(
         &mut self,
         meta: &SnapshotMeta,
         from: ByteReader,
     ) -> Result<(), RehearsalError> {
         let is_backup = self.has_state;
-        if is_backup && meta.log_id.index > self.end {
+        if is_backup && meta.log_id.index > self.commit_index {
             return Ok(());
         }
 
-        // A backup would hide earlier differences.
+        // A backup overwrites the state and any difference in it, so check that state first.
         self.check_last_state().await?;
 
         self.at.log_id = meta.log_id;
+
+        // The optimized pass restores a backup with the methods that a running follower uses.
         let restored = if is_backup && self.pass == Pass::Optimized {
-            call(check_and_restore(self.machine(), meta, from)).await
+            catch_failure(check_and_restore(self.machine(), meta, from)).await
         } else {
-            call(self.machine().restore(meta, from)).await
+            catch_failure(self.machine().restore(meta, from)).await
         };
         restored.map_err(failed("restore", self.at))?;
         self.has_state = true;
 
-        self.handle(Step { kind: Kind::Restored, at: self.at, ..Step::default() }).await
+        self.record_or_compare(Step { kind: Kind::Restored, at: self.at, ..Step::default() }).await
     }
 
     async fn check_last_state(&mut self) -> Result<(), RehearsalError> {
         if !self.has_state {
             return Ok(());
         }
-        self.handle(Step { kind: Kind::LastState, at: self.at, ..Step::default() }).await
+        self.record_or_compare(Step { kind: Kind::LastState, at: self.at, ..Step::default() }).await
     }
 
     /// Writes a step to the file, or compares it with the next one in the file.
-    async fn handle(&mut self, mut step: Step) -> Result<(), RehearsalError> {
+    async fn record_or_compare(&mut self, mut step: Step) -> Result<(), RehearsalError> {
         let writer = match &mut self.mode {
             Mode::Compare(reader) => {
                 let recorded = reader.read()?;
@@ -401,21 +410,23 @@ impl Progress {
         };
 
         let is_state_due = match step.kind {
-            Kind::Command => writer.is_state_due(self.unchecked.commands),
+            Kind::Command => writer.is_state_due(self.since_last_state.commands),
             Kind::End => false,
-            Kind::LastState => self.unchecked.commands > 0,
+            Kind::LastState => self.since_last_state.commands > 0,
             Kind::Restored => true,
         };
         if is_state_due && let Some(machine) = self.machine.as_deref_mut() {
             step.state = Some(capture(machine, step.at).await?);
-            self.unchecked = Unchecked::default();
+            self.since_last_state = Unchecked::default();
             self.total.states += 1;
         }
         writer.write(&step)
     }
 
-    /// Compares a step of this release with the step that the old release has recorded.
+    /// Compares a step of the replay, such as an applied command, with the same step as the old
+    /// release of the application has recorded it. Only some recorded steps include the state.
     async fn compare_step(&mut self, step: Step, recorded: Step) -> Result<(), RehearsalError> {
+        // Both releases must have replayed the same log.
         if !step.matches(&recorded) {
             return Err(RehearsalError::OtherData {
                 recorded: recorded.to_string(),
@@ -428,13 +439,14 @@ impl Progress {
             self.compare_state(state).await?;
         }
 
+        // Only the basic pass has a response for every command.
         let compares_responses = self.release.compares_responses && self.pass == Pass::Basic;
         if !compares_responses || step.response == recorded.response {
             return Ok(());
         }
 
         // Different bytes may still decode to equal responses.
-        let difference = match (self.release.responses)(&step.response, &recorded.response) {
+        let difference = match (self.release.diff_responses)(&step.response, &recorded.response) {
             Ok(None) => return Ok(()),
             Ok(Some(difference)) => difference,
             Err(error) => format!("it cannot be decoded: {}", Chain(&*error)),
@@ -446,7 +458,10 @@ impl Progress {
     /// Compares the current state with a snapshot that the old release has recorded.
     async fn compare_state(&mut self, old: Bytes) -> Result<(), RehearsalError> {
         let at = self.at;
-        let Unchecked { commands, last_command } = std::mem::take(&mut self.unchecked);
+
+        // Any command since the last comparison may have caused a difference, so the error reports
+        // their number and the last one.
+        let Unchecked { commands, last_command } = std::mem::take(&mut self.since_last_state);
         let Some(machine) = self.machine.as_deref_mut() else { return Ok(()) };
 
         let new = capture(machine, at).await?;
@@ -455,12 +470,13 @@ impl Progress {
             return Ok(());
         }
 
-        // Different bytes may still encode equal states.
-        let difference = match self.release.states {
+        // Different bytes may still encode equal states. Compare the decoded values if their type
+        // is known, or else the bytes after converting the old snapshot.
+        let difference = match self.release.diff_states {
             Some(compare) => {
-                call(async { compare(&new, &old) }).await.map_err(failed("restore", at))?
+                catch_failure(async { compare(&new, &old) }).await.map_err(failed("restore", at))?
             }
-            None => of_bytes(&new, &self.encode_again(old).await?),
+            None => of_bytes(&new, &self.convert_to_new_encoding(old).await?),
         };
         let Some(difference) = difference else { return Ok(()) };
         Err(RehearsalError::DifferentState {
@@ -472,13 +488,13 @@ impl Progress {
     }
 
     /// Converts a snapshot of the old release to the encoding of this one.
-    async fn encode_again(&mut self, old: Bytes) -> Result<Bytes, RehearsalError> {
+    async fn convert_to_new_encoding(&mut self, old: Bytes) -> Result<Bytes, RehearsalError> {
         let mut machine = (self.release.open)();
         machine.attach(Arc::clone(&self.runtime));
         check_empty(&mut *machine, self.at).await?;
 
         let meta = SnapshotMeta { log_id: self.at.log_id, ..SnapshotMeta::default() };
-        let restored = call(machine.restore(&meta, Box::pin(Cursor::new(old)))).await;
+        let restored = catch_failure(machine.restore(&meta, Box::pin(Cursor::new(old)))).await;
         restored.map_err(failed("restore", self.at))?;
         capture(&mut *machine, self.at).await
     }
@@ -495,7 +511,7 @@ impl Progress {
 
 /// Returns an error if a newly opened state machine has a state, which a restore would destroy.
 async fn check_empty(machine: &mut dyn StateMachine, at: Place) -> Result<(), RehearsalError> {
-    let applied = call(machine.applied()).await.map_err(failed("restore", at))?;
+    let applied = catch_failure(machine.applied()).await.map_err(failed("restore", at))?;
     if applied != LogId::default() {
         return Err(RehearsalError::NotEmpty { applied });
     }
@@ -513,7 +529,7 @@ async fn check_and_restore(
     read_all(&mut from, &mut state).await?;
     let state = Bytes::from(state);
 
-    let checked = call(machine.check(Box::pin(Cursor::new(state.clone())))).await;
+    let checked = catch_failure(machine.check(Box::pin(Cursor::new(state.clone())))).await;
     if checked.is_ok() {
         let is_restored = machine.restore_checked(meta).await?;
         if is_restored {
@@ -526,12 +542,12 @@ async fn check_and_restore(
 async fn capture(machine: &mut dyn StateMachine, at: Place) -> Result<Bytes, RehearsalError> {
     let mut bytes = Vec::new();
     let write = async { machine.snapshot().await?.write_to(&mut bytes).await };
-    call(write).await.map_err(failed("write", at))?;
+    catch_failure(write).await.map_err(failed("write", at))?;
     Ok(bytes.into())
 }
 
 /// Runs code of the application. Returns its error or its panic as text.
-async fn call<T>(code: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
+async fn catch_failure<T>(code: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
     match AssertUnwindSafe(code).catch_unwind().await {
         Ok(result) => result.map_err(|error| Chain(&*error).to_string()),
         Err(panic) => Err(format!("it panicked: {}", panic_text(&*panic))),

@@ -15,9 +15,9 @@ pub(super) struct Release {
     pub(super) open: Open,
     pub(super) version: u32,
     pub(super) compares_responses: bool,
-    pub(super) responses: Compare,
+    pub(super) diff_responses: Compare,
     /// `None` if only a state machine can decode a state.
-    pub(super) states: Option<Compare>,
+    pub(super) diff_states: Option<Compare>,
 }
 
 pub(super) type Open = Arc<dyn Fn() -> Box<dyn StateMachine> + Send + Sync>;
@@ -36,14 +36,14 @@ impl Release {
             open: Arc::new(move || typed::machine(initial.clone()).0),
             version: S::VERSION,
             compares_responses: true,
-            responses: compare_decoded::<S, S::Response>,
-            states: Some(compare_decoded::<S, S>),
+            diff_responses: compare_decoded::<S, S::Response>,
+            diff_states: Some(compare_decoded::<S, S>),
         }
     }
 
     pub(super) fn untyped(open: Open) -> Self {
-        let responses: Compare = |new, old| Ok(of_bytes(new, old));
-        Self { open, version: 1, compares_responses: true, responses, states: None }
+        let diff_responses: Compare = |new, old| Ok(of_bytes(new, old));
+        Self { open, version: 1, compares_responses: true, diff_responses, diff_states: None }
     }
 }
 

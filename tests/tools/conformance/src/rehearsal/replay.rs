@@ -69,7 +69,7 @@ impl Rehearsal {
         group: Option<GroupId>,
         observer: &Observer,
     ) -> Result<(), RehearsalError> {
-        let base = server.base().index;
+        let compacted_to = server.base().index;
         let commit = server.hard_state().commit();
         let stored_snapshots = server.snapshots().await.map_err(RecoveryError::from)?;
         let (log, snapshots) = server.into_stores();
@@ -79,7 +79,7 @@ impl Rehearsal {
         let oldest = stored_snapshots
             .iter()
             .map(|meta| meta.log_id)
-            .filter(|log_id| log_id.index >= base)
+            .filter(|log_id| log_id.index >= compacted_to)
             .min();
         for meta in stored_snapshots.iter().filter(|meta| Some(meta.log_id) != oldest) {
             snapshots.remove(meta).await.map_err(RecoveryError::from)?;
@@ -91,7 +91,8 @@ impl Rehearsal {
             // The snapshot must replace whatever a new state machine contains, such as its schema.
             discard_existing_data: true,
             snapshot_after_entries: 0,
-            // The end is noticed after a few ticks, and a host may have thousands of groups.
+            // The end of the replay is noticed only after a few ticks. Keep them short, because a
+            // server may have thousands of groups to replay.
             tick: Duration::from_millis(2),
             ..Config::default()
         };

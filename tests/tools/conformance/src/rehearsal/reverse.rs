@@ -128,8 +128,9 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         write(&self.directory.join(ECHOED), &Samples { version: S::VERSION, samples })
     }
 
-    /// Compares the values that the old release has returned with those that were sent. Call this
-    /// in the new release. After a fix, repeat all three steps.
+    /// Checks that the commands and states from [`send`](Self::send) are unchanged after the old
+    /// release has decoded and encoded them in [`echo`](Self::echo). Call this in the new release.
+    /// After a fix, repeat all three steps.
     ///
     /// # Errors
     ///
@@ -139,7 +140,9 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         let Samples { version: old_version, samples } =
             read(&self.directory.join(ECHOED), "`echo` of the old")?;
 
-        // Commands come first, because a forgotten `needs` also changes the states.
+        // `State::needs` declares the version that a command requires. If a new command lacks that
+        // declaration, the states that it leads to differ too. Check the commands first, to report
+        // the cause.
         let (states, commands): (Vec<_>, Vec<_>) =
             samples.iter().partition(|sample| sample.is_state);
         if commands.is_empty() {
@@ -165,7 +168,9 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         Ok(Rehearsed { commands: commands.len() as u64, states: states.len() as u64, groups: 1 })
     }
 
-    /// Adds the commands that a cluster with the version `active` accepts, and some of its states.
+    /// Applies random commands to the initial state, and adds them and some of the resulting states
+    /// to `samples`. Like a cluster whose application version is `active`, it skips the commands
+    /// that need a newer version.
     fn generate(
         &self,
         active: u32,
@@ -182,8 +187,8 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
                 samples.push(Sample::state(active, encode::<S>(&state)?));
             }
 
-            // Advance the clock, and occasionally jump to the next deadline. Each round has two
-            // positions in the log: one for the expiration, and one for the command.
+            // Advance the clock, and occasionally jump to the time at which something in the state
+            // expires. Each round has two log indexes: one for the expiration, one for the command.
             now += Duration::from_secs(1);
             if let Some(deadline) = state.next_deadline()
                 && number % 16 == 0

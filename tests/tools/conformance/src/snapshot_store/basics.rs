@@ -24,15 +24,15 @@ pub(super) async fn new_store_is_empty(fixture: Fixture) -> CaseResult {
 
 pub(super) async fn committed_snapshot_is_durable(fixture: Fixture) -> CaseResult {
     let bytes = pattern(1, 100_000);
-    let mut large = meta(3, 8);
-    large.system = pattern(2, 100_000).into();
+    let mut large_meta = meta(3, 8);
+    large_meta.system = pattern(2, 100_000).into();
 
     let store = open(&fixture).await?;
     let first = commit(&*store, meta(2, 7), &bytes).await?;
-    let second = commit(&*store, large, b"").await?;
-    let wanted = [second.clone(), first.clone()];
+    let second = commit(&*store, large_meta, b"").await?;
+    let newest_first = [second.clone(), first.clone()];
     let listed = list(&*store).await?;
-    ensure!(listed == wanted, "after two commits, `list` returned {listed:?}");
+    ensure!(listed == newest_first, "after two commits, `list` returned {listed:?}");
     drop(store);
 
     for crash in [false, true] {
@@ -42,7 +42,10 @@ pub(super) async fn committed_snapshot_is_durable(fixture: Fixture) -> CaseResul
         let store = open(&fixture).await?;
         let listed = list(&*store).await?;
         let when = if crash { "a crash" } else { "a restart" };
-        ensure!(listed == wanted, "after {when}, `list` returned {listed:?} instead of {wanted:?}");
+        ensure!(
+            listed == newest_first,
+            "after {when}, `list` returned {listed:?} instead of {newest_first:?}"
+        );
 
         let first_data = read(&*store, &first, 0).await?;
         let second_data = read(&*store, &second, 0).await?;
@@ -100,6 +103,8 @@ pub(super) async fn uncommitted_snapshot_is_invisible(fixture: Fixture) -> CaseR
     PASSED
 }
 
+/// Checks that a snapshot that is dropped before its commit leaves no trace, even if it has the
+/// same index as an existing one.
 pub(super) async fn dropped_snapshot_is_discarded(fixture: Fixture) -> CaseResult {
     let store = open(&fixture).await?;
     let old = commit(&*store, meta(1, 5), b"old").await?;
@@ -184,6 +189,8 @@ pub(super) async fn commit_replaces_same_log_id(fixture: Fixture) -> CaseResult 
     PASSED
 }
 
+/// Checks that two snapshots whose writes are interleaved keep their own data. If they have the
+/// same index, the second commit replaces the first.
 pub(super) async fn concurrent_snapshots_are_isolated(fixture: Fixture) -> CaseResult {
     let store = open(&fixture).await?;
     for indexes in [[1, 2], [3, 3]] {

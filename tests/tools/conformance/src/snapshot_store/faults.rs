@@ -35,7 +35,7 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
         let last_commit = history.iter().rposition(|commit| commit.disk_steps <= step).unwrap_or(0);
         let random_losses = (0..4).map(|n| Unsynced::Random(4 * step as u64 + n));
         for unsynced in [Unsynced::Lost, Unsynced::Kept].into_iter().chain(random_losses) {
-            disk.insert(crash_point.crash(unsynced));
+            disk.replace_content(crash_point.crash(unsynced));
             let recovered = read_all_snapshots(&fixture).await?;
 
             // The last completed commit must have survived, and the next one may have.
@@ -84,7 +84,7 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
 
     // Write a second snapshot, and let each of its disk operations fail in turn.
     for step in 0.. {
-        disk.insert(with_old_snapshot.clone());
+        disk.replace_content(with_old_snapshot.clone());
         let store = fixture.open().await.required("opening the store")?;
         disk.fail_at(disk.steps() + step);
         let committed = match begin(&*store, meta(1, 2), &new).await {
@@ -92,16 +92,19 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
             Err(_) => false,
         };
         drop(store);
-        let failed = disk.has_failed();
+        let has_injected_failure = disk.has_failed();
 
         // After a crash, the old snapshot must exist, and the new one if it was committed.
         disk.crash_with_seed(step as u64);
         let recovered = read_all_snapshots(&fixture).await?;
-        let wanted = |meta: &SnapshotMeta| if meta.log_id.index == 1 { &old } else { &new };
-        let is_correct = recovered.iter().all(|(meta, bytes)| bytes == wanted(meta));
+        let expected_data = |meta: &SnapshotMeta| if meta.log_id.index == 1 { &old } else { &new };
+        let is_correct = recovered.iter().all(|(meta, bytes)| bytes == expected_data(meta));
         ensure!(is_correct, "after disk operation {step} failed, a snapshot has different data");
-        let remains = recovered.iter().any(|(meta, _)| meta.log_id.index == 1);
-        ensure!(remains, "after disk operation {step} failed, another snapshot is missing");
+        let has_old_snapshot = recovered.iter().any(|(meta, _)| meta.log_id.index == 1);
+        ensure!(
+            has_old_snapshot,
+            "after disk operation {step} failed, another snapshot is missing"
+        );
         let is_durable = recovered.len() == 2 || !committed;
         ensure!(
             is_durable,
@@ -109,7 +112,7 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
         );
 
         // If the writes ended before the failure, all their operations have been tested.
-        if !failed {
+        if !has_injected_failure {
             break;
         }
     }
@@ -138,7 +141,7 @@ pub(super) async fn damage_is_detected(fixture: Fixture) -> CaseResult {
                 } else {
                     image.flip(&name, offset, 1 << (offset % 8));
                 }
-                disk.insert(image);
+                disk.replace_content(image);
 
                 // The store may report an error, but must not return wrong data.
                 let data = read_corrupt_snapshot(&fixture, &committed).await;
@@ -171,6 +174,8 @@ async fn read_corrupt_snapshot(fixture: &Fixture, committed: &SnapshotMeta) -> O
     Some(bytes)
 }
 
+/// Checks that unfinished snapshots leak no disk space. A store may delay the cleanup until its
+/// next commit.
 pub(super) async fn uncommitted_data_is_deleted(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let store = fixture.open().await.required("opening the store")?;
@@ -186,14 +191,15 @@ pub(super) async fn uncommitted_data_is_deleted(fixture: Fixture) -> CaseResult 
         "{used} bytes are in use after 10 snapshots of 300,000 bytes were dropped"
     );
 
+    // Simulate a crash that keeps all written data, including that of an unfinished snapshot.
     let unfinished = begin(&*store, meta(1, 20), &pattern(20, 300_000)).await?;
     drop((unfinished, store));
-    disk.insert(disk.image());
+    disk.replace_content(disk.image());
     let store = fixture.open().await.required("opening the store after a crash")?;
     commit_another(&*store).await?;
     let used = disk.image().used();
     ensure!(used < 100_000, "{used} bytes are in use after a crash, for 20,000 committed bytes");
-    disk.insert(Image::default());
+    disk.replace_content(Image::default());
     PASSED
 }
 

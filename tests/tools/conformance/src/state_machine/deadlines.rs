@@ -24,10 +24,11 @@ struct Replicas<'a> {
     now: LogTime,
     expirations: u64,
     /// Whether `applied` has returned the position of each last command.
-    has_position: bool,
+    tracks_applied_index: bool,
 }
 
-/// Checks that two replicas stay equal while their deadlines expire.
+/// Checks that two replicas stay equal while items with a TTL expire. A state machine announces its
+/// next expiration with `next_deadline`, and the test lets the clock jump there.
 pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> CaseResult {
     let machines = [(); 2].map(|()| fixture.new_state_machine());
     let mut replicas = Replicas {
@@ -36,7 +37,7 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
         index: 0,
         now: LogTime::ZERO,
         expirations: 0,
-        has_position: true,
+        tracks_applied_index: true,
     };
 
     // Apply the commands in batches, and jump to the next deadline after every fourth batch.
@@ -51,11 +52,12 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
         let has_expired = replicas.expire_next_deadline(delay).await?;
         if has_expired {
             replicas.compare().await?;
-            replicas.restore_second().await?;
+            replicas.restore_second_from_first().await?;
         }
     }
 
-    // So far, short deadlines may have hidden long ones. Let all remaining deadlines expire.
+    // Each jump has reached only the earliest deadline, so distant ones may be untested. Let all
+    // remaining deadlines expire. After many jumps, compare the replicas only now and then.
     let mut jumps = 0;
     while jumps < MAX_JUMPS {
         let has_expired = replicas.expire_next_deadline(Duration::ZERO).await?;
@@ -94,7 +96,7 @@ impl Replicas<'_> {
 
         let applied = required(reference.applied().await, "`applied`")?;
         if applied.index != self.index {
-            self.has_position = false;
+            self.tracks_applied_index = false;
         }
         compare_responses(self.fixture, &found, &wanted, first, "a replica whose deadlines expire")
     }
@@ -125,16 +127,18 @@ impl Replicas<'_> {
             }
 
             if self.machines[0].next_deadline() != Some(deadline) {
+                // An expiration is a log entry, so it must advance the applied index like a
+                // command.
                 let stored = required(self.machines[0].applied().await, "`applied`")?;
                 ensure!(
-                    !self.has_position || stored == at,
+                    !self.tracks_applied_index || stored == at,
                     "`applied` returned {stored} after `expire` has changed the state at {at}; \
                      store this position like that of a command"
                 );
                 return Ok(true);
             }
 
-            // A state may wait until the deadline is in the past.
+            // A state machine may expire an item only strictly after its deadline.
             self.now += TICK;
         }
 
@@ -160,7 +164,7 @@ impl Replicas<'_> {
     }
 
     /// Replaces the second replica by a restored one, which must keep the deadlines.
-    async fn restore_second(&mut self) -> Result<(), Violation> {
+    async fn restore_second_from_first(&mut self) -> Result<(), Violation> {
         let snapshot = Cursor::new(capture(&mut self.machines[0]).await?);
         let log_id = LogId { term: 1, index: self.index };
         self.machines[1] = self.fixture.new_state_machine();

@@ -38,7 +38,7 @@ struct State {
     /// Waits for the end of all pauses.
     driver: Option<Waker>,
     /// The number of existing [`Running`] values.
-    tests: usize,
+    running_tests: usize,
     /// The pending timers, by deadline and id.
     timers: BTreeMap<TimerKey, Waker>,
     tasks: BTreeMap<u64, Arc<Task>>,
@@ -60,7 +60,7 @@ impl Clock {
             pauses: 0,
             idle_since: now,
             driver: None,
-            tests: 0,
+            running_tests: 0,
             timers: BTreeMap::new(),
             tasks: BTreeMap::new(),
             last_id: 0,
@@ -95,7 +95,7 @@ impl Clock {
 
     /// Lets the clock advance until the result is dropped.
     pub(super) fn start(&self) -> Running<'_> {
-        lock(&self.state).tests += 1;
+        lock(&self.state).running_tests += 1;
         Running(self)
     }
 
@@ -161,8 +161,11 @@ impl Clock {
         self.end_pause();
     }
 
-    /// Ends one pause. After the last pause, a fast-forward clock jumps to the next timer, and a
-    /// clock at real speed wakes the driver that advances it.
+    /// Ends one pause. Each runnable task holds a pause, so that the test clock advances only while
+    /// all tasks wait.
+    ///
+    /// After the last pause, a fast-forward clock jumps to the next timer. A clock at real speed
+    /// wakes `driver`, the future that advances it in step with the real time.
     fn end_pause(&self) {
         loop {
             let real_now = self.real.now();
@@ -172,9 +175,10 @@ impl Clock {
                 return;
             }
 
-            let jumps = self.speed == Speed::FastForward && state.tests > 0;
+            let jumps = self.speed == Speed::FastForward && state.running_tests > 0;
             if jumps && let Some(step) = state.until_next_timer() {
-                // `advance` begins another pause, which the next iteration ends.
+                // `advance` begins another pause, so that no other thread moves the clock before
+                // the tasks are woken. The next iteration ends that pause.
                 let due = state.advance(step);
                 drop(state);
                 for waker in due {
@@ -248,8 +252,8 @@ pub(super) struct Running<'a>(&'a Clock);
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
-        state.tests -= 1;
-        if state.tests == 0 {
+        state.running_tests -= 1;
+        if state.running_tests == 0 {
             let tasks = std::mem::take(&mut state.tasks);
             drop(state);
             for task in tasks.into_values() {

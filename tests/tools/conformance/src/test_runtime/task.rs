@@ -124,12 +124,15 @@ pub(super) fn spawn_blocking(
     let pause = clock.pause();
     let (sender, ended) = oneshot::channel::<()>();
     let work: Work = Box::new(move || {
-        // Even after a panic, the waiting task is woken before the pause ends.
+        // Locals are dropped in reverse order, also after a panic. So the sender wakes the waiting
+        // task before the clock can advance again.
         let _pause = pause;
         let _sender = sender;
         work();
     });
 
+    // With a fast-forward clock, the work runs on this thread after the current poll. `push` gives
+    // the work back if this thread is not polling a task.
     let work = match clock.speed {
         Speed::FastForward => DeferredWork::push(work),
         Speed::Real => Some(work),

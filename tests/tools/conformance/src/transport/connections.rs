@@ -50,7 +50,7 @@ pub(super) async fn invalid_bytes_deliver_nothing(fixture: Fixture) -> CaseResul
     // The server must still work, and must have delivered only the two real messages.
     sender.send_until_received(&receiver.peer(), &receiver.inbox, "after").await?;
     let unexpected = receiver.inbox.with(|received| {
-        received.started > 0
+        received.started_streams > 0
             || received.payloads().any(|delivered| delivered != "before" && delivered != "after")
     });
     ensure!(!unexpected, "invalid bytes were delivered");
@@ -92,7 +92,7 @@ pub(super) async fn forged_stream_sender_is_rejected(fixture: Fixture) -> CaseRe
     let what = "end of a stream with a forged sender";
     let sent = with_timeout(&*sender.runtime, STEP_TIMEOUT, what, sending).await?;
 
-    let started = receiver.inbox.with(|received| received.started);
+    let started = receiver.inbox.with(|received| received.started_streams);
     ensure!(started == 0, "a stream with a forged sender was delivered");
     ensure!(sent.is_err(), "a stream with a forged sender succeeded");
 
@@ -142,6 +142,8 @@ async fn check_flipped_bit(
     let sender = TestServer::new(fixture, 1).await;
     let receiver = TestServer::new(fixture, 2).await;
     let proxy = Proxy::new(fixture, Arc::clone(net), &receiver.address).await?;
+
+    // Vary the flipped bit with the position.
     let bit = u8::try_from(position * 3 % 8).unwrap_or_default();
     proxy.set(Fault::Flip(position, bit));
 
@@ -154,7 +156,7 @@ async fn check_flipped_bit(
         let _ = sender.send(&to, payload.clone());
         sent.insert(payload);
     }
-    sender.repeat("a new connection", || proxy.connections() > 0).await?;
+    sender.repeat_until("a new connection", || proxy.connections() > 0).await?;
     let source = Source::new(1, 700, End::Normal);
     let streamed = send(&sender, &to, &source).await?;
 
@@ -172,9 +174,9 @@ async fn check_flipped_bit(
             .iter()
             .all(|(head, bytes)| head == "the head" && *bytes == source.bytes());
         ensure!(is_intact, "a stream was accepted with flipped bit {position}.{bit}");
-        let arrived = streamed.is_err() || !received.streams.is_empty();
+        let is_result_truthful = streamed.is_err() || !received.streams.is_empty();
         ensure!(
-            arrived,
+            is_result_truthful,
             "a stream succeeded but did not arrive after bit {position}.{bit} was flipped"
         );
         Ok(())
@@ -229,9 +231,9 @@ pub(super) async fn broken_connection_is_reported_and_replaced(fixture: Fixture)
         let connections = proxy.connections();
         let reports_before = count_reports();
         sender
-            .repeat(&format!("report of a connection that breaks at byte {position}"), || {
+            .repeat_until(&format!("report of a connection that breaks at byte {position}"), || {
                 send_another();
-                // The report of the previous connection does not count.
+                // Wait for two reports: the first may be for the connection that `close_all` ended.
                 proxy.connections() > connections && count_reports() > reports_before + 1
             })
             .await?;
@@ -241,7 +243,7 @@ pub(super) async fn broken_connection_is_reported_and_replaced(fixture: Fixture)
         proxy.close_all();
         let seen = receiver.inbox.with(|received| received.messages.len());
         sender
-            .repeat(&format!("a new connection after a break at byte {position}"), || {
+            .repeat_until(&format!("a new connection after a break at byte {position}"), || {
                 send_another();
                 receiver.inbox.with(|received| received.messages.len() > seen)
             })
@@ -262,6 +264,7 @@ pub(super) async fn broken_connection_is_reported_and_replaced(fixture: Fixture)
     PASSED
 }
 
+/// Checks that a stream fails on both sides if a proxy cuts its connection, at various offsets.
 pub(super) async fn interrupted_stream_is_an_error(fixture: Fixture) -> CaseResult {
     let Some(net) = fixture.net() else { return not_applicable(NO_NET) };
     let sender = TestServer::new(&fixture, 1).await;
@@ -279,7 +282,9 @@ pub(super) async fn interrupted_stream_is_an_error(fixture: Fixture) -> CaseResu
         );
 
         sender
-            .until(&receiver.inbox, "end of an interrupted stream", |received| received.open == 0)
+            .until(&receiver.inbox, "end of an interrupted stream", |received| {
+                received.open_streams == 0
+            })
             .await?;
         let accepted = receiver.inbox.with(|received| received.streams.len());
         ensure!(
@@ -310,6 +315,8 @@ pub(super) async fn unresponsive_server_is_reported(fixture: Fixture) -> CaseRes
     PASSED
 }
 
+/// Checks that the transport gives up a connection that stays open but carries no more data, both
+/// for messages and for a stream.
 pub(super) async fn stalled_connection_is_closed(fixture: Fixture) -> CaseResult {
     let Some(net) = fixture.net() else { return not_applicable(NO_NET) };
     let sender = TestServer::new(&fixture, 1).await;
@@ -317,10 +324,10 @@ pub(super) async fn stalled_connection_is_closed(fixture: Fixture) -> CaseResult
     let proxy = Proxy::new(&fixture, net, &receiver.address).await?;
     let to = receiver.peer_via(&proxy.address);
 
-    proxy.set(Fault::Stop(100_000));
+    proxy.set(Fault::Stall(100_000));
     let payload = Bytes::from(pattern(1, 60_000));
     sender
-        .repeat("report of a stalled connection", || {
+        .repeat_until("report of a stalled connection", || {
             let _ = sender.send(&to, payload.clone());
             sender.inbox.with(|received| !received.unreachable.is_empty())
         })
@@ -328,7 +335,9 @@ pub(super) async fn stalled_connection_is_closed(fixture: Fixture) -> CaseResult
 
     let stalled = send(&sender, &to, &Source::new(1, 4 << 20, End::Normal)).await?;
     ensure!(stalled.is_err(), "a stalled stream succeeded");
-    sender.until(&receiver.inbox, "end of a stalled stream", |received| received.open == 0).await?;
+    sender
+        .until(&receiver.inbox, "end of a stalled stream", |received| received.open_streams == 0)
+        .await?;
     let accepted = receiver.inbox.with(|received| received.streams.len());
     ensure!(accepted == 0, "a stalled stream was accepted");
 
@@ -343,7 +352,7 @@ pub(super) async fn slow_server_does_not_block_others(fixture: Fixture) -> CaseR
     let receiver = TestServer::new(&fixture, 2).await;
     let slow = TestServer::new(&fixture, 3).await;
     let proxy = Proxy::new(&fixture, net, &slow.address).await?;
-    proxy.set(Fault::Stop(10_000));
+    proxy.set(Fault::Stall(10_000));
     let to = slow.peer_via(&proxy.address);
 
     // Fill the queue for the slow server.
@@ -366,6 +375,8 @@ pub(super) async fn slow_server_does_not_block_others(fixture: Fixture) -> CaseR
     PASSED
 }
 
+/// Checks that the transport does not reveal the cluster id to a peer that it knows only by its
+/// address, which may be any host. The test acts as that peer, and inspects the raw bytes.
 pub(super) async fn unidentified_peer_learns_no_cluster_id(fixture: Fixture) -> CaseResult {
     let Some(net) = fixture.net() else { return not_applicable(NO_NET) };
     let sender = TestServer::new(&fixture, 1).await;
@@ -374,7 +385,7 @@ pub(super) async fn unidentified_peer_learns_no_cluster_id(fixture: Fixture) -> 
     let address = listener.local_address().required("`local_address`")?;
 
     let Local { cluster, group, node } = sender.local;
-    // Like a response to a rejected server, the message does not contain the cluster id.
+    // The test message has no cluster id, so only the transport itself could reveal it.
     let message = Message::probe(ClusterId::NIL, group, node, any_node(), Bytes::new());
     let sent = sender.transport.send(&Peer { id: None, address }, message);
     sent.required("sending to a peer without a node id")?;
@@ -389,7 +400,7 @@ pub(super) async fn unidentified_peer_learns_no_cluster_id(fixture: Fixture) -> 
     // The test does not respond. Data received until the end or the timeout is sufficient.
     let _ =
         with_timeout(&*sender.runtime, MAX_READ_TIME, what, stream.read_to_end(&mut bytes)).await;
-    let has_cluster_id = bytes.windows(16).any(|found| found == cluster.to_bytes());
+    let has_cluster_id = bytes.windows(16).any(|window| window == cluster.to_bytes());
     ensure!(!has_cluster_id, "the cluster id was sent to a peer without a node id");
     PASSED
 }

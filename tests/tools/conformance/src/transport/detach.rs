@@ -21,6 +21,8 @@ async fn detach(server: &TestServer) -> Result<(), Violation> {
     Ok(())
 }
 
+/// Checks that after a Raft group is detached from the transport, the transport drops the inbox of
+/// that group, and delivers nothing more to it.
 pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
     let server_1 = TestServer::new(&fixture, 1).await;
     let server_2 = TestServer::new(&fixture, 2).await;
@@ -54,6 +56,8 @@ pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
     PASSED
 }
 
+/// Checks that detaching one Raft group from a shared transport interrupts neither the streams nor
+/// the messages of another group.
 pub(super) async fn detach_does_not_affect_other_groups(fixture: Fixture) -> CaseResult {
     let server_1 = TestServer::new(&fixture, 1).await;
     let server_2 = TestServer::new(&fixture, 2).await;
@@ -72,7 +76,7 @@ pub(super) async fn detach_does_not_affect_other_groups(fixture: Fixture) -> Cas
     let sending = send(&other_group_1, &to, &source);
     let detaching = async {
         let started = other_group_1
-            .until(&other_group_2.inbox, "a stream", |received| received.open == 1)
+            .until(&other_group_2.inbox, "a stream", |received| received.open_streams == 1)
             .await;
         let (first_detached, second_detached) = join(detach(&server_1), detach(&server_2)).await;
         other_group_2.inbox.set_stream_policy(StreamPolicy::Accept);
@@ -90,7 +94,7 @@ pub(super) async fn detach_does_not_affect_other_groups(fixture: Fixture) -> Cas
     PASSED
 }
 
-/// Checks that `detach` on either side ends a stalled stream with an error.
+/// Checks that a stalled stream fails if either side detaches its Raft group from the transport.
 pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
     for detach_receiver in [true, false] {
         let sender = TestServer::new(&fixture, 1).await;
@@ -103,7 +107,9 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
         let side = if detach_receiver { "receiver" } else { "sender" };
         let sending = Box::pin(send(&sender, &to, &source));
         let waiting = Box::pin(async {
-            sender.until(&receiver.inbox, "start of a stream", |received| received.open == 1).await
+            sender
+                .until(&receiver.inbox, "start of a stream", |received| received.open_streams == 1)
+                .await
         });
         let sending = match select(waiting, sending).await {
             Either::Left((started, sending)) => {
@@ -121,7 +127,8 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
             if detach_receiver {
                 detach(&receiver).await
             } else {
-                // Do not check that the inbox is released: the future of the stream still holds it.
+                // Bypass the helper `detach`, which also checks that the inbox is released. The
+                // pending future of the stream still holds the inbox of the sender.
                 let detaching = sender.transport.detach(group);
                 with_timeout(&*sender.runtime, STEP_TIMEOUT, "completion of `detach`", detaching)
                     .await
@@ -134,7 +141,9 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
 
         // A receiver that continues to read gets an error.
         receiver.inbox.set_stream_policy(StreamPolicy::Accept);
-        sender.until(&receiver.inbox, "end of a stream", |received| received.open == 0).await?;
+        sender
+            .until(&receiver.inbox, "end of a stream", |received| received.open_streams == 0)
+            .await?;
         let accepted = receiver.inbox.with(|received| received.streams.len());
         ensure!(accepted == 0, "a stream was accepted although its {side} was detached");
     }

@@ -46,12 +46,12 @@ pub(super) async fn check_announces_the_size_limit(fixture: Fixture) -> CaseResu
     let sender = TestServer::new(&fixture, 1).await;
     let receiver = TestServer::new(&fixture, 2).await;
 
-    let lengths = match sender.transport.check("", LONG) {
+    let lengths = match sender.transport.check("", HUGE_MESSAGE_BYTES) {
         // Also test the exact limit, and one byte more.
         Err(TransportError::TooLarge { max_bytes, .. }) => {
-            vec![max_bytes, max_bytes.saturating_add(1), LONG]
+            vec![max_bytes, max_bytes.saturating_add(1), HUGE_MESSAGE_BYTES]
         }
-        _ => vec![LONG],
+        _ => vec![HUGE_MESSAGE_BYTES],
     };
 
     for len in lengths {
@@ -83,7 +83,7 @@ pub(super) async fn oversized_message_is_rejected(fixture: Fixture) -> CaseResul
 
     sender.send_until_received(&receiver.peer(), &receiver.inbox, "before").await?;
 
-    let len = LONG;
+    let len = HUGE_MESSAGE_BYTES;
     match sender.send(&receiver.peer(), sender.payload_of(len)) {
         // The transport has no limit.
         Ok(()) => {}
@@ -118,7 +118,7 @@ pub(super) async fn message_arrives_at_most_once(fixture: Fixture) -> CaseResult
     // Send more distinct messages until one of them arrives.
     let mut number = LATE;
     sender
-        .repeat("arrival of a message after 500 others", || {
+        .repeat_until("arrival of a message after 500 others", || {
             number += 1;
             let payload = Bytes::copy_from_slice(&number.to_le_bytes());
             if sender.send(&receiver.peer(), payload.clone()).is_ok() {
@@ -217,6 +217,8 @@ pub(super) async fn uninitialized_server_is_accepted(fixture: Fixture) -> CaseRe
     PASSED
 }
 
+/// Checks that server 1 learns of its removal from the cluster when it contacts server 2, which
+/// knows of it. Messages must still arrive in both directions.
 pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
     let server_1 = TestServer::new(&fixture, 1).await;
     let server_2 = TestServer::new(&fixture, 2).await;
@@ -224,11 +226,13 @@ pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
     server_1.send_until_received(&server_2.peer(), &server_2.inbox, "before").await?;
     server_2.send_until_received(&server_1.peer(), &server_1.inbox, "to a member").await?;
 
-    let removed = Removed::new(7, true);
+    let removal_index = 7;
+    let by_autopilot = true;
+    let removed = Removed::new(removal_index, by_autopilot);
     server_2.inbox.remove(server_1.local.node, removed);
     server_2.transport.disconnect(server_2.local.group, server_1.local.node);
     server_1
-        .repeat("notification of the removal", || {
+        .repeat_until("notification of the removal", || {
             // Messages in flight are lost when the connection closes.
             let _ = server_1.send(&server_2.peer(), "test message");
             server_1.inbox.with(|received| !received.removed.is_empty())
@@ -238,12 +242,12 @@ pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
     server_1.send_until_received(&server_2.peer(), &server_2.inbox, "after").await?;
     server_2.send_until_received(&server_1.peer(), &server_1.inbox, "to a removed server").await?;
 
-    let reported = (server_2.local.node, removed);
-    let right =
-        server_1.inbox.with(|received| received.removed.iter().all(|found| *found == reported));
-    ensure!(right, "the notification has a wrong content or a wrong member");
-    let wrong = server_2.inbox.with(|received| !received.removed.is_empty());
-    ensure!(!wrong, "a member was notified that it was removed");
+    let expected = (server_2.local.node, removed);
+    let is_correct =
+        server_1.inbox.with(|received| received.removed.iter().all(|notice| *notice == expected));
+    ensure!(is_correct, "the notification has a wrong content or a wrong member");
+    let is_member_notified = server_2.inbox.with(|received| !received.removed.is_empty());
+    ensure!(!is_member_notified, "a member was notified that it was removed");
     PASSED
 }
 
@@ -310,6 +314,6 @@ pub(super) async fn sending_resumes_after_disconnect(fixture: Fixture) -> CaseRe
 }
 
 /// Larger than any reasonable limit, but not larger than a queue.
-const LONG: u64 = 40 << 20;
+const HUGE_MESSAGE_BYTES: u64 = 40 << 20;
 /// Messages that are sent after the others have higher numbers than this.
 const LATE: u64 = 1_000;

@@ -267,8 +267,8 @@ impl TestServer {
 
                 let timer = self.sleep(pause);
                 if let Either::Left(_) = select(pin!(inbox.until(&mut has_arrived)), timer).await {
-                    // Callers check next that earlier messages were not delivered, so these need
-                    // time to arrive.
+                    // Callers may check next that an earlier message was not delivered. Give such a
+                    // message time to arrive, so that the check can notice it.
                     return self.sleep(MIN_PAUSE).await;
                 }
                 pause = (pause * 5 / 4).min(Duration::from_secs(1));
@@ -278,7 +278,11 @@ impl TestServer {
     }
 
     /// Repeats an action until it returns `true`, with pauses of up to 10 milliseconds.
-    async fn repeat(&self, what: &str, mut act: impl FnMut() -> bool) -> Result<(), Violation> {
+    async fn repeat_until(
+        &self,
+        what: &str,
+        mut act: impl FnMut() -> bool,
+    ) -> Result<(), Violation> {
         with_timeout(&*self.runtime, STEP_TIMEOUT, what, async {
             let mut pause = MIN_PAUSE;
             while !act() {
@@ -306,7 +310,7 @@ impl TestServer {
     /// Sends messages to a peer until the transport reports it as unreachable.
     async fn send_until_unreachable(&self, to: &Peer, what: &str) -> Result<(), Violation> {
         let id = to.id.unwrap_or_else(any_node);
-        self.repeat(&format!("report that {what}"), || {
+        self.repeat_until(&format!("report that {what}"), || {
             let sent = self.send(to, "test message");
             let reported = self.inbox.with(|received| received.unreachable.contains(&id));
             reported || matches!(sent, Err(TransportError::Unreachable { .. }))

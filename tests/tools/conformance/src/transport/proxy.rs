@@ -38,7 +38,7 @@ pub(super) enum Fault {
     FlipBack(usize, u8),
     None,
     /// Stops forwarding data in both directions at this position.
-    Stop(usize),
+    Stall(usize),
 }
 
 impl Proxy {
@@ -162,11 +162,13 @@ async fn forward(
     loop {
         // Never read beyond the position at which the connection is cut or stalls.
         let len = match fault {
-            Fault::Cut(position) | Fault::Stop(position) => (position - forwarded).min(chunk.len()),
+            Fault::Cut(position) | Fault::Stall(position) => {
+                (position - forwarded).min(chunk.len())
+            }
             _ => chunk.len(),
         };
         if len == 0 {
-            if let Fault::Stop(_) = fault {
+            if let Fault::Stall(_) = fault {
                 *lock(stopped) = true;
                 std::future::pending::<()>().await;
             }

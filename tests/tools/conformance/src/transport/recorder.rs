@@ -38,9 +38,9 @@ pub(super) struct Received {
     /// The heads and contents of accepted streams.
     pub(super) streams: Vec<(Bytes, Vec<u8>)>,
     /// The number of streams being received.
-    pub(super) open: usize,
+    pub(super) open_streams: usize,
     /// The number of streams that started.
-    pub(super) started: usize,
+    pub(super) started_streams: usize,
     /// Servers that were reported as unreachable.
     pub(super) unreachable: Vec<NodeId>,
     /// Notifications that this server was removed, with the reporting members.
@@ -153,11 +153,14 @@ impl Inbox for Recorder {
         self.change(|state| state.received.unreachable.push(peer));
     }
 
+    /// Reads or rejects a stream according to the policy that the test has set, and records it if
+    /// it is accepted. While the policy is `Wait`, `stream_policy` stays pending.
     async fn receive_stream(
         &self,
         head: Message,
         mut body: ByteReader,
     ) -> Result<(), StreamRejected> {
+        // Count the stream as open until this future ends or is dropped.
         let _open = Open::new(self);
 
         let mut bytes = Vec::new();
@@ -211,8 +214,8 @@ struct Open<'a>(&'a Recorder);
 impl<'a> Open<'a> {
     fn new(recorder: &'a Recorder) -> Self {
         recorder.change(|state| {
-            state.received.open += 1;
-            state.received.started += 1;
+            state.received.open_streams += 1;
+            state.received.started_streams += 1;
         });
         Self(recorder)
     }
@@ -220,7 +223,7 @@ impl<'a> Open<'a> {
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.0.change(|state| state.received.open -= 1);
+        self.0.change(|state| state.received.open_streams -= 1);
     }
 }
 

@@ -140,7 +140,9 @@ pub(super) async fn messages_overtake_a_stalled_stream(fixture: Fixture) -> Case
 
     // Exchange messages while the receiver does not read the stream.
     let passing = Box::pin(async {
-        server_1.until(&server_2.inbox, "start of a stream", |received| received.open == 1).await?;
+        server_1
+            .until(&server_2.inbox, "start of a stream", |received| received.open_streams == 1)
+            .await?;
         for payload in ["one", "two", "three"] {
             server_1.send_until_received(&to, &server_2.inbox, payload).await?;
             server_2.send_until_received(&server_1.peer(), &server_1.inbox, payload).await?;
@@ -170,7 +172,7 @@ pub(super) async fn stream_fails_if_its_source_fails(fixture: Fixture) -> CaseRe
         ensure!(sent.is_err(), "a stream succeeded although its source failed after {len} bytes");
 
         sender
-            .until(&receiver.inbox, "end of a failed stream", |received| received.open == 0)
+            .until(&receiver.inbox, "end of a failed stream", |received| received.open_streams == 0)
             .await?;
         let accepted = receiver.inbox.with(|received| received.streams.len());
         ensure!(
@@ -184,12 +186,14 @@ pub(super) async fn stream_fails_if_its_source_fails(fixture: Fixture) -> CaseRe
     PASSED
 }
 
+/// Checks that the receiver does not take a cancelled stream for a complete one. The source yields
+/// `len` bytes and then stays pending, and the sender drops its future at that point.
 pub(super) async fn cancelled_stream_is_not_accepted(fixture: Fixture) -> CaseResult {
     let sender = TestServer::new(&fixture, 1).await;
     let receiver = TestServer::new(&fixture, 2).await;
 
     for len in [0, 65_536, 1 << 20] {
-        let started = receiver.inbox.with(|received| received.started);
+        let started = receiver.inbox.with(|received| received.started_streams);
         let source = Source::new(1, len, End::Never);
         let head = sender.message(receiver.local.node, "the head");
         let to = receiver.peer();
@@ -197,9 +201,11 @@ pub(super) async fn cancelled_stream_is_not_accepted(fixture: Fixture) -> CaseRe
 
         let all_read = Box::pin(async {
             sender
-                .until(&receiver.inbox, "start of a stream", |received| received.started > started)
+                .until(&receiver.inbox, "start of a stream", |received| {
+                    received.started_streams > started
+                })
                 .await?;
-            sender.repeat("end of the source", || source.bytes_read() == len).await
+            sender.repeat_until("end of the source", || source.bytes_read() == len).await
         });
         match select(sending, all_read).await {
             Either::Left(_) => {
@@ -210,7 +216,9 @@ pub(super) async fn cancelled_stream_is_not_accepted(fixture: Fixture) -> CaseRe
         }
 
         sender
-            .until(&receiver.inbox, "end of a cancelled stream", |received| received.open == 0)
+            .until(&receiver.inbox, "end of a cancelled stream", |received| {
+                received.open_streams == 0
+            })
             .await?;
         let accepted = receiver.inbox.with(|received| received.streams.len());
         ensure!(accepted == 0, "a stream was accepted although it was cancelled after {len} bytes");
@@ -235,7 +243,7 @@ pub(super) async fn misdirected_stream_is_rejected(fixture: Fixture) -> CaseResu
     ] {
         let sent = send(from, &to, &Source::new(1, 10, End::Normal)).await?;
         ensure!(sent.is_err(), "a stream {what} succeeded");
-        let started = receiver.inbox.with(|received| received.started);
+        let started = receiver.inbox.with(|received| received.started_streams);
         ensure!(started == 0, "a stream {what} was delivered");
     }
 

@@ -290,7 +290,8 @@ async fn forwards_restore(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
 /// Calls the method under test, after the calls that it depends on.
 type Call<T> = fn(&mut dyn StateMachine, Vec<Command>) -> BoxFuture<'_, BoxResult<T>>;
 
-/// Checks that the wrapper changes neither the arguments nor the result of `method`.
+/// Checks that a wrapper around a state machine changes neither the arguments nor the result of
+/// `method`, which `call` invokes.
 async fn compare<T: Debug + PartialEq>(
     fixture: &dyn WrapperFixture,
     method: &'static str,
@@ -308,15 +309,15 @@ async fn compare<T: Debug + PartialEq>(
         // Make the same call on a bare mock and on a wrapped mock.
         let direct = Mock::new(method, results);
         let inner = Mock::new(method, results);
-        let wanted = run(fixture, Box::new(direct.clone()), commands.clone(), call).await;
+        let direct_result = run(fixture, Box::new(direct.clone()), commands.clone(), call).await;
         let wrapped = fixture.wrap(Box::new(inner.clone()));
-        let found = run(fixture, wrapped, commands.clone(), call).await;
+        let wrapped_result = run(fixture, wrapped, commands.clone(), call).await;
 
         let sent = direct.calls();
         let received = inner.calls();
         ensure!(
             !received.is_empty(),
-            "`{method}` did not reach the inner state machine; the result was {found:?}"
+            "`{method}` did not reach the inner state machine; the result was {wrapped_result:?}"
         );
         ensure!(
             received == sent,
@@ -324,8 +325,9 @@ async fn compare<T: Debug + PartialEq>(
         );
         // A wrapper may add context to an error.
         ensure!(
-            found.as_ref().ok() == wanted.as_ref().ok(),
-            "`{method}` resulted in {found:?} with the wrapper, and in {wanted:?} without it"
+            wrapped_result.as_ref().ok() == direct_result.as_ref().ok(),
+            "`{method}` resulted in {wrapped_result:?} with the wrapper, and in {direct_result:?} \
+             without it"
         );
     }
     PASSED
