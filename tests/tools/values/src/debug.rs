@@ -8,30 +8,30 @@ use crate::{describe, first_difference};
 
 /// Describes two values that are not equal. Returns `None` if the only reason can be a NaN, which
 /// is not equal to itself.
-pub(crate) fn difference<T: Debug>(found: &T, wanted: &T) -> Option<String> {
+pub(crate) fn difference<T: Debug>(actual: &T, expected: &T) -> Option<String> {
     // Look for the first field whose lines differ.
-    let found_text = format!("{found:#?}");
-    let wanted_text = format!("{wanted:#?}");
-    let found_fields = fields(&found_text);
-    let wanted_fields = fields(&wanted_text);
-    for path in found_fields.keys().chain(wanted_fields.keys()) {
-        let found_lines = found_fields.get(path).map(Vec::as_slice);
-        let wanted_lines = wanted_fields.get(path).map(Vec::as_slice);
+    let actual_text = format!("{actual:#?}");
+    let expected_text = format!("{expected:#?}");
+    let actual_fields = fields(&actual_text);
+    let expected_fields = fields(&expected_text);
+    for path in actual_fields.keys().chain(expected_fields.keys()) {
+        let actual_lines = actual_fields.get(path).map(Vec::as_slice);
+        let expected_lines = expected_fields.get(path).map(Vec::as_slice);
         // The order of the lines does not count, because a `HashSet` prints them in a random order.
-        if found_lines.map(sorted) != wanted_lines.map(sorted) {
-            return Some(describe(path, found_lines.map(join), wanted_lines.map(join)));
+        if actual_lines.map(sorted) != expected_lines.map(sorted) {
+            return Some(describe(path, actual_lines.map(join), expected_lines.map(join)));
         }
     }
 
     // No field explains the difference, so compare the whole texts.
-    let found_line = format!("{found:?}");
-    let wanted_line = format!("{wanted:?}");
-    if found_line.contains("NaN") {
+    let actual_line = format!("{actual:?}");
+    let expected_line = format!("{expected:?}");
+    if actual_line.contains("NaN") {
         None
-    } else if found_line == wanted_line {
+    } else if actual_line == expected_line {
         Some("they are not equal, although their encodings and `Debug` texts are".to_owned())
     } else {
-        Some(first_difference(found_line.as_bytes(), wanted_line.as_bytes()))
+        Some(first_difference(actual_line.as_bytes(), expected_line.as_bytes()))
     }
 }
 

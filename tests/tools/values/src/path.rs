@@ -7,61 +7,70 @@ use rmpv::Value;
 use crate::describe;
 use crate::tree::{Order, key, text};
 
-/// Returns whether the order of an array in the first tree is without meaning. The argument is the
-/// place of the array at each level.
+/// Returns whether an array in the actual tree is a set, whose order has no meaning. The argument
+/// has the child indexes that lead from the root to the array.
 type IsSet<'a> = &'a dyn Fn(&[usize]) -> bool;
 
 /// The parts of both trees that have the same name.
 struct Pair<'a> {
     name: String,
-    /// The part of the first tree, and its place in its parent.
-    found: Option<(usize, &'a Value)>,
-    wanted: Option<&'a Value>,
+    /// The part of the actual tree, and its index in its parent.
+    actual: Option<(usize, &'a Value)>,
+    expected: Option<&'a Value>,
 }
 
-pub(crate) fn difference(found: &Value, wanted: &Value, is_set: IsSet<'_>) -> Option<String> {
-    if text(found, Order::SortFields) == text(wanted, Order::SortFields) {
+pub(crate) fn difference(actual: &Value, expected: &Value, is_set: IsSet<'_>) -> Option<String> {
+    if text(actual, Order::SortFields) == text(expected, Order::SortFields) {
         return None;
     }
-    search("", &[], found, wanted, is_set)
+    search("", &[], actual, expected, is_set)
 }
 
-/// Describes the innermost difference between two parts of the trees. Returns `None` if only the
-/// order of sets differs. `path` names the parts in the message, and `places` locates `found` in
-/// its tree, with one index for each level.
+/// Describes the innermost difference between two unequal subtrees of serialized values. Returns
+/// `None` if they differ only in the order of set members.
+///
+/// `path` names the subtrees in the message, as in `.seats[7]`. Sets and lists are both serialized
+/// as arrays, so `is_set` tells them apart. It takes an `index_path`: the child indexes that lead
+/// from the root to `actual`.
 fn search(
     path: &str,
-    places: &[usize],
-    found: &Value,
-    wanted: &Value,
+    index_path: &[usize],
+    actual: &Value,
+    expected: &Value,
     is_set: IsSet<'_>,
 ) -> Option<String> {
     let show = |part: &Value| text(part, Order::Keep);
 
     // Pair the children of both parts, and keep the pairs that differ.
-    let mut pairs = match (found, wanted) {
-        (Value::Map(found), Value::Map(wanted)) => pair_fields(found, wanted),
-        (Value::Array(found), Value::Array(wanted)) if found.len() > 1 && is_set(places) => {
-            pair_members(found, wanted)
+    let mut pairs = match (actual, expected) {
+        (Value::Map(actual), Value::Map(expected)) => pair_fields(actual, expected),
+        (Value::Array(actual), Value::Array(expected))
+            if actual.len() > 1 && is_set(index_path) =>
+        {
+            pair_members(actual, expected)
         }
-        (Value::Array(found), Value::Array(wanted)) => pair_elements(found, wanted),
-        _ => return Some(describe(path, Some(show(found)), Some(show(wanted)))),
+        (Value::Array(actual), Value::Array(expected)) => pair_elements(actual, expected),
+        _ => return Some(describe(path, Some(show(actual)), Some(show(expected)))),
     };
     pairs.retain(|pair| pair.differs(Order::SortFields));
 
-    // Parts that differ only in their order come last, because `is_set` is slow, or may not know.
+    // Try first the pairs that still differ when their arrays are sorted (`false` sorts first). For
+    // the others, the result depends on `is_set`, which is slow and may not recognize a set.
     pairs.sort_by_cached_key(|pair| !pair.differs(Order::SortFieldsAndElements));
 
     // Descend into each pair, until one has a real difference or lacks one side.
     for pair in pairs {
         let child_path = format!("{path}{}", pair.name);
-        let (Some((place, found_child)), Some(wanted_child)) = (pair.found, pair.wanted) else {
-            let found_text = pair.found.map(|(_, child)| show(child));
-            return Some(describe(&child_path, found_text, pair.wanted.map(show)));
+        let (Some((child_index, actual_child)), Some(expected_child)) =
+            (pair.actual, pair.expected)
+        else {
+            let actual_text = pair.actual.map(|(_, child)| show(child));
+            return Some(describe(&child_path, actual_text, pair.expected.map(show)));
         };
 
-        let child_places = [places, &[place]].concat();
-        let difference = search(&child_path, &child_places, found_child, wanted_child, is_set);
+        let child_index_path = [index_path, &[child_index]].concat();
+        let difference =
+            search(&child_path, &child_index_path, actual_child, expected_child, is_set);
         if difference.is_some() {
             return difference;
         }
@@ -71,60 +80,61 @@ fn search(
 
 impl Pair<'_> {
     fn differs(&self, order: Order) -> bool {
-        self.found.map(|(_, part)| text(part, order)) != self.wanted.map(|part| text(part, order))
+        self.actual.map(|(_, part)| text(part, order))
+            != self.expected.map(|part| text(part, order))
     }
 }
 
 /// Pairs the fields of two maps by name.
-fn pair_fields<'a>(found: &'a [(Value, Value)], wanted: &'a [(Value, Value)]) -> Vec<Pair<'a>> {
+fn pair_fields<'a>(actual: &'a [(Value, Value)], expected: &'a [(Value, Value)]) -> Vec<Pair<'a>> {
     let named = |(name, value): &'a (Value, Value)| (format!(".{}", key(name)), value);
-    let mut unpaired: BTreeMap<String, &Value> = wanted.iter().map(named).collect();
+    let mut unpaired: BTreeMap<String, &Value> = expected.iter().map(named).collect();
 
     let mut pairs = Vec::new();
-    for (place, (name, value)) in found.iter().map(named).enumerate() {
-        let wanted = unpaired.remove(&name);
-        pairs.push(Pair { name, found: Some((place, value)), wanted });
+    for (child_index, (name, value)) in actual.iter().map(named).enumerate() {
+        let expected = unpaired.remove(&name);
+        pairs.push(Pair { name, actual: Some((child_index, value)), expected });
     }
     for (name, value) in unpaired {
-        pairs.push(Pair { name, found: None, wanted: Some(value) });
+        pairs.push(Pair { name, actual: None, expected: Some(value) });
     }
     pairs
 }
 
 /// Pairs the elements of two lists by index.
-fn pair_elements<'a>(found: &'a [Value], wanted: &'a [Value]) -> Vec<Pair<'a>> {
+fn pair_elements<'a>(actual: &'a [Value], expected: &'a [Value]) -> Vec<Pair<'a>> {
     let pair = |index| Pair {
         name: format!("[{index}]"),
-        found: found.get(index).map(|element| (index, element)),
-        wanted: wanted.get(index),
+        actual: actual.get(index).map(|element| (index, element)),
+        expected: expected.get(index),
     };
-    (0..found.len().max(wanted.len())).map(pair).collect()
+    (0..actual.len().max(expected.len())).map(pair).collect()
 }
 
 /// Pairs the members of two sets, regardless of their order.
-fn pair_members<'a>(found: &'a [Value], wanted: &'a [Value]) -> Vec<Pair<'a>> {
+fn pair_members<'a>(actual: &'a [Value], expected: &'a [Value]) -> Vec<Pair<'a>> {
     let sorted = |member| text(member, Order::SortFieldsAndElements);
     let mut unpaired: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
-    for member in wanted {
+    for member in expected {
         unpaired.entry(sorted(member)).or_default().push(member);
     }
 
     // Pair the members that both sets have.
     let mut pairs = Vec::new();
-    for (place, member) in found.iter().enumerate() {
-        let wanted = unpaired.get_mut(&sorted(member)).and_then(Vec::pop);
-        pairs.push(Pair { name: "[]".to_owned(), found: Some((place, member)), wanted });
+    for (child_index, member) in actual.iter().enumerate() {
+        let expected = unpaired.get_mut(&sorted(member)).and_then(Vec::pop);
+        pairs.push(Pair { name: "[]".to_owned(), actual: Some((child_index, member)), expected });
     }
 
     // Pair the remaining members with each other, as far as possible.
     let mut missing = unpaired.into_values().flatten();
-    for pair in pairs.iter_mut().filter(|pair| pair.wanted.is_none()) {
-        pair.wanted = missing.next();
+    for pair in pairs.iter_mut().filter(|pair| pair.expected.is_none()) {
+        pair.expected = missing.next();
     }
     pairs.extend(missing.map(|member| Pair {
         name: "[]".to_owned(),
-        found: None,
-        wanted: Some(member),
+        actual: None,
+        expected: Some(member),
     }));
     pairs
 }
