@@ -40,9 +40,13 @@ pub(crate) enum Cause {
 
 type Values = BTreeMap<u64, u64>;
 
-/// Returns a history in which each write has a known outcome, and each restore writes all `keys`.
-/// The `changes` are in the order of the log.
-pub(crate) fn complete(history: &History, changes: &[Change], keys: u64) -> History {
+/// Completes the history of the clients with what was really applied, for the linearizability
+/// check. `changes` are the applied writes and restores in log order.
+///
+/// Each write with an unknown outcome gets its real one, or is dropped if it was never applied. A
+/// restore becomes one write for each key. To give each of these writes an index of its own, all
+/// log indexes are multiplied by `key_count`.
+pub(crate) fn complete(history: &History, changes: &[Change], key_count: u64) -> History {
     let recorded = history.operations();
     let mut apply_counts = vec![0; recorded.len()];
     for change in changes {
@@ -57,11 +61,11 @@ pub(crate) fn complete(history: &History, changes: &[Change], keys: u64) -> Hist
         |number: usize| recorded[number].outcome == Outcome::Unknown || apply_counts[number] > 1;
     let mut operations: Vec<Operation> = (0..recorded.len())
         .filter(|&number| !is_uncertain(number))
-        .map(|number| with_scaled_index(recorded[number], keys))
+        .map(|number| with_scaled_index(recorded[number], key_count))
         .collect();
 
     // Replay the log to learn the outcomes of uncertain writes, and the contents of backups.
-    let mut states = BTreeMap::from([(0, Values::new())]);
+    let mut state_at = BTreeMap::from([(0, Values::new())]);
     let mut values = Values::new();
     for change in changes {
         match change.cause {
@@ -72,18 +76,18 @@ pub(crate) fn complete(history: &History, changes: &[Change], keys: u64) -> Hist
                     let outcome = Outcome::Done {
                         at: change.end(),
                         response: Response::Found { value: previous },
-                        index: change.position * keys,
+                        index: change.position * key_count,
                     };
                     operations.push(Operation { outcome, ..operation });
                 }
             }
-            Cause::Backup(last) => {
-                let saved = states.range(..=last).next_back();
+            Cause::Backup(backup_position) => {
+                let saved = state_at.range(..=backup_position).next_back();
                 values = saved.map(|(_, state)| state.clone()).unwrap_or_default();
-                operations.extend(restore_as_writes(change, &values, keys));
+                operations.extend(restore_as_writes(change, &values, key_count));
             }
         }
-        states.insert(change.position, values.clone());
+        state_at.insert(change.position, values.clone());
     }
 
     record(&operations)

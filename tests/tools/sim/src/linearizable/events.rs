@@ -21,29 +21,34 @@ pub(super) struct Events {
 }
 
 impl Events {
+    /// Links the calls and returns of all steps into a ring, in the order of time.
+    ///
+    /// With `n` steps, node `i` is the call of step `i`, and node `n + i` is its return. Node `2 *
+    /// n` is the sentinel at which the ring begins and ends.
     pub(super) fn new(steps: &[Step]) -> Self {
         let n = steps.len();
-        let calls = steps.iter().enumerate().map(|(index, step)| (step.call, false, index));
+        let calls = steps.iter().enumerate().map(|(index, step)| (step.call, index));
         let ends = steps.iter().enumerate();
-        let ends = ends.filter_map(|(index, step)| step.end.map(|end| (end, true, n + index)));
-        // Calls precede returns at the same moment, because operations whose order is not known are
-        // concurrent.
+        let ends = ends.filter_map(|(index, step)| step.end.map(|end| (end, n + index)));
+        // At the same moment, calls sort before returns because their nodes are lower. Operations
+        // whose order is not known thus count as concurrent.
         let mut order: Vec<_> = calls.chain(ends).collect();
         order.sort_unstable();
 
-        let ring = u32::try_from(2 * n + 1).expect("a history fits in memory");
+        let node_count = u32::try_from(2 * n + 1).expect("a history fits in memory");
         let mut events = Self {
-            next: vec![0; ring as usize],
-            previous: vec![0; ring as usize],
+            next: vec![0; node_count as usize],
+            previous: vec![0; node_count as usize],
             returns: steps.iter().map(|step| step.end.is_some()).collect(),
         };
-        let mut last = ring - 1;
-        for (_, _, node) in order {
+        let sentinel = node_count - 1;
+        let mut last = sentinel;
+        for (_, node) in order {
             let node = node as u32;
             events.join(last, node);
             last = node;
         }
-        events.join(last, ring - 1);
+        events.join(last, sentinel);
         events
     }
 

@@ -45,32 +45,36 @@ pub(super) enum Part {
     Value(usize),
 }
 
-/// Returns few steps that are still not linearizable. Uses delta debugging: it tries to remove
-/// halves of the parts, then quarters, and so on, until the budget is exhausted.
+/// Reduces the operations on a register to a small counterexample that is still not linearizable.
+///
+/// A removable part is either a value with all its writes, or one operation that changes nothing.
+/// Delta debugging tries to remove halves of the parts, then quarters, and so on, until the budget
+/// is exhausted.
 fn shrink(register: &Register, mut budget: Budget) -> Vec<Step> {
     let mut parts = parts(register);
     let mut best = register.clone();
-    let mut size = parts.len();
-    while size > 1 {
-        size = size.div_ceil(2);
+    let mut chunk_len = parts.len();
+    while chunk_len > 1 {
+        chunk_len = chunk_len.div_ceil(2);
         let mut start = 0;
         while start < parts.len() {
-            let end = parts.len().min(start + size);
-            let fewer: Vec<Part> = parts[..start].iter().chain(&parts[end..]).copied().collect();
-            let rest = only(register, &fewer);
+            let end = parts.len().min(start + chunk_len);
+            let kept_parts: Vec<Part> =
+                parts[..start].iter().chain(&parts[end..]).copied().collect();
+            let candidate = only(register, &kept_parts);
 
             // Building the register has a cost too.
-            let cost = rest.steps.len() as u64 + 1;
+            let cost = candidate.steps.len() as u64 + 1;
             let Some(left) = budget.steps.checked_sub(cost) else { return best.steps };
             budget.steps = left;
 
             // A single attempt must not use the whole budget.
-            let slice = budget.steps / MIN_ATTEMPTS;
-            let mut search = Search::new(rest.clone());
-            let progress = search.run(&mut budget.steps, slice, budget.memory_bytes);
+            let attempt_budget = budget.steps / MIN_ATTEMPTS;
+            let mut search = Search::new(candidate.clone());
+            let progress = search.run(&mut budget.steps, attempt_budget, budget.memory_bytes);
             if progress == Progress::NotLinearizable {
-                parts = fewer;
-                best = rest;
+                parts = kept_parts;
+                best = candidate;
             } else {
                 start = end;
             }
@@ -86,36 +90,45 @@ pub(super) fn parts(register: &Register) -> Vec<Part> {
     (0..register.values).map(Part::Value).chain(idle).collect()
 }
 
-/// Returns the register with only these parts.
+/// Returns a register with only the listed values and read-only steps.
+///
+/// The removal must not create a contradiction, so no remaining step may depend on a removed value.
 pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
-    let mut values = vec![false; register.values];
-    let mut idle = vec![false; register.steps.len()];
+    let mut keeps_value = vec![false; register.values];
+    let mut keeps_read = vec![false; register.steps.len()];
     for part in parts {
         match *part {
-            Part::Step(index) => idle[index] = true,
-            Part::Value(value) => values[value] = true,
+            Part::Step(index) => keeps_read[index] = true,
+            Part::Value(value) => keeps_value[value] = true,
+        }
+    }
+    let has_removed_values = keeps_value.contains(&false);
+
+    let mut steps = Vec::new();
+    for (index, step) in register.steps.iter().enumerate() {
+        let is_kept = match step.set {
+            Some(written) => keeps_value[written],
+            None => keeps_read[index],
+        };
+        if !is_kept {
+            continue;
+        }
+
+        match step.need {
+            // The step has observed a removed value. A read is dropped, and a write stays without
+            // that observation.
+            Need::Equal(value) if !keeps_value[value] => {
+                if step.set.is_some() {
+                    steps.push(Step { need: Need::Any, ..*step });
+                }
+            }
+            // A rejected compare-and-set is dropped, because it may have found a removed value.
+            Need::Other(_) if has_removed_values => {}
+            _ => steps.push(*step),
         }
     }
 
-    let whole = values.iter().all(|kept| *kept);
-    let reduce = |(index, step): (usize, &Step)| {
-        let kept = step.set.map_or(idle[index], |value| values[value]);
-        let need = match step.need {
-            // Without this value, the previous value of a write is unknown, and a read of it is
-            // removed.
-            Need::Equal(value) if !values[value] => step.set.map(|_| Need::Any),
-            // The value that a rejected compare-and-set found may have been removed.
-            Need::Other(_) if !whole => None,
-            need => Some(need),
-        };
-        if !kept {
-            return None;
-        }
-        Some(Step { need: need?, ..*step })
-    };
-
-    let mut steps: Vec<Step> = register.steps.iter().enumerate().filter_map(reduce).collect();
-    if !whole {
+    if has_removed_values {
         drop_idle_deletes(&mut steps);
     }
     Register { values: register.values, steps }

@@ -54,6 +54,7 @@ pub fn check(history: &History, budget: Budget) -> CheckResult {
             }
         };
 
+        // If no search has advanced or ended, the steps are used up, or all searches lack memory.
         let is_stuck = budget.steps == steps_before && open.len() == keys_before;
         if is_stuck {
             let limit = if budget.steps == 0 { Limit::Steps } else { Limit::Memory };

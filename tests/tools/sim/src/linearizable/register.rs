@@ -95,8 +95,8 @@ fn step(
         Outcome::Done { at, response, .. } => (response, Some(at)),
         Outcome::NotApplied { .. } => return None,
         Outcome::Unknown if operation.request.call == Call::Read => return None,
-        // A compare-and-set with an unknown outcome that changes nothing is equivalent to one that
-        // never took effect.
+        // Treat an unknown write as applied, but without an end, so that the search may also leave
+        // it out. Leaving it out covers a compare-and-set that was rejected.
         Outcome::Unknown => (Response::Applied, None),
     };
 

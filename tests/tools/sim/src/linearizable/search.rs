@@ -1,7 +1,7 @@
 //! Searches for a linearization of one register, one slice at a time.
 
 use super::events::{Event, Events};
-use super::register::{Need, Register, Step};
+use super::register::{EMPTY, Need, Register, Step};
 use super::visited::VisitedSet;
 use super::zones;
 
@@ -19,18 +19,18 @@ pub(super) struct Search {
     steps: Vec<Step>,
     events: Events,
     /// For each value: the remaining steps that mention it.
-    left: Vec<Left>,
+    remaining_uses: Vec<Uses>,
     has_rejections: bool,
-    state: usize,
+    value: usize,
     /// The fingerprint of the executed steps.
-    taken: u128,
+    executed_hash: u128,
     visited: VisitedSet,
     path: Vec<Frame>,
     cursor: usize,
     /// The number of remaining steps that must take effect.
-    open: usize,
+    required_steps: usize,
     /// A contradiction was found without a search.
-    contradiction: bool,
+    has_contradiction: bool,
 }
 
 /// The result of a slice.
@@ -44,7 +44,7 @@ pub(super) enum Progress {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Left {
+struct Uses {
     /// Steps whose response depends on the value.
     mentions: u32,
     /// Steps that must take effect while the register has this value.
@@ -54,7 +54,7 @@ struct Left {
 
 struct Frame {
     step: usize,
-    state: usize,
+    value: usize,
     /// `true` if executing the step at another position cannot help.
     forced: bool,
 }
@@ -66,45 +66,56 @@ enum Action {
 }
 
 impl Search {
+    /// Prepares the search for a linearization of the operations (steps) on one register.
     pub(super) fn new(mut register: Register) -> Self {
         register.drop_unobserved_writes();
         let has_rejections = register.has_rejections();
-        let contradiction = zones::contradict(&register);
+        let has_contradiction = zones::contradict(&register);
 
         let steps = register.steps;
-        let mut left = vec![Left::default(); register.values];
+        // Count for each value how many steps observe and write it.
+        let mut remaining_uses = vec![Uses::default(); register.values];
         for step in &steps {
-            count(&mut left, step, |number| *number += 1);
+            update_uses(&mut remaining_uses, step, |number| *number += 1);
         }
 
         let events = Events::new(&steps);
         let cursor = events.first();
-        let open = steps.iter().filter(|step| step.end.is_some()).count();
+        // A step without an end has an unknown outcome, so a linearization may leave it out.
+        let required_steps = steps.iter().filter(|step| step.end.is_some()).count();
         Self {
             steps,
             events,
-            left,
+            remaining_uses,
             has_rejections,
-            state: 0,
-            taken: 0,
+            value: EMPTY,
+            executed_hash: 0,
             visited: VisitedSet::default(),
             path: Vec::new(),
             cursor,
-            open,
-            contradiction,
+            required_steps,
+            has_contradiction,
         }
     }
 
-    /// Continues for at most `slice` steps, which are subtracted from `budget`, with at most
-    /// `memory_bytes` for visited states.
-    pub(super) fn run(&mut self, budget: &mut u64, slice: u64, memory_bytes: usize) -> Progress {
-        if self.contradiction {
+    /// Continues the depth-first search for a linearization, for at most `max_moves` moves, which
+    /// are subtracted from `budget`. The visited states may use `memory_bytes`.
+    ///
+    /// The cursor walks over the remaining calls and returns in the order of time, and tries each
+    /// call as the next operation.
+    pub(super) fn run(
+        &mut self,
+        budget: &mut u64,
+        max_moves: u64,
+        memory_bytes: usize,
+    ) -> Progress {
+        if self.has_contradiction {
             return Progress::NotLinearizable;
         }
 
-        let reserve = budget.saturating_sub(slice);
-        while self.open > 0 {
-            if *budget == reserve {
+        let budget_at_pause = budget.saturating_sub(max_moves);
+        while self.required_steps > 0 {
+            if *budget == budget_at_pause {
                 return Progress::More;
             }
             if !self.visited.reserve(memory_bytes) {
@@ -114,6 +125,7 @@ impl Search {
             *budget -= 1;
             let action = match self.events.at(self.cursor) {
                 Event::Call(step) => self.take(step),
+                // No candidate is left: later calls cannot precede an operation that has returned.
                 Event::End | Event::Return => Action::Backtrack,
             };
             match action {
@@ -130,49 +142,56 @@ impl Search {
         Progress::Linearizable
     }
 
-    /// Executes the step `index` next, if this can lead to a new state. Returns how the search
-    /// continues.
+    /// Tries the operation `index` as the next one of the linearization.
+    ///
+    /// Returns `Take` if it was executed, `Skip` if another operation should be tried in its place,
+    /// and `Backtrack` if no other operation can succeed here either.
     fn take(&mut self, index: usize) -> Action {
         let step = self.steps[index];
         let is_response_correct = match step.need {
             Need::Any => true,
-            Need::Equal(value) => self.state == value,
-            Need::Other(value) => self.state != value,
+            Need::Equal(value) => self.value == value,
+            Need::Other(value) => self.value != value,
         };
         if !is_response_correct {
             return Action::Skip;
         }
 
-        // Remove the step from the remaining ones on trial, to see what they could still observe.
-        let before = self.visible_value(self.state);
-        count(&mut self.left, &step, |number| *number -= 1);
-        let state = step.set.unwrap_or(self.state);
-        let after = self.visible_value(state);
-        let left = self.left[self.state];
-        let loses_needed_value = state != self.state && left.needs > 0 && left.writers == 0;
-        // A change between two values that no remaining step mentions matters only to a rejected
-        // compare-and-set, which such a write may explain later.
-        let idle =
-            step.set.is_none() || (before == after && after.is_none() && !self.has_rejections);
-        let forced = idle && step.end.is_some();
-        let useless = before == after && step.end.is_none();
+        // Tentatively remove the step from the remaining ones. A value is visible if the response
+        // of a remaining step depends on it. All other values are equivalent, and become `None`.
+        let visible_before = self.visible_value(self.value);
+        update_uses(&mut self.remaining_uses, &step, |number| *number -= 1);
+        let new_value = step.set.unwrap_or(self.value);
+        let visible_after = self.visible_value(new_value);
 
-        // Undo the trial if it is a dead end, or leads to a state that was visited before.
-        let taken = self.taken ^ spread(index as u64);
-        // Values count down from the maximum, so that they differ from the indexes of steps.
-        let value_code = after.map_or(u64::MAX, |value| u64::MAX - 1 - value as u64);
-        let fingerprint = taken ^ spread(value_code);
-        if loses_needed_value || useless || !self.visited.insert(fingerprint) {
-            count(&mut self.left, &step, |number| *number += 1);
+        // Do not overwrite a value that a remaining step needs, if no step writes it again.
+        let old_uses = self.remaining_uses[self.value];
+        let loses_needed_value =
+            new_value != self.value && old_uses.needs > 0 && old_uses.writers == 0;
+        // A step with an unknown outcome may be left out, so it only helps by a visible change.
+        let is_required = step.end.is_some();
+        let is_useless = !is_required && visible_before == visible_after;
+
+        // A required step without an effect is forced: executing it later cannot help. An invisible
+        // write has no effect, unless it could later explain a rejected compare-and-set.
+        let is_invisible = visible_before.is_none() && visible_after.is_none();
+        let has_no_effect = step.set.is_none() || (is_invisible && !self.has_rejections);
+        let forced = is_required && has_no_effect;
+
+        // Undo the removal if it is a dead end, or leads to a state that was visited before.
+        let executed_hash = self.executed_hash ^ spread(index as u64);
+        let fingerprint = fingerprint(executed_hash, visible_after);
+        if loses_needed_value || is_useless || !self.visited.insert(fingerprint) {
+            update_uses(&mut self.remaining_uses, &step, |number| *number += 1);
             return if forced { Action::Backtrack } else { Action::Skip };
         }
 
-        self.path.push(Frame { step: index, state: self.state, forced });
+        self.path.push(Frame { step: index, value: self.value, forced });
         self.events.take(index);
-        self.state = state;
-        self.taken = taken;
-        if step.end.is_some() {
-            self.open -= 1;
+        self.value = new_value;
+        self.executed_hash = executed_hash;
+        if is_required {
+            self.required_steps -= 1;
         }
         Action::Take
     }
@@ -183,12 +202,12 @@ impl Search {
         while let Some(frame) = self.path.pop() {
             let step = &self.steps[frame.step];
             self.events.put_back(frame.step);
-            self.state = frame.state;
-            self.taken ^= spread(frame.step as u64);
+            self.value = frame.value;
+            self.executed_hash ^= spread(frame.step as u64);
             if step.end.is_some() {
-                self.open += 1;
+                self.required_steps += 1;
             }
-            count(&mut self.left, step, |number| *number += 1);
+            update_uses(&mut self.remaining_uses, step, |number| *number += 1);
             if !frame.forced {
                 self.cursor = self.events.after(frame.step);
                 return true;
@@ -198,26 +217,33 @@ impl Search {
     }
 
     /// Returns the value of the register, or `None` if no remaining step mentions it.
-    fn visible_value(&self, state: usize) -> Option<usize> {
-        Some(state).filter(|state| self.left[*state].mentions > 0)
+    fn visible_value(&self, value: usize) -> Option<usize> {
+        Some(value).filter(|value| self.remaining_uses[*value].mentions > 0)
     }
 }
 
 /// Adds `step` to the remaining steps, or removes it.
-fn count(left: &mut [Left], step: &Step, change: fn(&mut u32)) {
+fn update_uses(remaining_uses: &mut [Uses], step: &Step, change: fn(&mut u32)) {
     match step.need {
         Need::Any => {}
         Need::Equal(value) => {
-            change(&mut left[value].mentions);
+            change(&mut remaining_uses[value].mentions);
             if step.end.is_some() {
-                change(&mut left[value].needs);
+                change(&mut remaining_uses[value].needs);
             }
         }
-        Need::Other(value) => change(&mut left[value].mentions),
+        Need::Other(value) => change(&mut remaining_uses[value].mentions),
     }
     if let Some(value) = step.set {
-        change(&mut left[value].writers);
+        change(&mut remaining_uses[value].writers);
     }
+}
+
+/// Identifies a state of the search: the set of executed steps, and the value of the register.
+fn fingerprint(executed_hash: u128, visible_value: Option<usize>) -> u128 {
+    // Values count down from the maximum, so that they differ from the indexes of steps.
+    let value_code = visible_value.map_or(u64::MAX, |value| u64::MAX - 1 - value as u64);
+    executed_hash ^ spread(value_code)
 }
 
 /// Maps a small number to 128 random-looking bits. The exclusive or of these values identifies a

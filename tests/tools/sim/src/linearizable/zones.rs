@@ -6,12 +6,13 @@ use super::register::{Need, Register, Step};
 
 /// Returns whether a value must have been in the register at a time when it cannot have been.
 ///
-/// A value that is written once is in the register for one interval. Consider all completed
-/// operations that write or require it, their first end, and their last call. If the first end is
-/// earlier, the register contains the value during the whole time between them. These zones of two
-/// values must not overlap (Gibbons and Korach). If the last call is earlier, the register contains
-/// the value at some point between them, and this interval must not be inside the zone of another
-/// value.
+/// This is the zone test of Gibbons and Korach, for values that are written only once. Of all
+/// completed operations that write or observe such a value, take the first end and the last call:
+///
+/// - If the first end is earlier, they enclose a *forward zone*. The register must have had the
+///   value during the whole zone.
+/// - Otherwise, they enclose a *backward zone*. The register must have had the value at some point
+///   of the zone.
 ///
 /// The search would find the same contradictions, but could take too long with many concurrent
 /// operations.
@@ -20,7 +21,7 @@ pub(super) fn contradict(register: &Register) -> bool {
     for step in &register.steps {
         if let Some(value) = step.set {
             values[value].writers += 1;
-            values[value].written = Some(step.call);
+            values[value].write_call = Some(step.call);
             values[value].include(step);
         }
         if let Need::Equal(value) = step.need {
@@ -36,24 +37,25 @@ pub(super) fn contradict(register: &Register) -> bool {
     }
 
     // No operation can have seen a value before its only write began.
-    let once = values.iter().filter(|value| value.writers == 1);
-    let spans: Vec<_> = once.filter_map(Value::span).collect();
-    if spans.iter().any(|span| span.first_end < span.written) {
+    let written_once = values.iter().filter(|value| value.writers == 1);
+    let spans: Vec<_> = written_once.filter_map(Value::span).collect();
+    if spans.iter().any(|span| span.first_end < span.write_call) {
         return true;
     }
 
-    // Zones must not overlap.
-    let (mut zones, moments): (Vec<Span>, Vec<Span>) =
+    // The register has one value at a time, so forward zones must not overlap.
+    let (mut forward_zones, backward_zones): (Vec<Span>, Vec<Span>) =
         spans.into_iter().partition(|span| span.first_end < span.last_call);
-    zones.sort_by_key(|span| span.first_end);
-    if zones.windows(2).any(|pair| pair[1].first_end < pair[0].last_call) {
+    forward_zones.sort_by_key(|span| span.first_end);
+    if forward_zones.windows(2).any(|pair| pair[1].first_end < pair[0].last_call) {
         return true;
     }
 
-    // The interval of any other value must not be inside a zone.
-    moments.iter().any(|span| {
-        let begun = zones.partition_point(|zone| zone.first_end < span.last_call);
-        begun > 0 && span.first_end < zones[begun - 1].last_call
+    // Nor may a backward zone lie inside a forward zone. Only the last forward zone that begins
+    // before it can contain it.
+    backward_zones.iter().any(|span| {
+        let begun = forward_zones.partition_point(|zone| zone.first_end < span.last_call);
+        begun > 0 && span.first_end < forward_zones[begun - 1].last_call
     })
 }
 
@@ -62,14 +64,14 @@ pub(super) fn contradict(register: &Register) -> bool {
 struct Value {
     writers: usize,
     needed: bool,
-    written: Option<Moment>,
+    write_call: Option<Moment>,
     last_call: Option<Moment>,
     first_end: Option<Moment>,
 }
 
 #[derive(Clone, Copy)]
 struct Span {
-    written: Moment,
+    write_call: Moment,
     last_call: Moment,
     first_end: Moment,
 }
@@ -84,7 +86,7 @@ impl Value {
     }
 
     fn span(&self) -> Option<Span> {
-        let Self { written, last_call, first_end, .. } = *self;
-        Some(Span { written: written?, last_call: last_call?, first_end: first_end? })
+        let Self { write_call, last_call, first_end, .. } = *self;
+        Some(Span { write_call: write_call?, last_call: last_call?, first_end: first_end? })
     }
 }
