@@ -53,7 +53,8 @@ impl Bandwidth {
         self.is_limited().then_some(self.max_queue_bytes)
     }
 
-    /// Returns the time until a message that is queued now is sent, or `None` if the queue is full.
+    /// Queues a message on the link `(from, to)`. Returns the time until it is sent, or `None` if
+    /// the queue is full. Raft's own messages (`is_consensus`) overtake all other data.
     pub(crate) fn send(
         &mut self,
         link: (u64, u64),
@@ -61,24 +62,25 @@ impl Bandwidth {
         is_consensus: bool,
         now: Duration,
     ) -> Option<Duration> {
+        // The message and the queue are both measured as the time that it takes to send them.
         let duration = self.transmission(bytes);
         let max_queue = self.transmission(usize::try_from(self.max_queue_bytes).ok()?);
-        let busy = self.busy.entry(link).or_default();
+        let busy_until = self.busy.entry(link).or_default();
 
-        // Messages other than those of the consensus engine may use only half of the queue.
-        let queued = busy.messages.saturating_sub(now);
+        // Half of the queue is reserved for Raft's own messages. An empty queue accepts any size.
+        let queued = busy_until.messages.saturating_sub(now);
         let max_queue = if is_consensus { max_queue } else { max_queue / 2 };
         if !queued.is_zero() && queued + duration > max_queue {
             return None;
         }
 
-        busy.messages = busy.messages.max(now) + duration;
-        busy.all = busy.all.max(now) + duration;
+        busy_until.messages = busy_until.messages.max(now) + duration;
+        busy_until.all = busy_until.all.max(now) + duration;
         if is_consensus {
-            busy.consensus = busy.consensus.max(now) + duration;
-            return Some(busy.consensus - now);
+            busy_until.consensus = busy_until.consensus.max(now) + duration;
+            return Some(busy_until.consensus - now);
         }
-        Some(busy.all - now)
+        Some(busy_until.all - now)
     }
 
     /// Returns the time until `bytes` of a stream are sent after all queued data. A stream waits if

@@ -107,6 +107,7 @@ struct Server {
     has_shared_database: bool,
     /// The disk of the database is not mounted, so the server finds an empty one.
     has_hidden_database: bool,
+    /// The newest checkpoint of the database cannot be read at the next start.
     has_damaged_mark: bool,
     log: MemoryLogStore,
     snapshots: MemorySnapshotStore,
@@ -140,6 +141,8 @@ pub(crate) enum State {
 }
 
 impl Cluster {
+    /// Creates the simulation of a run, with network faults enabled and no server started yet.
+    /// `workload` is a user's state machine with its commands, which replaces the simulator's own.
     pub(crate) fn new(mut options: Options, workload: Option<Arc<dyn Workload>>) -> Arc<Self> {
         options.drop_impossible_features();
         if let Some(workload) = &workload {
@@ -153,6 +156,7 @@ impl Cluster {
         }
 
         let sim = Sim::new(options.seed);
+        // Servers use either simulated TCP connections, or an in-memory network of whole messages.
         let network = if options.network.is_streams() {
             None
         } else {
@@ -180,6 +184,7 @@ impl Cluster {
         }
     }
 
+    /// Returns the initial state of one Raft group in an existing simulation.
     fn in_sim(sim: Sim, options: Options) -> Self {
         let servers = options.servers().map(|n| (n, Server::new(n))).collect();
         let checker = Checker::new(sim.clone(), &options);
@@ -207,7 +212,8 @@ impl Cluster {
         }
     }
 
-    /// Sets whether messages and operations on the witness are lost, duplicated and delayed.
+    /// Switches the random faults of the network and of the witness's object store on or off. The
+    /// options of the run determine their rates.
     pub(crate) fn set_faulty(&self, faulty: bool) {
         self.objects().set_faults(if faulty { self.options.store_fault_percent } else { 0 });
         self.links.set_faulty(&self.options, faulty);
@@ -217,12 +223,13 @@ impl Cluster {
             }
         }
 
-        // Runs with outages also interrupt the transfers of databases.
+        // Runs with outages also interrupt the snapshot transfers of databases, at a random offset.
+        // A snapshot is a little larger than its padding, `state_bytes`. A limit of 0 cuts nothing.
         let outages = [Kind::Crash, Kind::Partition, Kind::Wipe];
         let has_outages = outages.into_iter().any(|kind| self.options.has(kind));
         let cuts_transfers = faulty && self.options.database && has_outages;
-        let cut_within = if cuts_transfers { self.options.state_bytes as u64 + 200 } else { 0 };
-        self.links.cut_transfers_within(cut_within);
+        let max_cut_offset = if cuts_transfers { self.options.state_bytes as u64 + 200 } else { 0 };
+        self.links.cut_transfers_within(max_cut_offset);
 
         let Some(network) = &self.network else { return };
         let rate = |ppm: u32| if faulty { f64::from(ppm) / 1e6 } else { 0.0 };
@@ -594,6 +601,7 @@ impl Cluster {
 }
 
 impl Server {
+    /// Returns server `n` before its first start, with empty stores and no faults.
     fn new(n: u64) -> Self {
         Self {
             id: NodeId::from(n),

@@ -95,12 +95,18 @@ impl LogStore for WatchedLog {
             entries.extend(more);
         }
 
-        let window = self.files.as_ref().map(|files| files.window(self.process.id()));
-        let may_take_part =
-            self.checker.recovered(self.id.get(), &recovered, &entries, window.unwrap_or_default());
-        if !may_take_part {
-            // Corruption has silently removed the last writes. The guide admits that no invariant
-            // holds if such a server takes part, so its disk now fails, and the run can continue.
+        // Injected corruption at the end of the log can look like a torn write. The checker must
+        // know which acknowledged writes the recovery may therefore have dropped.
+        let losable_writes = self.files.as_ref().map(|files| files.window(self.process.id()));
+        let may_start = self.checker.recovered(
+            self.id.get(),
+            &recovered,
+            &entries,
+            losable_writes.unwrap_or_default(),
+        );
+        if !may_start {
+            // Corruption has silently removed acknowledged writes, which is a documented exception
+            // to the guarantees. Fail the start, so that the invariants still hold for the run.
             let reason = "the disk has failed".to_owned();
             return Err(StorageError::Corrupt {
                 location: "the log".to_owned(),
@@ -111,7 +117,10 @@ impl LogStore for WatchedLog {
         Ok(recovered)
     }
 
-    /// Writes a batch and reports it to the checker. Planned crashes strike before or after it.
+    /// Writes a batch, and reports its beginning and its end to the checker.
+    ///
+    /// The fault plan can kill a server at a `Moment`, such as just before it installs a snapshot,
+    /// or just after it has written a membership change.
     async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
         let server = self.process.id();
         if installs_snapshot(&batch) {
@@ -125,11 +134,13 @@ impl LogStore for WatchedLog {
             self.id.set(identity.node);
         }
         self.checker.write_begun(self.id.get(), &batch);
+        // `None` starts the measurement of this write, and the call after the write ends it.
         self.checker.time_write(self.id.get(), None);
         let moments = moments_after(&batch);
         let requests_sync = batch.sync;
 
-        // The data reaches the store either before or after the delay of the disk.
+        // The data reaches the store either before or after the delay of the disk, so a crash
+        // during the delay may or may not lose it.
         let pauses_afterwards = self.rng.bool();
         if !pauses_afterwards {
             self.pause().await;
@@ -142,9 +153,11 @@ impl LogStore for WatchedLog {
             return Err(StorageError::Poisoned);
         }
 
+        // Only the store in memory has a `disk_speed`. The file store fsyncs every write.
         let has_files = self.disk_speed.is_none();
         let is_durable = requests_sync || has_files;
         self.checker.time_write(self.id.get(), Some(requests_sync));
+        // The watermark, the last fsynced record, limits what corruption can silently remove.
         let watermark = self.files.as_ref().map(|files| files.watermark(server));
         self.checker.write_done(self.id.get(), is_durable, watermark);
 

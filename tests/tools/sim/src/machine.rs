@@ -33,15 +33,16 @@ pub(crate) struct WatchedMachine {
     /// Whether `inner` is a user's state machine, and not the simulator's own.
     pub(crate) is_from_user: bool,
     pub(crate) watch: Watch,
-    /// The index of the last applied command, and a hash of all commands up to it.
-    pub(crate) at: u64,
-    pub(crate) chain: u64,
+    /// The index of the last applied command.
+    pub(crate) last_command: u64,
+    /// A hash of all commands up to that index, with which the checker compares the servers.
+    pub(crate) commands_hash: u64,
     /// `None` if the commands of this run request no leases.
     pub(crate) leases: Option<Leases>,
     /// The stored state, if the state machine is durable.
     pub(crate) durable: Option<Durable>,
     /// The database of `inner`, if it has its own.
-    pub(crate) real: Option<Arc<RealDatabase>>,
+    pub(crate) real_database: Option<Arc<RealDatabase>>,
     /// The simulator's companion. Its envelopes are opened before they reach `inner`.
     pub(crate) companion: Option<Arc<WatchedCompanion>>,
     /// The companion of `inner`, which opens the envelopes itself.
@@ -52,8 +53,8 @@ pub(crate) struct WatchedMachine {
 
 /// The part of a snapshot that belongs to the [`WatchedMachine`] itself.
 pub(crate) struct SnapshotHead {
-    at: u64,
-    chain: u64,
+    last_command: u64,
+    commands_hash: u64,
     leases: Option<Leases>,
 }
 
@@ -94,8 +95,8 @@ pub(crate) struct Durable {
 pub(crate) struct Stored {
     pub(crate) log_id: LogId,
     pub(crate) owner: Option<NodeId>,
-    pub(crate) at: u64,
-    pub(crate) chain: u64,
+    pub(crate) last_command: u64,
+    pub(crate) commands_hash: u64,
     pub(crate) leases: Option<Leases>,
     pub(crate) values: Values,
 }
@@ -151,15 +152,15 @@ impl WatchedMachine {
         HEAD_BYTES + lease_bytes + self.watch.state_bytes
     }
 
-    /// Applies commands and reports them to the checker. Returns their responses, if the method has
-    /// any.
+    /// Passes commands to the wrapped state machine, reports them to the checker, and injects the
+    /// planned hangs and errors of the application. Returns the responses, if `method` has any.
     async fn apply_watched(
         &mut self,
         mut commands: Vec<Command>,
         method: Method,
     ) -> Result<Vec<Bytes>, BoxError> {
         self.watch.wait_while_hanging().await;
-        self.check_owner();
+        self.check_database_owner();
 
         // If the application is to fail at a command, only the earlier ones are applied.
         let failing = match &self.watch.application {
@@ -167,13 +168,15 @@ impl WatchedMachine {
             None => None,
         };
 
+        // Strip the head of each command, which identifies it for the checker.
         let mut heads = Vec::with_capacity(commands.len());
         for command in &mut commands {
             heads.push(self.take_head(command, method)?);
         }
-        self.expect_commands(&heads);
+        self.record_database_progress(&heads);
 
-        // A durable state may lag behind the applied one, so only the first commands are stored.
+        // Apply the commands in two parts, and store the state in between. A restart can then find
+        // a durable state that lags behind the applied one.
         let stored_count = self.commands_to_store(commands.len());
         let later_commands = commands.split_off(stored_count);
         let (heads, later_heads) = heads.split_at(stored_count);
@@ -187,7 +190,7 @@ impl WatchedMachine {
         if let Some(last) = later_heads.last() {
             let later_responses = self.apply_inner(later_commands, method).await?;
             self.report_applied(later_heads, &later_responses);
-            // A database stores these commands too. It loses them only in a power failure.
+            // A simulated database stores the second part too, but a power failure may undo that.
             if self.database().is_some() {
                 self.store(last.log_id, Some(self.watch.id.get()));
             }
@@ -201,20 +204,20 @@ impl WatchedMachine {
         Ok(responses)
     }
 
-    /// Adds applied commands to the chain and the leases, and reports them to the checker.
+    /// Adds applied commands to the hash and the leases, and reports them to the checker.
     /// `responses` is empty if the commands were applied without responses.
     fn report_applied(&mut self, heads: &[CommandHead], responses: &[Bytes]) {
         let Watch { checker, id, .. } = &self.watch;
         for (index, head) in heads.iter().enumerate() {
-            self.at = head.log_id.index;
-            self.chain = hash(self.chain, &head.digest.to_le_bytes());
+            self.last_command = head.log_id.index;
+            self.commands_hash = hash(self.commands_hash, &head.digest.to_le_bytes());
             if let Some(leases) = &mut self.leases {
                 leases.apply(head.log_id, head.number, checker);
-                self.chain = hash(self.chain, &leases.seen.to_le_bytes());
+                self.commands_hash = hash(self.commands_hash, &leases.seen.to_le_bytes());
             }
 
             let response_hash = responses.get(index).map(|response| hash(0, response));
-            checker.applied(id.get(), head.log_id, head.number, self.chain, response_hash);
+            checker.applied(id.get(), head.log_id, head.number, self.commands_hash, response_hash);
         }
     }
 
@@ -237,15 +240,15 @@ impl WatchedMachine {
     }
 
     /// Returns the position of the inner state machine. If that has just opened a real database,
-    /// the chain continues from this position.
+    /// the hash of the commands continues from this position.
     async fn applied_by_inner(&mut self) -> BoxResult<LogId> {
         let applied = self.inner.applied().await?;
-        if let Some(real) = &self.real
-            && self.at == 0
+        if let Some(real_database) = &self.real_database
+            && self.last_command == 0
         {
-            let progress = real.progress_at(applied);
-            self.at = progress.last_command;
-            self.chain = progress.chain;
+            let progress = real_database.progress_at(applied);
+            self.last_command = progress.last_command;
+            self.commands_hash = progress.commands_hash;
             self.watch.checker.state_reached(self.watch.id.get(), applied);
         }
         Ok(applied)
@@ -259,8 +262,8 @@ impl WatchedMachine {
 
         // The third field, the release that wrote the snapshot, is not needed.
         let mut fields = &bytes[..];
-        let at = fields.get_u64_le();
-        let chain = fields.get_u64_le();
+        let last_command = fields.get_u64_le();
+        let commands_hash = fields.get_u64_le();
 
         let mut leases = None;
         if self.leases.is_some() {
@@ -271,7 +274,7 @@ impl WatchedMachine {
 
         let mut padding = vec![0; self.watch.state_bytes];
         snapshot.read_exact(&mut padding).await?;
-        Ok(SnapshotHead { at, chain, leases })
+        Ok(SnapshotHead { last_command, commands_hash, leases })
     }
 
     /// Continues from the head of a snapshot, and reports it to the checker. Call this before the
@@ -282,29 +285,36 @@ impl WatchedMachine {
 
         if meta.system.is_empty() {
             // A backup, which replaces a newer state at this position of the log.
-            self.at = meta.log_id.index;
-            self.chain = checker.replaced(id.get(), head.at, head.chain, meta.log_id);
+            self.last_command = meta.log_id.index;
+            self.commands_hash =
+                checker.replaced(id.get(), head.last_command, head.commands_hash, meta.log_id);
             if let Some(leases) = &mut self.leases {
                 leases.restored(meta.log_id, checker);
             }
         } else {
-            self.at = head.at;
-            self.chain = head.chain;
-            checker.restored(id.get(), head.at, head.chain, meta.log_id);
+            self.last_command = head.last_command;
+            self.commands_hash = head.commands_hash;
+            checker.restored(id.get(), head.last_command, head.commands_hash, meta.log_id);
         }
 
-        if let Some(real) = &self.real {
-            real.may_reach(meta.log_id, Progress { last_command: self.at, chain: self.chain });
+        if let Some(real_database) = &self.real_database {
+            real_database.may_reach(
+                meta.log_id,
+                Progress { last_command: self.last_command, commands_hash: self.commands_hash },
+            );
         }
     }
 
     /// Records the positions that a real database is about to reach.
-    fn expect_commands(&self, heads: &[CommandHead]) {
-        let Some(real) = &self.real else { return };
-        let mut chain = self.chain;
+    fn record_database_progress(&self, heads: &[CommandHead]) {
+        let Some(real_database) = &self.real_database else { return };
+        let mut commands_hash = self.commands_hash;
         for head in heads {
-            chain = hash(chain, &head.digest.to_le_bytes());
-            real.may_reach(head.log_id, Progress { last_command: head.log_id.index, chain });
+            commands_hash = hash(commands_hash, &head.digest.to_le_bytes());
+            real_database.may_reach(
+                head.log_id,
+                Progress { last_command: head.log_id.index, commands_hash },
+            );
         }
     }
 
@@ -356,7 +366,14 @@ impl WatchedMachine {
         let Some(Durable { registers, stored, .. }) = &self.durable else { return };
         let values = registers.lock().clone();
         let leases = self.leases.clone();
-        let state = Stored { log_id, owner, at: self.at, chain: self.chain, leases, values };
+        let state = Stored {
+            log_id,
+            owner,
+            last_command: self.last_command,
+            commands_hash: self.commands_hash,
+            leases,
+            values,
+        };
 
         match self.database() {
             Some(database) if database.is_from_before_kontiki() => {
@@ -374,7 +391,7 @@ impl WatchedMachine {
     }
 
     /// Checks that a server changes only a database that it has claimed.
-    fn check_owner(&self) {
+    fn check_database_owner(&self) {
         let Some(owner) = self.database().map(|database| database.current().owner) else { return };
         let id = self.watch.id.get();
         self.watch.checker.lock().check(Invariant::StateMachineSafety, owner == Some(id), || {
@@ -390,8 +407,11 @@ impl StateMachine for WatchedMachine {
         self.inner.attach(runtime);
     }
 
-    /// Returns the position of the stored state. The first call also loads that state.
+    /// Returns the last log id in the state that survives a restart. The first call also loads that
+    /// state into memory.
     async fn applied(&mut self) -> Result<LogId, BoxError> {
+        // The simulator keeps a durable state either in a simulated database or in `stored`. If it
+        // keeps none, the wrapped state machine responds itself.
         let in_database = self.database().map(|database| database.current().clone());
         let Some(durable) = &mut self.durable else { return self.applied_by_inner().await };
         let stored = match in_database {
@@ -404,13 +424,13 @@ impl StateMachine for WatchedMachine {
 
         durable.is_open = true;
         *durable.registers.lock() = stored.values;
-        self.at = stored.at;
-        self.chain = stored.chain;
+        self.last_command = stored.last_command;
+        self.commands_hash = stored.commands_hash;
         if stored.leases.is_some() {
             self.leases = stored.leases;
         }
 
-        if stored.at > 0 {
+        if stored.last_command > 0 {
             self.watch.checker.kept_state(stored.log_id);
         }
         self.watch.checker.state_reached(self.watch.id.get(), stored.log_id);
@@ -421,7 +441,7 @@ impl StateMachine for WatchedMachine {
         if self.is_from_user {
             let synced = self.inner.sync().await?;
             // Only a real database survives a restart. Any other state needs snapshots.
-            return Ok(if self.real.is_some() { synced } else { LogId::default() });
+            return Ok(if self.real_database.is_some() { synced } else { LogId::default() });
         }
 
         let Some(mut database) = self.database() else { return Ok(LogId::default()) };
@@ -445,7 +465,7 @@ impl StateMachine for WatchedMachine {
     }
 
     async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
-        if self.real.is_some() {
+        if self.real_database.is_some() {
             return self.inner.has_existing_data().await;
         }
         if self.is_from_user {
@@ -550,10 +570,12 @@ impl StateMachine for WatchedMachine {
         Ok(is_restored)
     }
 
+    /// Takes a snapshot of the wrapped state machine, and puts a head with the wrapper's own state
+    /// before it. The checker uses the head to verify which commands a snapshot contains.
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         self.watch.checker.note(|| format!("server {} takes a snapshot", self.watch.id.get()));
-        // Each server of a new cluster takes a snapshot of the empty state.
-        if self.at > 0 {
+        // Count the snapshot for coverage, unless it is the empty one that every new cluster takes.
+        if self.last_command > 0 {
             self.watch.checker.sometimes("a snapshot was taken");
         }
 
@@ -566,6 +588,9 @@ impl StateMachine for WatchedMachine {
         }
 
         let inner = self.inner.snapshot().await?;
+
+        // A snapshot may announce its size. For the simulator's own state, it is known now. A
+        // user's real database reports its size later, and `database_head_bytes` is added to it.
         let head_bytes = self.head_bytes() as u64;
         let size = match &self.durable {
             Some(durable) if durable.has_size => {
@@ -575,12 +600,12 @@ impl StateMachine for WatchedMachine {
         };
         Ok(Box::new(WatchedSnapshot {
             inner,
-            at: self.at,
-            chain: self.chain,
+            last_command: self.last_command,
+            commands_hash: self.commands_hash,
             leases: self.leases.as_ref().map(Leases::encode).unwrap_or_default(),
             is_readable,
             size,
-            real_head: self.real.is_some().then_some(head_bytes),
+            database_head_bytes: self.real_database.is_some().then_some(head_bytes),
             watch: self.watch.clone(),
         }))
     }
@@ -610,18 +635,18 @@ impl StateMachine for WatchedMachine {
     }
 }
 
-/// The size of the position, the chain and the release at the start of a snapshot.
+/// The size of the position, the hash and the release at the start of a snapshot.
 pub(crate) const HEAD_BYTES: usize = 20;
 
 struct WatchedSnapshot {
     inner: Box<dyn Snapshot>,
-    at: u64,
-    chain: u64,
+    last_command: u64,
+    commands_hash: u64,
     leases: Vec<u8>,
     is_readable: bool,
     size: Option<u64>,
     /// The bytes before the state of a real database, which knows its own size.
-    real_head: Option<u64>,
+    database_head_bytes: Option<u64>,
     watch: Watch,
 }
 
@@ -629,7 +654,7 @@ struct WatchedSnapshot {
 #[deny(clippy::missing_trait_methods, reason = "a default would hide the method of `inner`")]
 impl Snapshot for WatchedSnapshot {
     async fn size(&mut self) -> Result<Option<u64>, BoxError> {
-        if let Some(head) = self.real_head {
+        if let Some(head) = self.database_head_bytes {
             self.size = self.inner.size().await?.map(|size| head + size);
         }
         self.watch.checker.sometimes(match self.size {
@@ -643,9 +668,10 @@ impl Snapshot for WatchedSnapshot {
         self: Box<Self>,
         sink: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<(), BoxError> {
-        let at = if self.is_readable { self.at.to_le_bytes() } else { UNREADABLE };
-        sink.write_all(&at).await?;
-        sink.write_all(&self.chain.to_le_bytes()).await?;
+        let last_command =
+            if self.is_readable { self.last_command.to_le_bytes() } else { UNREADABLE };
+        sink.write_all(&last_command).await?;
+        sink.write_all(&self.commands_hash.to_le_bytes()).await?;
         // Releases encode equal states differently.
         sink.write_all(&self.watch.release.to_le_bytes()).await?;
         sink.write_all(&self.leases).await?;

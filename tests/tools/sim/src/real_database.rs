@@ -21,7 +21,7 @@ pub(crate) struct Progress {
     /// The index of the last command.
     pub(crate) last_command: u64,
     /// A hash of all commands.
-    pub(crate) chain: u64,
+    pub(crate) commands_hash: u64,
 }
 
 impl RealDatabase {

@@ -57,7 +57,7 @@ struct State {
     mutes: BTreeSet<(u64, MessageKind)>,
     disturbances: Vec<Disturbance>,
     /// How often all links were healed.
-    heals: u64,
+    heal_count: u64,
     bandwidth: Bandwidth,
     /// Earlier messages, which may be delivered again.
     earlier: VecDeque<(Peer, Message)>,
@@ -73,6 +73,7 @@ pub(crate) struct Disturbance {
 }
 
 impl Links {
+    /// Returns links that have no faults yet.
     pub(crate) fn new(options: &Options, sim: Sim, checker: Checker) -> Self {
         let state = State {
             rng: stream(options.seed, Stream::Messages),
@@ -87,7 +88,7 @@ impl Links {
             clogs: BTreeMap::new(),
             mutes: BTreeSet::new(),
             disturbances: Vec::new(),
-            heals: 0,
+            heal_count: 0,
             bandwidth: Bandwidth::new(options),
             earlier: VecDeque::new(),
         };
@@ -125,7 +126,7 @@ impl Links {
         state.clogs.clear();
         state.mutes.clear();
         state.disturbances.clear();
-        state.heals += 1;
+        state.heal_count += 1;
     }
 
     /// Sets whether messages are misdelivered, or repeated later or by unknown peers.
@@ -231,15 +232,17 @@ impl Links {
             self.cut(from, to);
         }
 
-        // Reconnect the links after the time has passed.
+        // Reconnect the links after the time has passed. Process 0 is no server, so no crash ends
+        // this task.
         let this = Arc::clone(self);
         let clock = self.sim.process(0);
-        let heals = self.lock().heals;
+        let heal_count = self.lock().heal_count;
         let timer = clock.timer(clock.now() + time);
         clock.spawn(Box::pin(async move {
             timer.await;
-            // A later fault may have cut the same links.
-            if this.lock().heals != heals {
+            // If the whole network was healed meanwhile, this isolation is over. Links that are cut
+            // now belong to a later fault, and must stay cut.
+            if this.lock().heal_count != heal_count {
                 return;
             }
             for (from, to) in links {
@@ -294,9 +297,9 @@ pub(crate) struct WatchedTransport {
     pub(crate) links: Arc<Links>,
     pub(crate) checker: Checker,
     /// `true` if whole messages are transferred. Only these are subject to the faults in [`Links`].
-    pub(crate) messages: bool,
+    pub(crate) sends_whole_messages: bool,
     /// Whether the server must behave like a release without health probes.
-    pub(crate) is_old: bool,
+    pub(crate) is_old_release: bool,
     /// The inbox that the node has attached last.
     pub(crate) inbox: Mutex<Option<Weak<dyn Inbox>>>,
 }
@@ -304,7 +307,7 @@ pub(crate) struct WatchedTransport {
 impl WatchedTransport {
     /// Limits the body of a transfer to the bandwidth of the link to the machine `to`.
     fn throttle(&self, body: ByteReader, to: u64) -> ByteReader {
-        if !self.messages || !self.links.lock().bandwidth.is_limited() {
+        if !self.sends_whole_messages || !self.links.lock().bandwidth.is_limited() {
             return body;
         }
         Box::pin(Throttled {
@@ -316,26 +319,28 @@ impl WatchedTransport {
         })
     }
 
-    /// Lets the body of a transfer fail at any byte. Further bytes are read, and lost on the way.
+    /// Lets half of the snapshot transfers fail with a connection reset, at a random offset below
+    /// `cut_within` (0 disables this). A body that ends before the offset arrives intact.
     fn cut_sometimes(&self, body: ByteReader) -> ByteReader {
         let mut state = self.links.lock();
-        let within = state.cut_within;
-        if within == 0 || state.rng.bool() {
+        let max_offset = state.cut_within;
+        if max_offset == 0 || state.rng.bool() {
             return body;
         }
 
-        let mut body = body.take(state.rng.u64(..within));
+        let mut body = body.take(state.rng.u64(..max_offset));
         let checker = self.checker.clone();
         let read = async move {
-            let mut bytes = Vec::new();
-            body.read_to_end(&mut bytes).await?;
-            let lost = body.into_inner().read(&mut [0; 1_000]).await?;
+            let mut delivered = Vec::new();
+            body.read_to_end(&mut delivered).await?;
+            // Consume some more, like bytes that were in flight when the connection broke.
+            let lost_bytes = body.into_inner().read(&mut [0; 1_000]).await?;
 
             let mut chunks: Vec<io::Result<Vec<u8>>> = Vec::new();
-            if !bytes.is_empty() {
-                chunks.push(Ok(bytes));
+            if !delivered.is_empty() {
+                chunks.push(Ok(delivered));
             }
-            if lost > 0 {
+            if lost_bytes > 0 {
                 checker.sometimes("a transfer of a database was cut");
                 chunks.push(Err(io::ErrorKind::ConnectionReset.into()));
             }
@@ -344,7 +349,8 @@ impl WatchedTransport {
         Box::pin(Box::pin(stream::once(read).try_flatten()).into_async_read())
     }
 
-    /// Applies message faults. Returns the receiver, or `None` if the message is lost.
+    /// Injects at most one random fault for a message, which may send an additional message.
+    /// Returns the peer to which the caller must send the original, or `None` if it is lost.
     fn apply_faults(&self, peer: &Peer, message: &Message) -> Option<Peer> {
         let from = self.process.id();
         let mut state = self.links.lock();
@@ -370,13 +376,13 @@ impl WatchedTransport {
             let delay = Duration::from_millis(state.rng.u64(10..8_000));
             let (earlier_peer, earlier_message) = state.exchange_for_earlier(peer, message);
             drop(state);
-            // Without an id, it reaches the server that has this address by then.
+            // Without a peer id, a message reaches whichever server has the address by then.
             self.send_later(delay, Peer { id: None, ..earlier_peer }, earlier_message);
             self.checker.sometimes("an old message was delivered again");
             return Some(Peer { id: None, ..peer.clone() });
         }
 
-        // The message may reach the wrong server.
+        // The message may go to a random one of the servers 1 to 7, which need not exist.
         let misdelivery_ppm = state.misdelivery_ppm;
         if state.occurs(misdelivery_ppm) {
             let wrong_server = 1 + state.rng.u64(..7);
@@ -414,8 +420,9 @@ impl WatchedTransport {
         state.bandwidth.send(link, message.encode().len(), is_consensus, self.sim.elapsed())
     }
 
-    /// Sends a message of a running server, and then injects a fault that waits for this message.
-    fn send_running(
+    /// Reports a message to the checker and sends it. Then kills or isolates the sender, if the
+    /// plan has such a fault for this moment.
+    fn report_and_send(
         &self,
         peer: &Peer,
         message: Message,
@@ -432,7 +439,8 @@ impl WatchedTransport {
         sent
     }
 
-    /// Sends a message, unless `effect` or a fault of the link drops or delays it.
+    /// Sends a message, unless it is dropped or delayed by a fault of the link, or by `effect`, the
+    /// fault that is planned for this particular message.
     fn send_over_link(
         &self,
         peer: &Peer,
@@ -440,12 +448,14 @@ impl WatchedTransport {
         effect: Option<Effect>,
     ) -> Result<(), TransportError> {
         let from = self.process.id();
+        // The checker tracks requests and responses. This is `None` for Raft's own messages.
         let request = Request::of(&message);
         if request.is_some() {
             self.checker.note(|| shorten(format!("{message:?}")));
         }
 
-        // The sender does not learn that a message is lost.
+        // A fault may drop one kind of Raft message, or all messages to one port. The sender does
+        // not learn of a loss, so it gets `Ok`.
         if message.summary().is_some_and(|summary| self.links.is_muted(from, summary.kind)) {
             self.checker.sometimes("messages of one kind were lost");
             return Ok(());
@@ -466,8 +476,9 @@ impl WatchedTransport {
             return Ok(());
         }
 
-        // Simulated connections have their own bandwidth and faults.
-        let sent = if self.messages {
+        // The in-memory network gets its bandwidth limit and further faults here. Simulated TCP
+        // connections have their own.
+        let sent = if self.sends_whole_messages {
             self.send_whole_message(peer, to, message)
         } else {
             self.inner.send(peer, message)
@@ -532,7 +543,7 @@ fn peer_of(server: u64) -> Peer {
 struct WatchedInbox {
     inner: Arc<dyn Inbox>,
     id: NodeId,
-    is_old: bool,
+    is_old_release: bool,
     process: Arc<SimProcess>,
     checker: Checker,
 }
@@ -544,7 +555,7 @@ impl Inbox for WatchedInbox {
     }
 
     fn deliver(&self, message: Message) {
-        let message = if self.is_old { as_old_release(message) } else { Some(message) };
+        let message = if self.is_old_release { as_old_release(message) } else { Some(message) };
         let Some(message) = message else { return };
 
         if let Some(summary) = message.summary()
@@ -593,24 +604,27 @@ impl Transport for WatchedTransport {
         *self.inbox.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(&inbox));
         self.inner.attach(Arc::new(WatchedInbox {
             inner: inbox,
-            is_old: self.is_old,
+            is_old_release: self.is_old_release,
             id,
             process,
             checker: self.checker.clone(),
         }));
     }
 
-    /// Sends a message, and applies the disturbance that the plan has for it, if any.
+    /// Sends a message. The fault plan can disturb the n-th message, not counting heartbeats: it is
+    /// lost or delayed, or its sender or receiver crashes or is isolated.
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError> {
         if !self.process.is_running() {
             return Err(TransportError::Detached);
         }
-        let message = if self.is_old { as_old_release(message) } else { Some(message) };
+
+        // A server that simulates an old release omits the messages and fields that came later.
+        let message = if self.is_old_release { as_old_release(message) } else { Some(message) };
         let Some(message) = message else { return Ok(()) };
 
         let disturbance = if is_heartbeat(&message) { None } else { self.links.next_disturbance() };
         let Some(Disturbance { effect, time, .. }) = disturbance else {
-            return self.send_running(peer, message, None);
+            return self.report_and_send(peer, message, None);
         };
 
         self.checker.sometimes("a single message was disturbed");
@@ -622,7 +636,7 @@ impl Transport for WatchedTransport {
         if effect == Effect::CrashReceiver && to != 0 {
             self.sim.kill(to);
         }
-        let sent = self.send_running(peer, message, Some(effect));
+        let sent = self.report_and_send(peer, message, Some(effect));
         match effect {
             Effect::CrashSender => self.sim.kill(from),
             Effect::IsolateReceiver => self.links.isolate(to, time),
@@ -641,7 +655,8 @@ impl Transport for WatchedTransport {
     ) -> Result<(), TransportError> {
         let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let from = self.process.id();
-        let is_cut = self.messages && self.links.is_cut(from, to);
+        // Simulated TCP connections fail by themselves if their link is cut.
+        let is_cut = self.sends_whole_messages && self.links.is_cut(from, to);
         if is_cut || self.links.is_blocked(from, to) {
             return Err(TransportError::Unreachable { reason: "the link is cut".to_owned() });
         }
@@ -661,6 +676,7 @@ impl Transport for WatchedTransport {
             .record_event("snapshot done", &[TRANSFER_ENDED, from, to, u64::from(sent.is_ok())]);
         match (&sent, receiver) {
             (Ok(()), Some(receiver)) => self.checker.snapshot_arrived(receiver, term),
+            // The receiver has kept a part of an earlier attempt, after which the sender resumes.
             (Err(TransportError::Rejected(StreamRejected::Partial(_))), _) => {
                 self.checker.sometimes("an interrupted snapshot transfer continued");
             }

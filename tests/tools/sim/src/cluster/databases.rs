@@ -8,7 +8,7 @@ use kontiki::runtime::Runtime as _;
 use super::Cluster;
 use crate::database::{Database, DatabaseFault};
 use crate::machine::{Durable, Registers, Stored};
-use crate::random::{Stream, stream};
+use crate::random::{Stream, one_in, stream};
 use crate::real_database::RealDatabase;
 
 /// The durable state of a machine, which is lost or hidden together with its data directory.
@@ -21,13 +21,14 @@ pub(crate) struct Volume {
 }
 
 impl Cluster {
-    /// Returns the stored state with which a server starts, if the state machines are durable.
+    /// Opens the state that the state machine of server `n` has kept across its restart, and
+    /// injects the faults that show at a start. Returns `None` if states are in memory in this run.
     pub(crate) fn open_durable(&self, n: u64, registers: &Registers) -> Option<Durable> {
         let (stored, database) =
             self.with(n, |server| (Arc::clone(&server.stored), Arc::clone(&server.database)));
         let database = self.options.database.then_some(database);
 
-        // A database opens as after a power failure.
+        // Each restart counts as a power failure: a database may lose what it has not fsynced.
         if let Some(database) = &database {
             let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
             let has_lost_commands = database.lose_power(self.sim.process(n).random());
@@ -36,6 +37,7 @@ impl Cluster {
             }
         }
 
+        // The checkpoint (mark) of a database is in the snapshot store, so it is corrupted there.
         let has_damaged_mark = self.with(n, |server| std::mem::take(&mut server.has_damaged_mark));
         if has_damaged_mark {
             self.disk_failures(n).damages_snapshot.store(true, Ordering::Relaxed);
@@ -44,14 +46,16 @@ impl Cluster {
         if !self.options.durable_state {
             return None;
         }
+
+        // These properties depend only on the seed, so they are the same at each start.
         let mut rng = stream(!self.options.seed, Stream::Database);
         Some(Durable {
             in_parts: self.options.batches,
             registers: registers.clone(),
             stored,
             database,
-            syncs_late: rng.u8(..4) == 0,
-            has_size: rng.u8(..4) != 0,
+            syncs_late: one_in(&mut rng, 4),
+            has_size: !one_in(&mut rng, 4),
             is_open: false,
         })
     }
@@ -72,11 +76,16 @@ impl Cluster {
         Some(Arc::clone(database.real.get_or_insert_with(|| Arc::new(RealDatabase::new()))))
     }
 
-    /// Changes the database of a server that is down. Its next start may fail because of this.
+    /// Injects a fault into the database of server `n`, which is down. Its next start may fail
+    /// because of this.
     pub(crate) fn change_database(&self, n: u64, fault: DatabaseFault) {
+        // The simulator can delete the real database of a user, but cannot copy or edit it.
+        if fault != DatabaseFault::Deleted && self.has_real_databases() {
+            return;
+        }
+
         let (situation, database) = match fault {
             DatabaseFault::Deleted => ("a database was deleted", Database::default()),
-            _ if self.has_real_databases() => return,
             DatabaseFault::FromBeforeKontiki => {
                 ("a server got data from before kontiki", Database::from_before_kontiki())
             }
@@ -87,11 +96,13 @@ impl Cluster {
                 let copy = self.database(n).old_copy(self.sim.process(n).random());
                 ("a database was replaced by an old copy", copy)
             }
+            // The database stays intact, but the node cannot read its checkpoint (mark).
             DatabaseFault::MarkDamaged => {
                 self.note_disk_failure(n);
                 self.with(n, |server| server.has_damaged_mark = true);
                 return self.checker.sometimes("a mark was damaged");
             }
+            // These do not change the content of the database. The caller injects them.
             DatabaseFault::LogLost | DatabaseFault::NotMounted(_) => return,
         };
 

@@ -32,9 +32,13 @@ pub(crate) struct MemoryStores {
 }
 
 impl Cluster {
-    /// Takes an image, if the server runs and is a member.
+    /// Copies all that server `n` has stored, so that a fault can later roll its disk back.
+    ///
+    /// Returns `None` unless the server is a running member whose own data is in place and can be
+    /// copied.
     pub(crate) fn take_image(&self, n: u64) -> Option<Image> {
         let raft = self.raft(n)?;
+        // Skip a data directory that is being opened or moved, and a user's real database.
         if self.uses_path(n) || self.has_real_databases() {
             return None;
         }
@@ -44,6 +48,7 @@ impl Cluster {
             return None;
         }
 
+        // Depending on the run, the log and the snapshots are in memory or in files. Copy both.
         let stores = self.with(n, |server| MemoryStores {
             log: server.log.clone(),
             snapshots: server.snapshots.clone(),
@@ -52,6 +57,7 @@ impl Cluster {
         let directory = format!("image-{}", self.sim.process(0).random());
         self.sim.copy_directory(n, &self.data_dir(n), &directory);
 
+        // Also copy the checker's model of the disk, and the data of the state machine.
         let id = status.id;
         let model = self.checker.image(status.id);
         let volume = self.copy_volume(n);

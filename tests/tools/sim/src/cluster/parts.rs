@@ -45,6 +45,7 @@ impl Cluster {
             id: id.clone(),
             checker: self.checker.clone(),
             links: Arc::clone(&self.links),
+            // Simulated files have their own delays, but a store in memory needs the wrapper's.
             disk_speed: is_in_memory.then(|| self.with(n, |server| Arc::clone(&server.disk_speed))),
             rng: stream(self.options.seed ^ (n << 32) ^ process.random(), Stream::Messages),
             read_us: self.options.read_us,
@@ -56,7 +57,7 @@ impl Cluster {
             id: id.clone(),
             checker: self.checker.clone(),
             failures: self.disk_failures(n),
-            knows_marks: parts.config.kontiki_version >= 4,
+            knows_marks: parts.config.kontiki_version >= FIRST_VERSION_WITH_MARKS,
         };
 
         let transport = WatchedTransport {
@@ -66,8 +67,8 @@ impl Cluster {
             id: id.clone(),
             links: Arc::clone(&self.links),
             checker: self.checker.clone(),
-            messages: self.network.is_some(),
-            is_old: parts.config.kontiki_version < self.options.config().kontiki_version,
+            sends_whole_messages: self.network.is_some(),
+            is_old_release: parts.config.kontiki_version < self.options.config().kontiki_version,
             inbox: Mutex::default(),
         };
 
@@ -79,7 +80,8 @@ impl Cluster {
         }
     }
 
-    /// Reports what a state machine applies to the checker.
+    /// Wraps the state machine of server `n`, so that it reports to the checker and injects
+    /// application errors. `durable` is the state that it has kept across a restart, if any.
     pub(crate) fn watch_machine(
         &self,
         n: u64,
@@ -87,7 +89,8 @@ impl Cluster {
         id: &OwnId,
         (inner, durable): (Box<dyn StateMachine>, Option<Durable>),
     ) -> WatchedMachine {
-        // With groups, this cluster only stores the catalog, which has no application errors.
+        // On multi-group servers, this state machine only holds the list of groups. It is not the
+        // application's, so it gets no application errors.
         let has_errors = self.options.has(Kind::Application) && self.options.groups == 0;
         let watch = Watch {
             id: id.clone(),
@@ -102,7 +105,8 @@ impl Cluster {
         };
         let leases = (self.options.lease_every > 0).then(Leases::default);
 
-        // A user's companion takes the place of the simulator's.
+        // A companion adds values to commands before they are proposed. If the state machine has
+        // none of its own, some runs use the simulator's.
         let user_companion = inner.companion();
         let has_companion = user_companion.is_none() && self.options.has_companion(watch.release);
         let companion = has_companion.then(|| WatchedCompanion::new(&watch));
@@ -111,11 +115,11 @@ impl Cluster {
             inner,
             is_from_user: self.workload.is_some(),
             watch,
-            at: 0,
-            chain: 0,
+            last_command: 0,
+            commands_hash: 0,
             leases,
             durable,
-            real: self.real_database(n),
+            real_database: self.real_database(n),
             companion,
             user_companion,
             checked_head: None,
@@ -160,7 +164,8 @@ impl Cluster {
         Ok(Arc::new(MachineTransport { inner, links, server: n, is_lossy }))
     }
 
-    /// Opens a transport at an address.
+    /// Opens an endpoint of the in-memory network if the run has one, and otherwise a TCP transport
+    /// over simulated connections.
     pub(crate) async fn bind(
         &self,
         address: &str,
@@ -179,7 +184,8 @@ impl Cluster {
         config.unidentified_timeout = IDLE_TIMEOUT;
         config.max_unidentified_connections = 8;
         if self.options.spare_descriptors > 0 {
-            // Unknown hosts must not use the descriptors that members need.
+            // This run limits file descriptors. Unidentified peers get only half of the spare ones,
+            // plus what discovery needs, so that they cannot lock out the members.
             let spare = self.options.spare_descriptors / 2 + self.options.discovery_connections();
             config.max_unidentified_connections = spare;
             config.max_outgoing_connections = self.options.servers().count() + spare;
@@ -189,3 +195,6 @@ impl Cluster {
         Ok(bound.map_err(StorageError::io("binding"))?)
     }
 }
+
+/// The first version of kontiki's data formats with checkpoints (marks) of databases.
+const FIRST_VERSION_WITH_MARKS: u32 = 4;

@@ -26,7 +26,8 @@ use crate::own_id::OwnId;
 use crate::releases::NEWEST_RELEASE;
 
 impl Cluster {
-    /// Runs a node until it stops. The supervisor then starts the process again.
+    /// The main function of the simulated server `n`: starts its node, and runs it until it stops.
+    /// The simulator then restarts the process, as a supervisor would.
     pub(super) async fn serve(self: Arc<Self>, n: u64, process: Arc<SimProcess>) {
         let id = self.own_id(n);
         self.prepare_log(n, &process).await;
@@ -35,7 +36,8 @@ impl Cluster {
             _ => self.start_host(n, &process, id).await,
         };
 
-        // Report a corrupt directory first, because the checker then permits a failed start.
+        // If a fault has corrupted the data directory, tell the checker before the result is
+        // examined. Otherwise, a failed start would count as a violation.
         let is_damaged = self.with(n, |server| std::mem::take(&mut server.has_damaged_directory));
         if is_damaged {
             self.checker.damaged(self.id(n));
@@ -51,9 +53,11 @@ impl Cluster {
         if self.options.lost_disks.is_some() {
             self.watch_removals(n, &raft);
         }
+        // A client writes and reads at once, while the node may not know a leader yet.
         self.call_after_start(n, &raft);
 
-        // Report each status to the checker, until the node stops or must join again.
+        // Report each status to the checker, until the node stops, or learns that it was removed as
+        // a failed server and must join again.
         let mut watch = raft.watch();
         let mut status = raft.status();
         while status.stop_reason.is_none() && !self.must_join_again(&status) {
@@ -62,7 +66,7 @@ impl Cluster {
         }
 
         self.handle_end(n, &process, &raft, &status).await;
-        self.set_stopped(n);
+        self.request_restart(n);
     }
 
     /// Records the node that a server has started, and checks that it was allowed to start.
@@ -137,6 +141,7 @@ impl Cluster {
     /// Returns the configuration of the node with which a server takes part in this cluster.
     pub(crate) fn node_config(&self, n: u64) -> Config {
         let mut config = self.options.config();
+        // A server either has a fixed id, or finds its peers with a list of addresses.
         if !self.options.has_list {
             config.id = Some(self.id(n));
         } else if !self.is_single(n) {
@@ -147,9 +152,11 @@ impl Cluster {
         config.name = format!("n{n}");
         config.address = self.address(n);
         if self.options.priorities {
+            // Every third server is preferred as leader.
             config.priority = i32::from(n.is_multiple_of(3));
         }
 
+        // During a rolling upgrade, servers run different releases.
         let release = self.release(n);
         config.application_version = release;
         config.kontiki_version = self.options.kontiki_version(release);
@@ -230,8 +237,8 @@ impl Cluster {
             builder = builder.single_server();
         }
         if self.options.witness {
-            // A witness needs a data directory for the numbers of its records, also if the
-            // application has its own stores.
+            // A node numbers its writes to the witness (the tiebreaker of two servers). It keeps
+            // that number in the data directory, so it needs one even if its log is in memory.
             builder = builder.data_dir(self.data_dir(n)).witness(self.witness_of(n));
         }
 
@@ -277,10 +284,12 @@ impl Cluster {
 
         self.checker.sometimes("a server with an old disk joined again");
         self.change_directory(n);
-        // The library replaces a database, but does not know other durable states.
+        // The library replaces an outdated database itself. Any other durable state must be cleared
+        // by the application.
         self.with(n, |server| server.stored = Arc::default());
 
-        // A snapshot that takes longer than the shutdown still uses the stores.
+        // Move the old data aside. A snapshot that outlasts the shutdown keeps the stores busy, so
+        // retry until it must have ended.
         let deadline = process.now() + 4 * self.options.max_start_time() + MAX_HANGING;
         while let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await {
             let is_busy = matches!(error, RecoveryError::Storage(StorageError::Busy { .. }));
@@ -289,6 +298,7 @@ impl Cluster {
                 continue;
             }
 
+            // Only a full disk or an injected I/O error excuses a failure.
             let is_full = matches!(&error, RecoveryError::Storage(error) if is_full(error));
             if !is_full && !is_injected(&error) {
                 let what = format!("server {n} cannot join again: {}", Chain(&error));
@@ -322,25 +332,27 @@ impl Cluster {
     /// replaced. Any other error is a violation.
     fn failed_to_start(&self, n: u64, error: &StartError) {
         let id = self.id(n);
+        // The release is too old for the stored data, so the operator upgrades it.
         if matches!(error, StartError::UnsupportedVersion(_)) {
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);
-            return self.set_stopped(n);
+            return self.request_restart(n);
         }
 
-        // A node must refuse a database that does not belong to its log.
+        // A node must reject a database that does not belong to its log: one with data that was
+        // never replicated, or one that a fault has exchanged.
         if self.database(n).is_from_before_kontiki() {
-            return self.give_up(n);
+            return self.replace_after_retry(n);
         }
         if matches!(error, StartError::Database(_)) {
             if self.has_wrong_database(n) {
                 self.checker.sometimes("a server did not start with a wrong database");
-                return self.give_up(n);
+                return self.replace_after_retry(n);
             }
             if self.with(n, |server| server.has_shared_database || server.has_hidden_database) {
-                // The supervisor repeats the start until the disk is mounted, or another server
-                // reports the removal.
-                return self.set_stopped(n);
+                // The disk of the database is not mounted, or a successor with another id has used
+                // it. Retry until it is mounted, or until a peer reports that this id was removed.
+                return self.request_restart(n);
             }
             if !self.checker.is_damaged(id) {
                 let what = format!("server {id} cannot start: {error}");
@@ -349,25 +361,26 @@ impl Cluster {
         }
 
         if self.is_torn_lookalike(n, error) {
-            // The guide admits this failure: see "A log that release 0.1.3 or earlier has begun" in
-            // Guarantees. It may hit any number of servers, so the run ends.
+            // A documented limit of logs that were created by release 0.1.3 or earlier: a torn
+            // write is mistaken for corruption if a command in it looks like a log record. This may
+            // hit any number of servers, so the run ends without a violation.
             return self.checker.admit_second_cluster();
         }
         if self.is_transient_failure(n, error) {
-            return self.set_stopped(n);
+            return self.request_restart(n);
         }
 
-        // "Fault model" in Guarantees: a server that starts with corrupt data must be replaced.
+        // The only remaining excuse is injected corruption, after which a server must be replaced.
         if !self.checker.is_damaged(id) {
             let what = format!("server {id} cannot start: {}", Chain(error));
             return self.checker.violated(Invariant::NoPanic, what);
         }
         self.checker.sometimes("a damaged disk was detected");
-        self.give_up(n);
+        self.replace_after_retry(n);
     }
 
     /// Records that the node of a server does not run, so that the supervisor restarts it.
-    fn set_stopped(&self, n: u64) {
+    fn request_restart(&self, n: u64) {
         self.with(n, |server| server.state = State::Stopped);
     }
 
@@ -403,7 +416,7 @@ impl Cluster {
     }
 
     /// Lets an operator replace a server that cannot start, after the supervisor has tried again.
-    fn give_up(&self, n: u64) {
+    fn replace_after_retry(&self, n: u64) {
         let state = if self.supervisor_has_retried(n) { State::Lost } else { State::Stopped };
         self.with(n, |server| server.state = state);
     }
