@@ -31,8 +31,9 @@ pub(crate) struct Prepared {
 /// A command that was proposed.
 pub(crate) struct Pending {
     pub(crate) number: u64,
+    /// Its record in the history. `None` for the commands of a user's state machine.
     operation: Option<OperationId>,
-    since: Duration,
+    proposed_at: Duration,
 }
 
 pub(crate) struct Client {
@@ -44,7 +45,7 @@ pub(crate) struct Client {
     pub(crate) has_new_commands: bool,
     pub(crate) session: ClientSession,
     /// The session of calls that may be dropped.
-    pub(crate) sequence: Option<OrderedSession>,
+    pub(crate) kept_session: Option<OrderedSession>,
 }
 
 impl Cluster {
@@ -80,7 +81,15 @@ impl Client {
         let rng = stream(cluster.options.seed ^ (number << 40), Stream::Workload);
         let session = ClientSession::default();
         let cluster = Arc::clone(cluster);
-        Self { cluster, number, rng, commands: 0, has_new_commands: true, session, sequence: None }
+        Self {
+            cluster,
+            number,
+            rng,
+            commands: 0,
+            has_new_commands: true,
+            session,
+            kept_session: None,
+        }
     }
 
     /// Writes and reads until `stop` is set.
@@ -180,7 +189,7 @@ impl Client {
             self.cluster.checker.invoked(number, operation);
         }
 
-        let since = self.cluster.sim.elapsed();
+        let proposed_at = self.cluster.sim.elapsed();
         self.cluster.checker.may_request_lease(number);
         self.cluster.checker.note(|| {
             let call =
@@ -193,7 +202,7 @@ impl Client {
             Some(_) => add_number(number, &command),
             None => with_number(number, &command, &self.cluster.padding(number)),
         };
-        (Pending { number, operation, since }, command)
+        (Pending { number, operation, proposed_at }, command)
     }
 
     /// Waits until all servers support the commands of this release.
@@ -210,14 +219,17 @@ impl Client {
         ensured.unwrap_or_else(|| Err(NoLeader::default().into()))
     }
 
-    /// Records and checks the result of a command. Returns whether it was applied.
+    /// Reports the result of a proposal to the checker, and to the history that is later checked
+    /// for linearizability. Returns whether the command is known to be applied.
+    ///
+    /// `result` is `None` if the call has not returned in time.
     pub(crate) fn finish(
         &self,
         raft: &Raft,
         pending: &Pending,
         result: Option<Result<Applied, ProposeError>>,
     ) -> bool {
-        let Pending { number, operation, since } = *pending;
+        let Pending { number, operation, proposed_at } = *pending;
         let checker = &self.cluster.checker;
         checker.note(|| {
             let result =
@@ -225,10 +237,13 @@ impl Client {
             format!("client receives the result of {}: {result:?}", command_name(number))
         });
 
-        // A removed server must report its removal. With `NoLeader`, its client would retry.
+        // A removed server must report its removal, because `NoLeader` makes a client retry. Like
+        // an unknown outcome, `NoLeader` is then a violation unless a fault explains it.
         let has_no_leader = matches!(result, Some(Err(ProposeError::NoLeader(_))));
         if has_no_leader && raft.status().removed.is_some() {
-            checker.outcome_unknown(raft.id(), since, || "a command after the removal".to_owned());
+            checker.outcome_unknown(raft.id(), proposed_at, || {
+                "a command after the removal".to_owned()
+            });
         }
 
         let now = self.cluster.sim.elapsed();
@@ -251,14 +266,14 @@ impl Client {
                 }
                 false
             }
-            // A session may expire without any fault. `check_expiry` checks whether it was due.
+            // This outcome is unknown too, but needs no fault as an excuse: unused sessions expire.
             Some(Err(ProposeError::SessionExpired)) => {
                 checker.reported(number, CommandResult::Unknown);
                 false
             }
             Some(Err(_)) | None => {
                 checker.reported(number, CommandResult::Unknown);
-                checker.outcome_unknown(raft.id(), since, || {
+                checker.outcome_unknown(raft.id(), proposed_at, || {
                     format!("command {}", command_name(number))
                 });
                 false
@@ -270,9 +285,10 @@ impl Client {
     pub(crate) async fn read(&mut self, raft: &Raft, registers: &Registers) -> bool {
         let key = self.key();
 
-        // The read must reflect all that was committed before it began.
+        // The read must reflect all commands that were committed before it began, and the newest
+        // membership that any state machine had applied.
         let committed = self.cluster.checker.committed();
-        let change = self.cluster.checker.newest_change();
+        let membership_index = self.cluster.checker.newest_change();
 
         let operation = self.invoke(key, Call::Read);
         let client = self.number;
@@ -282,7 +298,7 @@ impl Client {
         let result = self.cluster.call(raft.id(), "read", read).await;
         checker.note(|| format!("client {client} receives the result of its read: {result:?}"));
 
-        let index = match result {
+        let read_index = match result {
             Some(Ok(index)) => index,
             Some(Err(ReadError::Overloaded { .. })) => return false,
             _ => {
@@ -291,8 +307,11 @@ impl Client {
             }
         };
 
-        checker.read(raft.id(), committed, index);
-        checker.read_changes(raft.id(), change);
+        checker.read(raft.id(), committed, read_index);
+        checker.read_changes(raft.id(), membership_index);
+
+        // Only the simulator's own key-value state has a value to read. With a user's state machine
+        // (`workload`), the checks above are all.
         if self.cluster.workload.is_none() {
             let (value, index) = registers.read(key);
             let at = self.cluster.sim.elapsed();

@@ -29,6 +29,7 @@ impl Options {
         self.disks = DiskOptions {
             is_small: one_in(&mut rng, 4),
             fsync_watermark: one_in(&mut rng, 4),
+            // The interval of scrubbing, in election timeouts. 0 keeps the default.
             scrub_timeouts: if one_in(&mut rng, 4) || self.has(Kind::BitFlip) { 10 } else { 0 },
             has_lookalikes: one_in(&mut rng, 3),
             has_old_logs: one_in(&mut rng, 3),
@@ -39,9 +40,12 @@ impl Options {
             return;
         }
         if self.disks.has_lookalikes {
+            // Make room for padding that looks like log records, which must not confuse recovery.
             self.command_bytes = self.command_bytes.max(200);
         }
         if self.disks.is_small {
+            // Fill the small disks with large commands and, in some runs, rare snapshots. Snapshots
+            // must not be off (0), because only log compaction frees space.
             self.command_bytes = 2_000;
             if self.snapshot_after == 0 || (!self.database && rng.bool()) {
                 self.snapshot_after = 1_000;
@@ -52,7 +56,8 @@ impl Options {
         let permits_large_commands =
             self.is_fast() && self.queue_bytes > 1 << 20 && self.groups == 0;
         if permits_large_commands && one_in(&mut rng, 4) {
-            // From this length on, segments are fsynced in steps, and kept for reuse.
+            // Only large segments are fsynced in steps, and always kept for reuse. Fill them with
+            // 20 kB for each burst of commands.
             self.segment_bytes = 1 << 20;
             self.command_bytes = 20_000 / self.burst;
         }

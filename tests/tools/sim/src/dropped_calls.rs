@@ -20,16 +20,20 @@ pub(crate) struct OrderedSession {
 }
 
 impl Client {
-    /// Proposes a command, and may drop the call. Returns whether the command was applied.
+    /// Tests cancellation: proposes a command, and drops the future if it is not ready after a
+    /// random time. Returns whether the command is known to be applied.
     pub(crate) async fn write_or_drop(&mut self, raft: &Raft) -> bool {
-        let mut ordered = self.ordered_session(raft).await;
+        // Some clients number their commands in a session, and must then use the server that has
+        // opened it. The session is taken out of `kept_session` for this call.
+        let mut ordered = self.take_session(raft).await;
         let raft = ordered.as_ref().map_or(raft, |ordered| &ordered.raft).clone();
 
         let prepared = self.prepare();
         let began = self.cluster.sim.elapsed();
         let (pending, command) = self.begin(&raft, prepared);
-        if let Err(error) = self.ensure_version(&raft, needs(pending.number)).await {
-            self.sequence = ordered;
+        let required_release = needs(pending.number);
+        if let Err(error) = self.ensure_version(&raft, required_release).await {
+            self.kept_session = ordered;
             return self.finish(&raft, &pending, Some(Err(error)));
         }
 
@@ -45,13 +49,13 @@ impl Client {
                 self.cluster.check_expiry(ordered.used_at);
             }
             (Some(Ok(_)), Some(ordered)) => {
-                self.sequence = Some(OrderedSession { used_at: began, ..ordered });
+                self.kept_session = Some(OrderedSession { used_at: began, ..ordered });
             }
-            (_, ordered) => self.sequence = ordered,
+            (_, ordered) => self.kept_session = ordered,
         }
 
         if result.is_none() {
-            // The history and the checker treat the outcome of such a command as unknown.
+            // The call was dropped. Without a report, the outcome of its command stays unknown.
             return false;
         }
         let result = self.check_result(pending.number, result);
@@ -84,7 +88,7 @@ impl Client {
     }
 
     /// Takes the session of this client if it uses one. Begins another one if the node has stopped.
-    async fn ordered_session(&mut self, raft: &Raft) -> Option<OrderedSession> {
+    async fn take_session(&mut self, raft: &Raft) -> Option<OrderedSession> {
         if self.cluster.options.sessions.is_none() || !self.number.is_multiple_of(2) {
             return None;
         }
@@ -93,7 +97,7 @@ impl Client {
             let status = known.raft.status();
             status.stop_reason.is_none() && status.removed.is_none()
         };
-        if let Some(known) = self.sequence.take().filter(is_usable) {
+        if let Some(known) = self.kept_session.take().filter(is_usable) {
             return Some(known);
         }
 

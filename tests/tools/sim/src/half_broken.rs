@@ -43,7 +43,8 @@ pub struct HalfBroken {
     pub removes: bool,
 }
 
-/// Draws such a fault for a quarter of the runs that have a fitting kind of faults.
+/// Draws a gray failure: a server runs with a broken disk or link, while an operator tries to stop
+/// or remove a server. Only a quarter of the runs that permit such a defect get one.
 pub(crate) fn draw(options: &Options) -> Option<Timed> {
     let mut rng = stream(options.seed, Stream::HalfBroken);
     let mut possible = DEFECTS.to_vec();
@@ -54,13 +55,14 @@ pub(crate) fn draw(options: &Options) -> Option<Timed> {
     let (defect, kind) = rng.choice(possible)?;
 
     let victim = draw_target(options, &mut rng);
-    let stops = draw_target(options, &mut rng);
+    let server_to_stop = draw_target(options, &mut rng);
+    // A defect of the disks may hit all servers at once.
     let affects_all = kind != Kind::Partition && one_in(&mut rng, 3);
     let fault = Fault::HalfBroken(HalfBroken {
         defect,
         victim: if affects_all { None } else { Some(victim) },
         is_idle: rng.bool(),
-        stops,
+        stops: server_to_stop,
         removes: options.has(Kind::Membership) && options.groups == 0 && rng.bool(),
     });
 

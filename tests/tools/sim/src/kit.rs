@@ -99,16 +99,18 @@ pub fn check_database(
     check(Arc::new(InDatabase { open: Box::new(open), command }), seeds)
 }
 
-/// Draws the options of a run, and adapts them to a user's state machine.
+/// Draws the options of a run, and adapts them to a user's state machine. `has_companion` tells
+/// whether it has a `Companion`, which adds values to commands before they are proposed.
 fn draw_options(seed: u64, workload: &dyn Workload, has_companion: bool) -> Options {
     let mut options = Options::from_seed(seed);
 
-    // The size of the state machine's commands and responses is not known.
+    // The user's commands and responses may have any size, so drop the tight limits on bytes.
     options.bytes_per_second = 0;
     options.waiting_bytes = Options::default().waiting_bytes;
-    // The groups of a host have the simulator's own state machine.
+    // Multi-group runs support only the simulator's own state machine.
     options.groups = 0;
 
+    // Databases and companions both need the newer data formats, which `batches` enables.
     if workload.database().is_some() {
         options.database = true;
         options.batches = true;
@@ -119,7 +121,7 @@ fn draw_options(seed: u64, workload: &dyn Workload, has_companion: bool) -> Opti
     if has_companion {
         options.companions = true;
         options.batches = true;
-        // The older releases of the simulator stand for applications without a companion.
+        // An upgrade begins with a release without a companion, but the user's is always there.
         options.switch_off(&[Kind::Upgrade]);
         // A companion may decode the responses to its own proposals, so they must not be padded.
         options.response_bytes = 0;

@@ -41,11 +41,12 @@ impl Cluster {
     }
 
     /// Requests a membership change from a random server, and checks the result. Unlike
-    /// [`change`](Self::change), it does not wait while changes are on hold.
+    /// [`change`](Self::change), it proceeds even while the run has paused its operators.
     pub(crate) async fn request_change(&self, change: Change) -> Result<(), MembershipError> {
         let Some(raft) = self.any_server() else { return Err(MembershipError::Unknown) };
-        let since = self.checker.membership().index();
+        let known_index = self.checker.membership().index();
         self.checker.note(|| format!("operator requests {change:?} from server {}", raft.id()));
+        // A change may begin with a leadership transfer, so the checker must permit one.
         self.checker.transfer_requested();
         let request = self.checker.change_requested(&change);
         let began = self.sim.elapsed();
@@ -53,6 +54,7 @@ impl Cluster {
         self.requested_changes.fetch_add(1, Ordering::Relaxed);
         let result = self.call(raft.id(), "change", raft.change_membership(change.clone())).await;
         self.requested_changes.fetch_sub(1, Ordering::Relaxed);
+        // A call that has not returned in time may still take effect.
         let result = result.unwrap_or(Err(MembershipError::Unknown));
         self.checker.note(|| {
             let result = result.as_ref().map(Membership::index);
@@ -60,7 +62,7 @@ impl Cluster {
         });
 
         self.report_removal(&change, &result);
-        self.check_decision(since, &result).await;
+        self.check_not_stale(known_index, &result).await;
         match &result {
             Ok(after) => self.check_change(&raft, &change, after).await,
             Err(MembershipError::Unknown) => {
@@ -114,11 +116,17 @@ impl Cluster {
         }
     }
 
-    /// Checks the result of a membership change. It must be true for a membership that is not older
-    /// than `since`, the newest one that was known at the time of the request.
-    async fn check_decision(&self, since: u64, result: &Result<Membership, MembershipError>) {
-        let holds = |membership: &Membership| match result {
-            Ok(after) => after.index() >= since,
+    /// Checks that a membership request was not decided on a stale membership.
+    ///
+    /// `known_index` is the index of the newest membership at the time of the request. That
+    /// membership or a later one must justify the result.
+    async fn check_not_stale(
+        &self,
+        known_index: u64,
+        result: &Result<Membership, MembershipError>,
+    ) {
+        let justifies_result = |membership: &Membership| match result {
+            Ok(after) => after.index() >= known_index,
             Err(MembershipError::AddressTaken { address, id }) => {
                 membership.member(*id).is_some_and(|member| member.address == *address)
             }
@@ -132,14 +140,15 @@ impl Cluster {
             Err(MembershipError::Superseded { now }) => membership.index() == *now,
             Err(_) => true,
         };
-        if self.checker.is_true_since(since, holds) {
+        if self.checker.is_true_since(known_index, justifies_result) {
             return;
         }
 
         // The checker receives new memberships with a short delay.
         self.rest().await;
-        if !self.checker.is_true_since(since, holds) {
-            let what = format!("the result belongs to a membership before {since}: {result:?}");
+        if !self.checker.is_true_since(known_index, justifies_result) {
+            let what =
+                format!("the result belongs to a membership before {known_index}: {result:?}");
             self.checker.violated(Invariant::MembershipSafety, what);
         }
     }
@@ -148,10 +157,10 @@ impl Cluster {
     /// membership the server considers the newest.
     async fn request_impossible_change(&self) {
         let Some(raft) = self.any_server() else { return };
-        let since = self.checker.membership().index();
+        let known_index = self.checker.membership().index();
         let impossible = Change::Promote(NodeId::from(u64::from(u16::MAX)));
-        let result = raft.change_membership_from(since, impossible).await;
-        self.check_decision(since, &result).await;
+        let result = raft.change_membership_from(known_index, impossible).await;
+        self.check_not_stale(known_index, &result).await;
     }
 
     /// Tries to add a removed server with its old id, which must be rejected.
@@ -194,11 +203,12 @@ impl Cluster {
         });
     }
 
-    /// Writes a backup, and replaces the state with it later.
+    /// Takes a backup at server `from`, and restores it through server `to` after `after_ms`.
     pub(crate) async fn restore(&self, from: u64, to: u64, after_ms: u64) {
+        // A restore sends the backup through the log in parts, and commands are rejected meanwhile.
+        // Skip large states, which would block the clients for too long.
         let parts = self.options.state_bytes / self.options.config().max_command_bytes;
         if parts > MAX_PARTS {
-            // Commands are rejected during a restoration, so it must end soon.
             return;
         }
 
@@ -206,7 +216,7 @@ impl Cluster {
         let mut backup = Vec::new();
         let committed = self.checker.committed();
         let Ok(last) = source.backup(&mut backup).await else { return };
-        // A backup contains every command that was acknowledged before.
+        // Like a linearizable read, a backup must contain all that was committed before it began.
         self.checker.read(source.id(), committed, last.index);
 
         let process = self.sim.process(0);
@@ -220,13 +230,14 @@ impl Cluster {
         }
     }
 
-    /// Lets a server join under its current id, after it has started. Repeats this until it
-    /// succeeds. Returns `false` if the server was removed instead.
+    /// Lets server `n` join the cluster, and retries until it succeeds. Returns `false` if its id
+    /// can no longer join, because the cluster has removed it or the server has lost its data.
     pub(crate) async fn admit(self: &Arc<Self>, n: u64) -> bool {
         let addresses: Vec<String> =
             self.options.servers().filter(|&other| other != n).map(|n| self.address(n)).collect();
         let id = self.chosen_id(n).await;
 
+        // A server that loses its data gets another id.
         while self.id(n) == id {
             let Some(raft) = self.raft(n) else {
                 self.rest().await;
@@ -261,11 +272,13 @@ impl Cluster {
         id: NodeId,
         addresses: &[String],
     ) -> Result<(), JoinError> {
-        let since = self.checker.membership().index();
+        let known_index = self.checker.membership().index();
         self.checker.note(|| format!("server {id} requests to join"));
         self.checker.join_requested(id);
 
-        // The request of a paused server stays pending, so it must not be dropped.
+        // `call_within` returns `None` after the limit, and reports a violation unless the server
+        // was paused. A paused server continues its request later, so keep waiting for the same
+        // one.
         let mut joining = pin!(raft.join(addresses));
         let limit = self.max_join_time();
         let joined = loop {
@@ -276,7 +289,7 @@ impl Cluster {
 
         self.checker.note(|| format!("server {id} receives the result of joining: {joined:?}"));
         if let Err(JoinError::Rejected { source, .. }) = &joined {
-            self.check_decision(since, &Err(source.clone())).await;
+            self.check_not_stale(known_index, &Err(source.clone())).await;
         }
         joined
     }
@@ -443,7 +456,8 @@ impl Cluster {
         self.risky_changes.load(Ordering::Relaxed) > 0 || self.checker.has_uncommitted_change()
     }
 
-    /// Sends valid and invalid requests to the operator API of random servers.
+    /// Sends valid and invalid requests to the operator API of random servers, and checks that each
+    /// ends in time. The status codes are only counted for coverage.
     pub(crate) async fn operate_over_http(self: Arc<Self>) {
         let mut rng = stream(self.options.seed ^ OPERATOR, Stream::Workload);
         let process = self.sim.process(OPERATOR);
@@ -451,26 +465,28 @@ impl Cluster {
             process.timer(process.now() + Duration::from_millis(rng.u64(500..4_000))).await;
 
             let n = rng.u64(self.options.servers());
-            let id = self.id(rng.u64(self.options.servers()));
-            let line = draw_request_line(&mut rng, id);
+            let transfer_target = self.id(rng.u64(self.options.servers()));
+            let line = draw_request_line(&mut rng, transfer_target);
+            // Each `PUT` requests a leadership transfer, which the checker must then permit.
             if line.starts_with("PUT") {
                 self.checker.transfer_requested();
             }
 
             let server = self.id(n);
-            let since = self.sim.elapsed();
+            let began = self.sim.elapsed();
             let response = request(&process, &http_address(n), &line).await;
-            let took = self.sim.elapsed() - since;
+            let took = self.sim.elapsed() - began;
 
             // A server without free descriptors accepts no connection, and a flipped bit can make
             // it wait for the rest of a request.
             let server_may_stall = self.options.spare_descriptors > 0 || self.options.flips_ppm > 0;
-            // If a server is off, the client waits for its other address, which never responds.
+            // In some runs, each host name also has an address that drops all packets. If the
+            // server is down, the client keeps waiting for that address.
             let client_may_stall = response.is_err() && self.options.has_lost_addresses;
             // The client looks up the name of the server first.
             let limit = MAX_HTTP_TIME + 2 * Duration::from_millis(self.options.lookup_ms);
             let is_late = took > limit && !server_may_stall && !client_may_stall;
-            if is_late && !self.checker.was_paused(server, since) {
+            if is_late && !self.checker.was_paused(server, began) {
                 let what = format!("{line} at server {server} took {took:?}");
                 self.checker.violated(Invariant::CallsEnd, what);
             }

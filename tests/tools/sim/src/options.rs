@@ -195,6 +195,7 @@ pub struct Options {
 }
 
 impl Default for Options {
+    /// Returns the options of a run with three voters, four clients and no faults.
     fn default() -> Self {
         Self {
             seed: 0,

@@ -78,16 +78,20 @@ impl Feature {
         }
     }
 
+    /// Changes the options so that the run exercises this feature.
     fn switch_on(self, options: &mut Options, rng: &mut Rng) {
         match self {
             Self::Autopilot => {
                 options.kinds.insert(Kind::Membership);
+                // Autopilot removes failed servers, which then need the whole state again. Lift the
+                // bandwidth limit, because slow links may not carry it.
                 options.bytes_per_second = 0;
                 options.min_quorum = Some(rng.u64(0..=options.voters));
             }
             Self::Comparisons => options.compare_states = true,
             Self::ExactlyOnce => options.sessions = Some(SessionOptions::draw_limits(rng)),
             Self::LargeSnapshots => {
+                // Transfers take time, and the log is so short that followers often need one.
                 options.state_bytes = LARGE;
                 options.bytes_per_second = 1_000_000;
                 options.queue_bytes = 1_000_000;

@@ -302,6 +302,7 @@ impl Plan {
 /// Draws one or two faults for each interval of `fault_every_ms`, at random times.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Plan);
+    // Message faults occur at a rate throughout the run, so they are not scheduled.
     let kinds: Vec<Kind> =
         options.kinds.iter().copied().filter(|kind| *kind != Kind::Message).collect();
     if kinds.is_empty() {
@@ -317,7 +318,8 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
         let at_ms = rng.u64(..options.faults_ms);
         let mut fault = draw(kind, options, &mut rng);
         if let Fault::Restore { after_ms, .. } = &mut fault {
-            // The healed cluster does not wait long for operators.
+            // Begin the restore at most five seconds after the last faults, because the final
+            // checks do not wait long for pending operations.
             *after_ms = (*after_ms).min(options.faults_ms - at_ms + 5_000);
         }
         faults.push(Timed { at_ms, fault });
@@ -392,6 +394,7 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
     // If faults are frequent, they are short, so that the cluster works in between.
     let is_frequent = options.fault_every_ms < 5_000;
     let divisor = if is_frequent { 10 } else { 1 };
+    // `down_ms` is how long a stopped server stays down, and `ms` how long other faults last.
     let down_ms = draw_outage(rng) / divisor;
     let ms = 200 + rng.u64(..10_000 / divisor);
 

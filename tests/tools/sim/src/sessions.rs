@@ -151,8 +151,11 @@ impl Client {
         result
     }
 
-    /// Proposes a command at `first`, and retries at other servers until its outcome is known.
-    /// `used_at` is a time before the last use of the session.
+    /// Proposes a command at `first`, and retries with the same `id` at the running servers, up to
+    /// `MAX_ATTEMPTS` attempts in total. The session must apply the command at most once.
+    ///
+    /// `used_at` is a lower bound for the last use of the session, to check that it does not expire
+    /// too early.
     async fn propose_until_known(
         &self,
         first: &Raft,
@@ -185,6 +188,7 @@ impl Client {
                     return result;
                 }
                 Some(Err(error)) if error.is_not_applied() => {}
+                // `None` means that the call has not returned in time.
                 Some(Err(ProposeError::Unknown)) | None => may_be_applied = true,
                 Some(Err(_)) => return result,
             }

@@ -158,7 +158,8 @@ impl Search {
         }
     }
 
-    /// Tries to switch off or simplify each option, one at a time.
+    /// Tries to switch off or simplify each option of a failing run, one at a time. A
+    /// simplification is kept if the run still fails.
     fn simplify_options(&mut self) {
         let simpler: [fn(&mut Options); 20] = [
             |options| options.companions = false,

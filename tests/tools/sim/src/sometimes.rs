@@ -106,14 +106,15 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Changes the options so that this condition is not met.
+    /// Removes this cause from the options of a run. The situations (coverage counters) that depend
+    /// on it must then not occur.
     pub fn switch_off(self, options: &mut Options) {
-        // These features crash servers, and move groups, whatever the kinds of faults are.
+        // Always disable these features, because they inject faults of their own.
         options.groups = 0;
         options.lost_disks = None;
         options.witness = false;
 
-        // The end of a full run also crashes servers, and it makes a backup.
+        // The final checks of a full run crash servers and take a backup. A short run skips them.
         if matches!(self, Self::AnyFault | Self::Kinds(_) | Self::Snapshots) {
             options.is_short = true;
         }
@@ -131,17 +132,20 @@ impl Cause {
             Self::Leases => options.lease_reads = false,
             Self::Limits => {
                 options.limits.clear();
-                // The clients overload only a leader with a low limit. Otherwise, latency decides
-                // the shares, and the clients of a follower need two round trips instead of one.
+                // An overloaded run checks that all servers get a fair share of the throughput.
+                // Without a low limit, the leader is not saturated, and its own clients are faster.
                 options.is_overloaded = false;
             }
+            // The cause is a number of voters other than three.
             Self::Number => options.voters = 3,
+            // The cause is that there are other servers at all.
             Self::Others => {
                 options.switch_off(&Kind::ALL);
                 options.voters = 1;
                 options.spares = 0;
                 options.network = NetworkKind::Messages;
             }
+            // Every run has the load of its clients.
             Self::Load => {}
             Self::Priorities => options.priorities = false,
             Self::Queues => {

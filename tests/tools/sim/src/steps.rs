@@ -72,9 +72,9 @@ impl Scenario {
             tick_ms: ELECTION_MS / 10,
             snapshot_after: 10,
             trailing: 2,
+            fast_elections: true,
             // Half of the runs have each of these features.
             batches: count % 4 < 2,
-            fast_elections: true,
             lease_reads: count.is_multiple_of(2),
             compare_states: count.is_multiple_of(2),
             sessions: (count % 2 == 1).then_some(SESSIONS),
@@ -84,6 +84,8 @@ impl Scenario {
         Step { name, case: Case { options, plan } }
     }
 
+    /// Returns the schedule of a run: server 1 leads, the operation of the scenario is disturbed,
+    /// and server 1 leads again. This exposes state that it has wrongly kept from its first term.
     fn plan(self, count: u64, disturbance: Fault) -> Plan {
         const FIRST_SERVER_LEADS: Fault = Fault::Transfer { via: 1, to: 1 };
 
@@ -100,7 +102,8 @@ impl Scenario {
             faults.push(Timed { at_ms, fault: FIRST_SERVER_LEADS });
         }
 
-        // Not every run has a later operation, which could hide what the first one has left behind.
+        // A second operation tests that the leader still works. It could also overwrite the stale
+        // state, so a third of the runs has none.
         let later_operation = match count % 3 {
             0 => None,
             1 => Some(Fault::Restore { from: 2, to: 1, after_ms: 0 }),

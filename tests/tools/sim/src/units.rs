@@ -6,7 +6,8 @@ use crate::client::Client;
 use crate::releases::needs;
 
 impl Client {
-    /// Proposes several commands with one call. Returns whether one was applied.
+    /// Proposes several commands with one call of `propose_many`, and checks each result. Returns
+    /// whether at least one is known to be applied.
     pub(crate) async fn write_unit(&mut self, raft: &Raft) -> bool {
         let count = self.cluster.options.unit_commands;
         let prepared: Vec<_> = (0..count).map(|_| self.prepare()).collect();
@@ -22,7 +23,8 @@ impl Client {
         let cluster = &self.cluster;
         cluster.checker.unit_proposed(&numbers);
 
-        // Propose them once all servers support the newest of the commands.
+        // The number of a command encodes the application release that it needs. Wait until all
+        // servers support the newest of these.
         let release = numbers.iter().copied().map(needs).max().unwrap_or(1);
         let results = match self.ensure_version(raft, release).await {
             Ok(()) => {
@@ -34,7 +36,7 @@ impl Client {
             Err(error) => Some(vec![Err(error); pending.len()]),
         };
 
-        // If the call does not end, no result is known.
+        // If the call has not returned in time, each command gets `None`: an unknown outcome.
         let mut results = results.into_iter().flatten();
         let mut applied = 0;
         for command in &pending {

@@ -8,8 +8,12 @@ use kontiki_sim::{Cause, Options, Plan, Report, Sometimes, run};
 use crate::Failed;
 use crate::seeds::Overrides;
 
-/// Runs `count` seeds without each cause. Prints each failure at once, and continues.
+/// Checks that the coverage counters (situations) count what they claim.
+///
+/// Each situation names a cause, a feature or fault without which it cannot occur. This runs
+/// `count` seeds with each cause switched off in turn, and fails if the situation still occurs.
 pub(crate) fn check(count: u64) -> Result<(), Failed> {
+    // Every run has the load of its clients, so that cause cannot be switched off.
     let mut by_cause: BTreeMap<Cause, Vec<&'static str>> = BTreeMap::new();
     for situation in Sometimes::all().into_iter().filter(|situation| situation.cause != Cause::Load)
     {
@@ -19,6 +23,7 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
     let mut violations = 0;
     let mut unexpected = 0;
     for seed in 1..=count {
+        // Every fourth seed is forced to use simulated files, connections and HTTP.
         let overrides =
             if seed.is_multiple_of(4) { Overrides::BYTES } else { Overrides::default() };
         let mut runs = Runs::default();

@@ -107,12 +107,12 @@ fn main() -> ExitCode {
         Command::Seeds(seeds) => seeds.run(),
         Command::Steps(steps) => steps.run(),
         Command::Replay { what, overrides, trace, events } => {
-            let output = match (trace, events) {
+            let trace_output = match (trace, events) {
                 (Some(path), _) => Some((path, run_traced as Traced)),
                 (None, Some(path)) => Some((path, run_with_events as Traced)),
                 (None, None) => None,
             };
-            replay(&what, &overrides, output)
+            replay(&what, &overrides, trace_output)
         }
         Command::Show { seed, overrides } => {
             print_json(&overrides.case(seed)).map_err(Failed::from)

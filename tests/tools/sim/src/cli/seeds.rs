@@ -97,11 +97,13 @@ impl Overrides {
         for setting in &self.settings {
             *options = set(options, setting).expect("each setting was checked when it was parsed");
             let (name, _) = setting;
+            // A new list of fault kinds also resets the options of all kinds that it omits.
             if name == "kinds" {
-                let mut others = Kind::ALL.to_vec();
-                others.retain(|kind| !options.kinds.contains(kind));
-                options.switch_off(&others);
-                // An overloaded run has no faults. They would change the shares of the servers.
+                let mut unlisted = Kind::ALL.to_vec();
+                unlisted.retain(|kind| !options.kinds.contains(kind));
+                options.switch_off(&unlisted);
+                // An overloaded run checks that all servers get a fair share of the throughput.
+                // Faults would distort these shares.
                 if !options.kinds.is_empty() {
                     options.is_overloaded = false;
                 }
@@ -227,27 +229,27 @@ impl Seeds {
 
     /// Runs seeds on this thread until none is left, the time is up, or a violation ends the
     /// search.
-    fn work(&self, next: &AtomicU64, began: Instant, totals: &Mutex<Totals>) {
+    fn work(&self, next_seed: &AtomicU64, began: Instant, totals: &Mutex<Totals>) {
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             let timed_out = self.seconds.is_some_and(|s| began.elapsed() >= Duration::from_secs(s));
-            let failed =
+            let stops_at_violation =
                 !self.all && totals.lock().is_ok_and(|totals| !totals.violations.is_empty());
-            if seed >= self.first.saturating_add(self.count) || timed_out || failed {
+            if seed >= self.first.saturating_add(self.count) || timed_out || stops_at_violation {
                 return;
             }
 
             let mut case = self.overrides.case(seed);
             case.options.canary = self.canary;
-            let started = processor::time();
+            let cpu_time_before = processor::time();
             let report = run(&case.options, &case.plan);
-            let took = processor::time().saturating_sub(started);
+            let cpu_time = processor::time().saturating_sub(cpu_time_before);
 
             if report.violation.is_some() {
                 failures::save(&self.failures, &case.options.seed.to_string(), &case);
             }
             if let Ok(mut totals) = totals.lock() {
-                totals.add(&report, took);
+                totals.add(&report, cpu_time);
                 totals.add_combinations(&case.options, &report);
             }
         }
@@ -257,6 +259,7 @@ impl Seeds {
     fn print_report(&self, totals: &Totals) -> Result<(), Failed> {
         totals.print();
 
+        // Situations are the coverage counters. List those that no run has reached.
         let known = self.overrides.situations();
         let mut missing = known.clone();
         missing.retain(|situation| !totals.sometimes.contains_key(situation.name));

@@ -39,6 +39,8 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
+    /// Runs the selected steps in parallel, and fails if any violates an invariant. A step is a
+    /// short run in which one particular message or file operation is disturbed.
     #[expect(clippy::disallowed_methods, reason = "the runs are in virtual time, the tool is not")]
     pub(crate) fn run(&self) -> Result<(), Failed> {
         let mut steps = steps(self.seed, self.messages);

@@ -38,10 +38,14 @@ impl Options {
     }
 
     /// Draws the servers, their environment and their faults, and then each of these features.
+    ///
+    /// Each topic has its own stream of random numbers, so a new draw for one topic does not change
+    /// the numbers of the others.
     fn with_features(seed: u64, features: &[Feature]) -> Self {
         let mut options = Self::draw(seed);
         if options.read_us > 2_000 {
-            // A server that reads slowly and applies one entry at a time would never catch up.
+            // Drop the lowered limits on apply batches. A server that reads its log slowly and
+            // applies one entry at a time would never catch up.
             options.limits.retain(|name, _| !name.starts_with("max_apply_"));
         }
 
@@ -130,7 +134,7 @@ impl Options {
     fn draw(seed: u64) -> Self {
         let rng = &mut stream(seed, Stream::Options);
 
-        // Errors of the application are drawn later, and the other three belong to features.
+        // Enable each kind of fault in half of the runs, except those that later steps decide.
         let drawn_later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
         let mut kinds = BTreeSet::new();
         for kind in Kind::ALL {
@@ -139,6 +143,7 @@ impl Options {
             }
         }
 
+        // The rates are in parts per million. An echo is a duplicate that arrives much later.
         let has_message_faults = kinds.contains(&Kind::Message);
         let mut draw_rate =
             |max_ppm| if has_message_faults { log_uniform(rng, max_ppm) } else { 0 };
@@ -231,6 +236,7 @@ impl Options {
             return;
         }
 
+        // For the bandwidth and the threads, 0 means no limit.
         self.bytes_per_second = pick(rng, &[0, 100_000, 300_000, 1_000_000]);
         self.queue_bytes = pick(rng, &[50_000, 200_000, 1_000_000]);
         self.command_bytes = pick(rng, &[0, 100, 2_000]);
@@ -244,13 +250,13 @@ impl Options {
 
         if self.threads == 1 {
             // With longer snapshots, a server with one thread would do nothing else.
-            self.snapshot_ms = self.snapshot_ms.min(self.tick_ms * self.election_ticks / 4);
+            self.snapshot_ms = self.snapshot_ms.min(self.election_ms() / 4);
         }
         if self.bytes_per_second > 0 {
-            // Slow links cannot carry one message for each entry. Followers need a message of the
-            // leader in each election timeout.
-            let max = self.bytes_per_second * self.tick_ms * self.election_ticks / 4_000;
-            self.append_bytes = self.append_bytes.min(max).max(1_000);
+            // An append should take at most a quarter of an election timeout, or followers would
+            // miss their leader. But a slow link cannot carry one tiny append for each entry.
+            let bytes_per_timeout = self.bytes_per_second * self.election_ms() / 1_000;
+            self.append_bytes = self.append_bytes.min(bytes_per_timeout / 4).max(1_000);
         }
         // A message must fit in the queue.
         self.append_bytes = self.append_bytes.min(self.queue_bytes as u64 / 4);

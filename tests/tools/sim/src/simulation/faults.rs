@@ -28,7 +28,7 @@ pub(super) fn draw(seed: u64, rounds: u8) -> (Options, Plan) {
         faults_ms: (faults.len() as u64 + 1) * SLOT_MS,
         tick_ms: 100,
         election_ticks: 5,
-        // Servers that return need a snapshot.
+        // Keep the log short, so that a server needs a snapshot after an outage.
         snapshot_after: rng.u64(10..30),
         trailing: rng.u64(..5),
         sessions: rng.bool().then(|| SessionOptions::draw_limits(&mut rng)),

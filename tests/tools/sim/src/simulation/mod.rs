@@ -144,12 +144,12 @@ where
             let replicas = Replicas::new(self.clone());
             let report = run_briefly(&options, &plan, Arc::new(replicas.clone()));
             if report.violation.is_none() {
-                replicas.expire_the_rest();
+                replicas.expire_remaining_deadlines();
             }
 
             let record = replicas.take_record();
-            // Prefer a defect of the state, because the simulator's own checks see only its
-            // consequences.
+            // `record.problem` is a defect in the user's state. Report it first, because a
+            // violation of the simulator's invariants may only be its consequence.
             let violation = report.violation.map(|violation| violation.to_string());
             if let Some(reason) = record.problem.or(violation) {
                 return Err(SimulationError::Failed { seed, reason, commands: record.commands });

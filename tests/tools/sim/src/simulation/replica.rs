@@ -88,7 +88,7 @@ where
 
     /// Lets the deadlines expire that are left at the end of a run. During the run, short ones may
     /// have hidden them.
-    pub(super) fn expire_the_rest(&self) {
+    pub(super) fn expire_remaining_deadlines(&self) {
         let problem = match catch_unwind(AssertUnwindSafe(|| self.expire_all())) {
             Ok(Ok(())) => return,
             Ok(Err(problem)) => problem,
@@ -103,31 +103,33 @@ where
         let results = self.lock();
         let mut now = results.now;
         let term = results.term;
-        let (last, state) = results.state_at(u64::MAX);
+        let (last_index, state) = results.state_at(u64::MAX);
         let mut state = state.unwrap_or(&self.simulation.initial).clone();
         drop(results);
 
-        let mut calls_for_deadline = 0;
-        for index in (last + 1..).take(MAX_LAST_CALLS) {
+        let mut calls_without_progress = 0;
+        for index in (last_index + 1..).take(MAX_LAST_CALLS) {
             let Some(deadline) = state.next_deadline().filter(|time| *time < NEVER) else { break };
-            // A state may wait until the deadline is in the past.
+            // Go one tick further, because a state may only expire what is strictly in the past.
             now = now.max(deadline) + TICK;
             now.scope(|| state.expire(LogId { term, index }, now));
             self.lock().record.expirations += 1;
             self.check_invariants(&state, "after `expire` at the end of the run")?;
 
             let has_moved = state.next_deadline() != Some(deadline);
-            calls_for_deadline = if has_moved { 0 } else { calls_for_deadline + 1 };
+            calls_without_progress = if has_moved { 0 } else { calls_without_progress + 1 };
         }
 
-        if calls_for_deadline < MAX_LAST_CALLS / 2 {
+        // A periodic deadline also uses up all calls, but it moves. Fail only if one deadline has
+        // stayed for at least half of them.
+        if calls_without_progress < MAX_LAST_CALLS / 2 {
             return Ok(());
         }
-        Err(format!("`expire` was called {calls_for_deadline} times, but {NOT_MOVED}"))
+        Err(format!("`expire` was called {calls_without_progress} times, but {NOT_MOVED}"))
     }
 
     /// Lists a command, unless another server has begun to apply it.
-    fn begin(&self, command: &Command) {
+    fn record_command(&self, command: &Command) {
         let mut results = self.lock();
         if results.record.problem.is_none() && !results.applied.contains_key(&command.log_id.index)
         {
@@ -158,11 +160,14 @@ where
         ))
     }
 
-    /// Checks the response to a command. Returns the response of the first server, because the
-    /// simulator compares bytes, and equal responses may have different encodings.
+    /// Checks that the response to the command `at` equals that of the first server that responded.
+    ///
+    /// Returns the bytes of that first response. Equal values may have different encodings, which
+    /// the simulator's own comparison of bytes would report as a divergence.
     fn check_response(&self, at: LogId, response: &Bytes) -> Result<Bytes, String> {
         let mut results = self.lock();
         let Some(first) = results.responses.get(&at.index).cloned() else {
+            // This server is the first, so its response only has to be decodable.
             results.responses.insert(at.index, response.clone());
             decode::<S>(at, response)?;
             return Ok(response.clone());
@@ -249,7 +254,7 @@ where
 
     /// Runs code of the application. If it fails or panics, records the reason, and returns an
     /// error that stops the node, and with it the run.
-    async fn watch<T>(
+    async fn catch_failure<T>(
         &self,
         what: impl FnOnce() -> String,
         code: impl Future<Output = Result<T, String>>,
@@ -322,8 +327,11 @@ where
     S: State + Debug + PartialEq,
     S::Response: Debug + PartialEq,
 {
-    /// Forwards a call with a single command, and checks the result. Returns the response, if the
-    /// call needs one.
+    /// Applies a single command, and compares the state and the response with those of the other
+    /// servers. Returns the response, if the call needs one.
+    ///
+    /// The simulation lets the clock of the state jump ahead to reach distant deadlines. `offset`
+    /// is the sum of these jumps.
     async fn apply_one(
         &mut self,
         inner: &mut dyn StateMachine,
@@ -332,7 +340,7 @@ where
         let Self { state, replicas, offset } = self;
         let at = call.commands[0].log_id;
         let now = LogTime::now() + *offset;
-        replicas.begin(&call.commands[0]);
+        replicas.record_command(&call.commands[0]);
 
         let apply = async {
             let responses = at_time(now, call.forward(inner))
@@ -344,7 +352,7 @@ where
                 None => Ok(None),
             }
         };
-        let response = replicas.watch(|| format!("command {at}"), apply).await?;
+        let response = replicas.catch_failure(|| format!("command {at}"), apply).await?;
 
         *offset = replicas.lock().jumps.offset_at(at.index);
         Ok(response)
@@ -400,7 +408,7 @@ where
             at_time(now, inner.expire(at, now)).await.map_err(error_text)?;
             state.read(|state| replicas.check_expired(at, now, state))
         };
-        replicas.watch(|| format!("`expire` at {at}"), call).await
+        replicas.catch_failure(|| format!("`expire` at {at}"), call).await
     }
 
     async fn membership_changed(
@@ -414,7 +422,7 @@ where
             inner.membership_changed(at, membership).await.map_err(error_text)?;
             state.read(|state| replicas.check_notified(at, "membership_changed", state))
         };
-        replicas.watch(|| format!("`membership_changed` at {at}"), call).await
+        replicas.catch_failure(|| format!("`membership_changed` at {at}"), call).await
     }
 
     /// Encodes the state at once, because a node only logs a snapshot that fails.
@@ -424,7 +432,7 @@ where
             let snapshot = inner.snapshot().await.map_err(error_text)?;
             snapshot.write_to(&mut bytes).await.map_err(error_text)
         };
-        self.replicas.watch(|| "encoding the state".to_owned(), write).await?;
+        self.replicas.catch_failure(|| "encoding the state".to_owned(), write).await?;
         Ok(Box::new(Encoded(bytes)))
     }
 
@@ -444,7 +452,7 @@ where
             }
             Ok(is_restored)
         };
-        replicas.watch(|| "decoding the state".to_owned(), restore).await
+        replicas.catch_failure(|| "decoding the state".to_owned(), restore).await
     }
 }
 
