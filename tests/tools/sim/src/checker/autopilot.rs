@@ -21,8 +21,8 @@ struct Silence {
 }
 
 impl Silences {
-    /// Records a message.
-    pub(super) fn ended(&mut self, to: NodeId, from: NodeId, now: Duration) {
+    /// Records a message, which ends the silence of its sender.
+    pub(super) fn record_message(&mut self, to: NodeId, from: NodeId, now: Duration) {
         let silence = self.0.entry((to, from)).or_default();
         if now >= silence.last_message + MIN_SILENCE {
             silence.pause = Some((silence.last_message, now));

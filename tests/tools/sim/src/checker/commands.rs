@@ -55,8 +55,11 @@ pub(crate) enum CommandResult {
 }
 
 impl Checker {
-    /// Checks a command that a state machine has applied. `chain` is a hash of all commands up to
-    /// this one, and `response` a hash of the response, if the state machine has returned one.
+    /// Checks a command that server `id` has applied: it must be on the server's disk, and all
+    /// servers must apply the same command at `log_id`.
+    ///
+    /// `command` is the unique number of the command. `chain` is a hash of all commands up to this
+    /// one, and `response` a hash of the response, if the state machine has returned one.
     pub(crate) fn applied(
         &self,
         id: NodeId,
@@ -69,6 +72,7 @@ impl Checker {
         state.counts.applied += 1;
         state.note(|| format!("server {id} applies {log_id} command={}", command_name(command)));
 
+        // `log_id` is the position of a single command, and a log entry can hold many commands.
         let entry = state.entry_id(log_id);
         let is_on_disk = state.disks.get(&id).is_some_and(|disk| disk.holds(entry));
         state.check(Invariant::IndexesInOrder, is_on_disk, || {
@@ -97,10 +101,11 @@ impl Checker {
         }
         state.check_first_apply(id, entry);
         state.check_outcome(command, log_id);
-        state.check_unit(command, log_id);
+        state.check_order_within_call(command, log_id);
     }
 
-    /// Checks the result that a client has received for its command.
+    /// Compares the result that a client has received for its command with what the state machines
+    /// have really applied.
     pub(crate) fn reported(&self, command: u64, result: CommandResult) {
         let mut state = self.lock();
         match result {
@@ -114,6 +119,8 @@ impl Checker {
 
         match result {
             CommandResult::Done(at) => {
+                // If the restore of an older backup has undone the command, a retry may have
+                // applied it again at another position.
                 let is_reapplied = applied.is_some() && state.is_undone(at);
                 state.check(Invariant::NothingLost, applied == Some(at) || is_reapplied, || {
                     format!(
@@ -172,7 +179,7 @@ impl Checker {
         let mut state = self.lock();
         state.check_snapshot(id, last_command, chain, log_id);
 
-        let entry = state.entry(log_id.index);
+        let entry = state.entry_index_of(log_id.index);
         state.check(Invariant::SnapshotIsPrefix, membership <= entry, || {
             format!(
                 "server {id} has a snapshot of {log_id} in entry {entry}, with the membership of \

@@ -107,14 +107,19 @@ impl Disk {
         at.index <= self.base.index || self.term_at(at.index) == Some(at.term)
     }
 
-    /// Applies a write to the model. `prefix_of` returns the known hash of the log up to an entry.
+    /// Applies a write to this model of a log.
+    ///
+    /// To compare logs, the model keeps a hash of the log's prefix up to each entry. If this log
+    /// lacks the earlier entries, `prefix_of` looks up the hash that the checker has recorded.
     fn apply(&mut self, batch: &WriteBatch, prefix_of: impl Fn(LogId) -> Option<u64>) {
+        // A snapshot replaces the whole log.
         if let Some(base) = &batch.reset_to {
             self.entries.clear();
             self.base = base.log_id;
             self.base_prefix = prefix_of(base.log_id);
         }
 
+        // Log compaction drops the entries up to the new base.
         if let Some(base) = &batch.compact_to {
             let prefix = self.prefix_at(base.log_id.index);
             let count = base.log_id.index.saturating_sub(self.base.index);
@@ -130,16 +135,16 @@ impl Disk {
             self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
         }
         for entry in &batch.entries {
-            let slot = self.slot(entry, &prefix_of);
+            let slot = self.next_slot(entry, &prefix_of);
             self.entries.push_back(slot);
         }
 
         if let Some(state) = &batch.hard_state {
-            self.hard_state(*state);
+            self.set_hard_state(*state);
         }
     }
 
-    fn slot(&self, entry: &Entry, prefix_of: impl Fn(LogId) -> Option<u64>) -> Slot {
+    fn next_slot(&self, entry: &Entry, prefix_of: impl Fn(LogId) -> Option<u64>) -> Slot {
         let entry_hash = hash(hash(0, &entry.head()), entry.payload());
         let before = self.entries.back().map_or(self.base_prefix, |slot| slot.prefix);
         let prefix = before.map(|before| hash(before, &entry_hash.to_le_bytes()));
@@ -147,7 +152,7 @@ impl Disk {
         Slot { term: entry.log_id().term, hash: entry_hash, is_change: entry.is_change(), prefix }
     }
 
-    fn hard_state(&mut self, state: HardState) {
+    fn set_hard_state(&mut self, state: HardState) {
         (self.term, self.vote, self.commit) = numbers(state);
     }
 
@@ -214,19 +219,20 @@ impl Disk {
 }
 
 impl Checker {
-    /// Records that a server begins to write a batch.
+    /// Checks a write that server `id` begins on its log, and records it as in flight.
     pub(crate) fn write_begun(&self, id: NodeId, batch: &WriteBatch) {
         let mut state = self.lock();
         state.note(|| format!("server {id} begins to write {}", describe(batch)));
 
+        // A leader stores a marker in place of its vote for itself. The checks need the vote.
         let hard_state = batch.hard_state.map(|stored| with_real_vote(stored, id));
         let batch = &WriteBatch { hard_state, ..batch.clone() };
         state.check_cluster(id, batch);
         state.check_hard_state(id, batch);
         state.check_pending_changes(id, batch);
-        state.follow_batches(batch);
+        state.record_entries(batch);
         state.check_time_entries(id, batch);
-        state.check_older_mark(id, batch);
+        state.check_log_precedes_checkpoint(id, batch);
 
         let disk = state.disks.entry(id).or_default();
         let last = disk.last();
@@ -240,8 +246,11 @@ impl Checker {
         state.changes.extend(changes.map(|entry| entry.log_id().index));
     }
 
-    /// Records that a write was acknowledged. If it was synced, it must survive a crash from now
-    /// on.
+    /// Records that the log store has completed the write in flight. If `synced`, the write must
+    /// survive a crash from now on.
+    ///
+    /// `watermark` is the number of the last record that the log files show as fsynced, or `None`
+    /// if the log is not stored in files.
     pub(crate) fn write_done(&self, id: NodeId, synced: bool, watermark: Option<u64>) {
         let mut state = self.lock();
         let state = &mut *state;
@@ -261,7 +270,8 @@ impl Checker {
             disk.apply(batch, |log_id| prefix_of(&state.prefixes, log_id));
         }
 
-        // Remember the earlier log, which corruption at the end of the file can bring back.
+        // Corruption at the end of the file can look like a torn write, which the next start drops.
+        // Remember the log before this write, to recognize that outcome.
         if let Some(watermark) = watermark
             && before != disk.summary()
         {
@@ -272,16 +282,19 @@ impl Checker {
         let commit = disk.commit;
         let last = disk.last();
         state.check_log_matching(id, &batches);
-        state.learn_batches(id);
+        state.learn_position_mapping(id);
         state.check(Invariant::IndexesInOrder, commit <= last, || {
             format!("server {id} stored commit {commit}, but its log ends at {last}")
         });
     }
 
-    /// Checks a recovered log. It must contain all acknowledged batches, and may contain the batch
-    /// that was being written, but only completely.
+    /// Compares the log that server `id` has read at its start with the checker's model of its
+    /// disk. The log must contain all fsynced writes, and may contain later ones, each only
+    /// completely.
     ///
-    /// Returns `false` if a corrupt disk has lost only writes within the `window`.
+    /// Returns whether the server may start. That is `false` for the one loss that the guide
+    /// admits: corruption of the newest writes, which `window` delimits, has looked like a torn
+    /// write. Any other difference is recorded as a violation.
     pub(crate) fn recovered(
         &self,
         id: NodeId,
@@ -295,32 +308,36 @@ impl Checker {
             state.sometimes("a torn write was dropped");
         }
 
-        // Compare the log with the model, and continue with what the server has really recovered.
+        // Writes without an fsync may have survived, so replay them until the model matches.
         let prefix_of = |log_id| prefix_of(&state.prefixes, log_id);
         let mut actual = Disk::from_recovered(id, recovered, entries, prefix_of);
         let model = state.disks.entry(id).or_default();
         let expected = model.replay_until(&actual, prefix_of);
         let matches = expected.same_as(&actual);
-        let has_write_survived = matches && !model.same_as(&actual);
+        let has_unsynced_survived = matches && !model.same_as(&actual);
+
+        // The recovered log becomes the new model, and inherits the list of recent writes.
         actual.recent.clone_from(&model.recent);
-        if has_write_survived {
-            // The start has fsynced the watermark of this write, but it may become corrupt.
+        if has_unsynced_survived {
+            // Later corruption may still drop this write. The start has fsynced the watermark that
+            // proves the write, but the watermark may become corrupt, too, so record it as 0.
             actual.recent.push_back((model.summary(), 0));
         }
-        let before = std::mem::replace(model, actual.clone());
+        let old_model = std::mem::replace(model, actual.clone());
         state.record_recovery(id, &actual);
 
-        if has_write_survived {
+        if has_unsynced_survived {
             state.sometimes("an unacknowledged write survived");
-        } else if before.is_writing() || !before.unsynced.is_empty() {
+        } else if old_model.is_writing() || !old_model.unsynced.is_empty() {
             state.sometimes("a crash lost an unacknowledged write");
         }
 
         let is_corrupt = state.damaged.contains(&id);
-        if is_corrupt && !matches && before.may_become(&actual, window) {
+        if is_corrupt && !matches && old_model.may_become(&actual, window) {
             state.sometimes("damage at the end looked like a torn write");
-            // As with an erased disk, a leader may still receive and count its acknowledgements.
-            state.disks.insert(id, Disk { admitted: Some(actual.summary()), ..before });
+            // Keep the old model: acknowledgements of the lost entries may still be in the network,
+            // and a leader may count them, as after an erased disk.
+            state.disks.insert(id, Disk { admitted: Some(actual.summary()), ..old_model });
             return false;
         }
 
@@ -334,7 +351,7 @@ impl Checker {
             Invariant::DurableBeforeAck
         };
         state.check(invariant, matches, || {
-            let written = before.describe();
+            let written = old_model.describe();
             format!("server {id} has written {written}, but recovered {}", actual.describe())
         });
         true
@@ -386,36 +403,37 @@ impl State {
 
     /// Records the commit index with which a server starts.
     fn record_recovery(&mut self, id: NodeId, disk: &Disk) {
-        self.learn_batches(id);
+        self.learn_position_mapping(id);
         // No status after this start may have a lower commit index.
         let commit = self.position(disk.commit);
         self.indexes.insert(id, [commit, 0, 0]);
         self.note(|| format!("server {id} has recovered {}", disk.describe()));
     }
 
-    /// Records the noteworthy situations of a write to a log whose last index is `last`.
-    fn record_write_situations(&mut self, batch: &WriteBatch, last: u64) {
-        if batch.entries.first().is_some_and(|first| first.log_id().index < last) {
+    /// Counts the rare situations that a write covers, for the simulator's coverage report.
+    /// `last_index` is the end of the log before the write.
+    fn record_write_situations(&mut self, batch: &WriteBatch, last_index: u64) {
+        if batch.entries.first().is_some_and(|first| first.log_id().index < last_index) {
             self.sometimes("more than one entry was replaced");
         }
 
         if let Some(base) = &batch.reset_to {
-            // The log of a new cluster begins after its first snapshot.
+            // A reset to index 1 only creates the log of a new cluster.
             if base.log_id.index > 1 {
                 self.sometimes("a snapshot replaced a log");
-                let before = self.memberships.range(..=base.log_id.index).next_back();
-                if before.is_some_and(|(_, membership)| membership.is_joint()) {
+                let newest_membership = self.memberships.range(..=base.log_id.index).next_back();
+                if newest_membership.is_some_and(|(_, membership)| membership.is_joint()) {
                     self.sometimes("a snapshot of a joint configuration was installed");
                 }
             }
-            if base.log_id.index < last {
+            if base.log_id.index < last_index {
                 self.sometimes("a snapshot replaced a longer log");
             }
         }
 
         if let Some(base) = &batch.compact_to {
             self.sometimes("a log was compacted");
-            if base.log_id.index == last {
+            if base.log_id.index == last_index {
                 self.sometimes("a log was compacted to its end");
             }
         }
@@ -470,7 +488,7 @@ impl State {
         if !batch.entries.iter().any(Entry::is_change) {
             return;
         }
-        let committed = self.announced_commit.max(self.entry(self.committed()));
+        let committed = self.announced_commit.max(self.entry_index_of(self.committed()));
         let pending = self.disks.entry(id).or_default().changes_behind(committed, batch);
         self.check(Invariant::MembershipSafety, pending.len() <= 1, || {
             format!(

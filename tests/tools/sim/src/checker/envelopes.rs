@@ -27,14 +27,18 @@ impl Envelopes {
 }
 
 impl Checker {
-    /// Checks the method with which a server applies a command.
+    /// Checks whether server `id` rightly applies the command at `at` as a plain command or as an
+    /// envelope, which is a command with values that its proposer has added.
+    ///
+    /// All servers must make the same choice. Envelopes are permitted only after a membership
+    /// change has activated the data version that introduces them.
     pub(crate) fn check_method(&self, id: NodeId, at: LogId, is_envelope: bool) {
         let mut state = self.lock();
         let applied = &mut state.envelopes.applied;
         let follows_envelope =
             applied.range(..at.index).next_back().is_some_and(|(_, was_envelope)| *was_envelope);
-        let first = *applied.entry(at.index).or_insert(is_envelope);
-        state.check(Invariant::EnvelopesAgree, first == is_envelope, || {
+        let first_choice = *applied.entry(at.index).or_insert(is_envelope);
+        state.check(Invariant::EnvelopesAgree, first_choice == is_envelope, || {
             format!("server {id} applies {at} with another method than the first server")
         });
 
@@ -46,12 +50,13 @@ impl Checker {
         }
         state.sometimes("an envelope was applied");
 
-        // Entries before an applied one are committed, if they are on the same disk.
+        // An activation is committed if it precedes the applied command in this server's log.
         let is_committed = |&(index, term): &(u64, u64)| {
             state.disks.get(&id).is_some_and(|disk| disk.holds(LogId { term, index }))
         };
-        let mut earlier = state.envelopes.activations.range(..(state.entry(at.index), 0));
-        let is_active = earlier.any(is_committed);
+        let mut earlier_activations =
+            state.envelopes.activations.range(..(state.entry_index_of(at.index), 0));
+        let is_active = earlier_activations.any(is_committed);
         state.check(Invariant::EnvelopesAgree, is_active, || {
             format!("server {id} applies the envelope {at} before version {VERSION} is active")
         });

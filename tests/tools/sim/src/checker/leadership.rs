@@ -2,6 +2,7 @@
 //! role, and a leader without contact to a quorum must step down.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use kontiki::transport::{MessageSummary, RaftKind};
@@ -56,22 +57,24 @@ struct DiskTimes {
 #[derive(Clone, Copy)]
 struct Contact {
     term: u64,
-    since: Duration,
-    last: Duration,
+    first_at: Duration,
+    last_at: Duration,
 }
 
 #[derive(Clone, Copy)]
 struct Leader {
     term: u64,
-    since: Duration,
+    /// The time from which the checker has seen the server lead without interruption.
+    leads_since: Duration,
     /// The index of the membership whose quorum it must reach.
-    membership: u64,
+    membership_index: u64,
     /// The time at which this requirement began, by the clock of the leader.
-    counts_from: Instant,
+    grace_period_from: Instant,
 }
 
 impl Checker {
-    /// Records a message that has arrived. `now` is the time of the receiver's clock.
+    /// Records the arrival of a Raft message, so that later checks know which servers were in
+    /// contact. `now` is the time of the receiver's clock.
     pub(crate) fn received(
         &self,
         to: NodeId,
@@ -81,16 +84,17 @@ impl Checker {
     ) {
         let mut state = self.lock();
         let arrival = state.sim.elapsed();
-        let max_gap = state.election_timeout / 2;
-        state.silences.ended(to, from, arrival);
-        state.follow_series(from, to);
+        let max_gap = state.max_message_gap();
+        state.silences.record_message(to, from, arrival);
+        state.record_message_series(from, to);
 
         // A new term or a long gap begins a new series of messages.
-        let new = Contact { term: summary.term, since: arrival, last: arrival };
+        let new = Contact { term: summary.term, first_at: arrival, last_at: arrival };
         let contact = state.leadership.contacts.entry((to, from)).or_insert(new);
-        let goes_on = contact.term == new.term && arrival.saturating_sub(contact.last) <= max_gap;
-        let since = if goes_on { contact.since } else { arrival };
-        *contact = Contact { since, ..new };
+        let continues =
+            contact.term == new.term && arrival.saturating_sub(contact.last_at) <= max_gap;
+        let first_at = if continues { contact.first_at } else { arrival };
+        *contact = Contact { first_at, ..new };
 
         if matches!(summary.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse) {
             state.leadership.responses.insert((to, from), now);
@@ -203,6 +207,11 @@ impl State {
         self.leadership.campaigns.get(&term).copied()
     }
 
+    /// Returns the longest gap between two messages that still counts as steady contact.
+    fn max_message_gap(&self) -> Duration {
+        self.election_timeout / 2
+    }
+
     /// Removes the contacts of a server whose process has ended.
     pub(super) fn forget_contacts(&mut self, id: NodeId) {
         self.disturbed();
@@ -261,19 +270,21 @@ impl State {
         }
     }
 
-    /// Checks the role of a server. `now` is the time of its own clock.
+    /// Checks with each status of a server that a leader steps down when it must, and only with a
+    /// reason. `now` is the time of the server's own clock.
     pub(super) fn check_role(&mut self, status: &Status, now: Instant) {
         let id = status.id;
         let began = self.sim.elapsed();
-        // A slow disk can delay the first vote request of a candidate.
+        // A term begins with its first vote request. A slow disk can delay that request, so the
+        // first status with the term counts, too.
         self.leadership.campaigns.entry(status.term).or_insert(began);
 
         if self.leadership.paused.contains(&id) {
             return;
         }
         if status.is_asleep {
-            // A sleeping leader sends no heartbeats, and keeps its role. Its time starts again when
-            // it wakes up.
+            // The leader of an idle group sleeps: it keeps its role without sending heartbeats.
+            // Track it as a new leader when it wakes up.
             self.leadership.leaders.remove(&id);
             return;
         }
@@ -282,8 +293,8 @@ impl State {
 
         // A running server that no longer leads in its term needs a reason.
         let leads = status.role == RaftRole::Leader;
-        let known = self.leadership.leaders.get(&id).copied();
-        if let Some(leader) = known
+        let tracked = self.leadership.leaders.get(&id).copied();
+        if let Some(leader) = tracked
             && status.stop_reason.is_none()
             && (!leads || leader.term != status.term)
         {
@@ -294,14 +305,20 @@ impl State {
             return;
         }
 
-        // A leader must reach a quorum. Its time for this restarts with each term and membership.
+        // A leader must stay in contact with a quorum. It gets a new grace period with each term
+        // and each membership.
         let term = status.term;
-        let membership = status.membership.index();
-        let new = Leader { term, since: self.sim.elapsed(), membership, counts_from: now };
-        let leader = match known {
+        let membership_index = status.membership.index();
+        let new = Leader {
+            term,
+            leads_since: self.sim.elapsed(),
+            membership_index,
+            grace_period_from: now,
+        };
+        let leader = match tracked {
             Some(leader) if leader.term != term => new,
-            Some(leader) if leader.membership != membership => {
-                Leader { since: leader.since, ..new }
+            Some(leader) if leader.membership_index != membership_index => {
+                Leader { leads_since: leader.leads_since, ..new }
             }
             Some(leader) => leader,
             None => new,
@@ -310,55 +327,62 @@ impl State {
         self.check_quorum_contact(status, leader, now);
     }
 
-    /// Checks that a leader steps down if its disk does not respond, but the others can commit
-    /// entries, and their disks have been fast for a while.
+    /// Checks that a leader with a stalled disk steps down within two election timeouts, if a
+    /// quorum of healthy followers could continue without it. `now` is the time of its own clock.
     fn check_disk(&mut self, status: &Status, now: Instant) {
         let elapsed = self.sim.elapsed();
         let timeout = self.election_timeout;
+
+        // A follower is healthy if it has responded recently, no write of it is overdue, and its
+        // last slow write was long ago.
         let is_fast = |disk: &DiskTimes| {
             !disk.is_slow
-                && disk.pending_since.is_none_or(|since| elapsed - since <= timeout / 4)
-                && disk.recovered_at.is_none_or(|since| elapsed - since > 12 * timeout)
+                && disk.pending_since.is_none_or(|began| elapsed - began <= timeout / 4)
+                && disk.recovered_at.is_none_or(|recovered| elapsed - recovered > 12 * timeout)
         };
-        let has_contact = |peer| {
+        let is_healthy_follower = |peer| {
             let last = self.leadership.responses.get(&(status.id, peer));
             let is_recent =
-                |last: &Instant| now.saturating_duration_since(*last) <= self.election_timeout / 2;
+                |last: &Instant| now.saturating_duration_since(*last) <= self.max_message_gap();
             peer != status.id
                 && last.is_some_and(is_recent)
                 && self.leadership.disks.get(&peer).is_none_or(is_fast)
         };
 
-        let is_stalled = status.role == RaftRole::Leader
+        // The stall matters only while it keeps the leader from applying committed entries.
+        let must_step_down = status.role == RaftRole::Leader
             && status.disk_stalled_since.is_some()
             && status.commit > status.applied
-            && is_quorum(&status.membership, has_contact);
-        if !is_stalled || status.stop_reason.is_some() {
+            && is_quorum(&status.membership, is_healthy_follower);
+        if !must_step_down || status.stop_reason.is_some() {
             self.leadership.stalled.remove(&status.id);
             return;
         }
 
-        let since = *self.leadership.stalled.entry(status.id).or_insert(now);
-        let holds = now.saturating_duration_since(since) <= 2 * self.election_timeout;
-        self.check(Invariant::LeaderResponds, holds, || {
+        let stalled_since = *self.leadership.stalled.entry(status.id).or_insert(now);
+        let is_in_time = now.saturating_duration_since(stalled_since) <= 2 * self.election_timeout;
+        self.check(Invariant::LeaderResponds, is_in_time, || {
             format!("server {} still leads although its disk does not respond", status.id)
         });
     }
 
-    /// Checks that a leader has recently received responses from a quorum.
+    /// Checks that a leader has recently received responses from a quorum (CheckQuorum). `now` is
+    /// the time of its own clock.
     ///
-    /// Without them it may keep its role for two election timeouts and two ticks. Each transfer
-    /// adds one election timeout, because the engine then begins a new period.
+    /// Without responses it may keep its role for two election timeouts and two ticks. Each recent
+    /// leadership transfer adds one election timeout, because it restarts the leader's timer.
     fn check_quorum_contact(&mut self, status: &Status, leader: Leader, now: Instant) {
-        let recent = self.sim.elapsed().saturating_sub(10 * self.election_timeout);
-        let transfers = self.leadership.transfers.iter().rev().take_while(|at| **at >= recent);
+        let recent_from = self.sim.elapsed().saturating_sub(10 * self.election_timeout);
+        let transfers = self.leadership.transfers.iter().rev().take_while(|at| **at >= recent_from);
         let mut transfers = transfers.count();
         if self.leadership.starts_transfers {
+            // Allow for a transfer that the leader has begun without an operator's request.
             transfers += 1;
         }
         let transfers = u32::try_from(transfers).unwrap_or(u32::MAX);
-        let limit = 2 * (self.election_timeout + self.max_tick) + transfers * self.election_timeout;
-        if now.saturating_duration_since(leader.counts_from) <= limit {
+        let max_silence =
+            2 * (self.election_timeout + self.max_tick) + transfers * self.election_timeout;
+        if now.saturating_duration_since(leader.grace_period_from) <= max_silence {
             return;
         }
 
@@ -369,16 +393,16 @@ impl State {
             last.map(|last| now.saturating_duration_since(*last))
         };
         let has_contact =
-            |peer| peer == id || silence(peer).is_some_and(|silence| silence <= limit);
+            |peer| peer == id || silence(peer).is_some_and(|silence| silence <= max_silence);
 
         // While the disk is slow, the status does not contain the newest membership yet.
         let newest = self.memberships.last_key_value().map(|(_, membership)| membership);
-        let reaches = |membership| self.is_quorum_in(leader.term, membership, has_contact);
-        let holds = reaches(&status.membership) || newest.is_some_and(reaches);
+        let reaches_quorum = |membership| self.is_quorum_in(leader.term, membership, has_contact);
+        let has_quorum = reaches_quorum(&status.membership) || newest.is_some_and(reaches_quorum);
 
         let last_contacts: Vec<_> =
             status.membership.voters().map(|voter| (voter.id, silence(voter.id))).collect();
-        self.check(Invariant::LeaderIsolated, holds, || {
+        self.check(Invariant::LeaderIsolated, has_quorum, || {
             format!(
                 "server {id} leads in term {}, but last received messages from the voters \
                  {last_contacts:?} ago",
@@ -387,44 +411,67 @@ impl State {
         });
     }
 
-    /// Checks that a leader had a reason to step down: no contact to a quorum, a transfer, a
-    /// membership change, or the loss of its directory.
+    /// Checks that a server which no longer leads in `leader.term` had a reason to lose its role.
+    ///
+    /// Unless an event excuses the loss, it is a violation if the server has led, and has exchanged
+    /// messages with a quorum, throughout the three election timeouts before.
     fn check_lost_role(&mut self, status: &Status, leader: Leader) {
         let id = status.id;
-        if self.leadership.late_messages || self.places.replaced.contains(&id) {
-            return;
-        }
         let Some((&index, membership)) = self.memberships.last_key_value() else { return };
-        let changing = membership.is_joint() || self.changes.range(index + 1..).next().is_some();
-        let votes = membership.voters().any(|voter| voter.id == id);
-        if changing || !votes || self.leadership.handed_over.contains(&(id, leader.term)) {
+
+        // In a run with long message delays, a late vote request can depose any leader.
+        let may_get_late_vote = self.leadership.late_messages;
+        let has_lost_directory = self.places.replaced.contains(&id);
+        let is_membership_changing =
+            membership.is_joint() || self.changes.range(index + 1..).next().is_some();
+        let is_voter = membership.voters().any(|voter| voter.id == id);
+        let may_step_down = self.leadership.handed_over.contains(&(id, leader.term));
+        if may_get_late_vote
+            || has_lost_directory
+            || is_membership_changing
+            || !is_voter
+            || may_step_down
+        {
             return;
         }
 
         // The role was lost when the first server campaigned in a later term, which may be long
-        // ago.
+        // ago. If this server has not reached such a term, it has stepped down just now.
         let lost_at = match self.leadership.campaigns.range(leader.term + 1..).next() {
             Some((&term, &began)) if term <= status.term => began,
             _ => self.sim.elapsed(),
         };
+        let period = lost_at.saturating_sub(3 * self.election_timeout)..lost_at;
 
-        // A leader with steady contact to a quorum for three election timeouts had no reason.
-        let since = lost_at.saturating_sub(3 * self.election_timeout);
-        let contacts = &self.leadership.contacts;
-        let steady = |to, from| {
-            let contact = contacts.get(&(to, from)).filter(|contact| contact.term == leader.term);
-            contact.is_some_and(|contact| {
-                contact.since <= since && contact.last + self.election_timeout / 2 >= lost_at
-            })
-        };
-        let exchanges = |peer| peer == id || (steady(id, peer) && steady(peer, id));
-        let holds = leader.since > since || !is_quorum(membership, exchanges);
-        self.check(Invariant::LeaderStable, holds, || {
+        let had_contact =
+            |peer| peer == id || self.had_steady_contact(id, peer, leader.term, &period);
+        let had_to_keep_role =
+            leader.leads_since <= period.start && is_quorum(membership, had_contact);
+        self.check(Invariant::LeaderStable, !had_to_keep_role, || {
             format!(
                 "server {id} led in term {} and lost its role (now {:?} in term {}), although it \
                  exchanged messages with a quorum",
                 leader.term, status.role, status.term
             )
         });
+    }
+
+    /// Returns whether two servers have received each other's messages of `term` throughout
+    /// `period`, without a long gap.
+    fn had_steady_contact(
+        &self,
+        a: NodeId,
+        b: NodeId,
+        term: u64,
+        period: &Range<Duration>,
+    ) -> bool {
+        let covers_period = |contact: &Contact| {
+            contact.term == term
+                && contact.first_at <= period.start
+                && contact.last_at + self.max_message_gap() >= period.end
+        };
+        let contacts = &self.leadership.contacts;
+        contacts.get(&(a, b)).is_some_and(covers_period)
+            && contacts.get(&(b, a)).is_some_and(covers_period)
     }
 }

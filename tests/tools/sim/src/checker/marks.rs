@@ -43,7 +43,7 @@ impl Checker {
 
 impl State {
     /// Checks that the log begins before the newest checkpoint, which may become corrupt later.
-    pub(super) fn check_older_mark(&mut self, id: NodeId, batch: &WriteBatch) {
+    pub(super) fn check_log_precedes_checkpoint(&mut self, id: NodeId, batch: &WriteBatch) {
         // "When the disk is full" and "Corruption" in the guide give up the older checkpoint.
         if self.has_full_disks || self.damaged.contains(&id) {
             return;
@@ -54,7 +54,8 @@ impl State {
             return;
         };
 
-        self.check(Invariant::IndexesInOrder, base.log_id.index < self.entry(mark.index), || {
+        let begins_earlier = base.log_id.index < self.entry_index_of(mark.index);
+        self.check(Invariant::IndexesInOrder, begins_earlier, || {
             format!("the log of server {id} begins at its newest mark {mark}")
         });
     }

@@ -47,22 +47,23 @@ impl Checker {
         }
     }
 
-    /// Checks the state of a server after a clean shutdown, before its process ends. All written
-    /// data must be present at the next start, including the commit index. Returns `false` if the
-    /// server is still writing.
+    /// Checks that a server has stored its commit index in a clean shutdown. Returns `false`, and
+    /// checks nothing, if the server is still writing.
+    ///
+    /// `may_lack_commit` excuses a lower stored index. For example, a durable state machine can
+    /// have applied entries whose commit the log lost in an earlier crash.
     pub(crate) fn exited(&self, status: &Status, may_lack_commit: bool) -> bool {
         let mut state = self.lock();
         let id = status.id;
         let commit = status.commit;
-        let Some(kept) = state.sync_model(id) else { return false };
-        state.learn_batches(id);
+        let Some(stored) = state.sync_model(id) else { return false };
+        state.learn_position_mapping(id);
 
         // All entries in a snapshot are committed.
-        let kept = kept.max(state.entry(status.snapshot.index));
-        let commit = state.entry(commit);
-        // A durable state machine can have applied entries whose commit the log lost in a crash.
-        state.check(Invariant::DurableBeforeAck, may_lack_commit || kept >= commit, || {
-            format!("server {id} was shut down with commit index {commit}, but has stored {kept}")
+        let stored = stored.max(state.entry_index_of(status.snapshot.index));
+        let commit = state.entry_index_of(commit);
+        state.check(Invariant::DurableBeforeAck, may_lack_commit || stored >= commit, || {
+            format!("server {id} was shut down with commit index {commit}, but has stored {stored}")
         });
 
         state.sometimes("a server was shut down");
@@ -92,11 +93,13 @@ impl Checker {
         let id = status.id;
         state.note_role(status);
 
+        // A full or failing disk is a valid reason for a leader to step down.
         let lacks_space = state.leadership.lacks_space(status);
         if (lacks_space && state.has_full_disks) || disk_failed {
             state.leadership.may_step_down(status);
         }
         state.check_role(status, now);
+
         if status.role == RaftRole::Leader && status.stop_reason.is_none() {
             let leader = *state.leaders.entry(status.term).or_insert(id);
             state.check(Invariant::ElectionSafety, leader == id, || {
@@ -109,8 +112,8 @@ impl Checker {
         state.add_membership(&status.membership);
         state.check_membership_is_committed(status);
         state.check_removal(status);
-        if let Some(fatal) = &status.stop_reason {
-            state.stopped(id, fatal, disk_failed);
+        if let Some(reason) = &status.stop_reason {
+            state.check_stop_reason(id, reason, disk_failed);
         }
     }
 
@@ -119,7 +122,7 @@ impl Checker {
     pub(crate) fn change_confirmed(&self, after: &Membership) {
         let mut state = self.lock();
         let durable = state.disks.values().map(|disk| disk.commit).max().unwrap_or(0);
-        let changed = state.entry(after.index());
+        let changed = state.entry_index_of(after.index());
         state.check(Invariant::DurableBeforeAck, changed <= durable, || {
             format!(
                 "the change at {changed} was reported, but the highest durable commit index is \
@@ -153,7 +156,8 @@ impl Checker {
         let was_voter = before.voters().chain(before.outgoing_voters()).any(|voter| voter.id == id);
         let knows = |voter| {
             // A state machine or a snapshot may remember more than the log.
-            let first = state.first_applied.get(&voter).map(|position| state.entry(*position));
+            let first =
+                state.first_applied.get(&voter).map(|position| state.entry_index_of(*position));
             state.disks.get(&voter).map(|disk| disk.commit).max(first) >= Some(removal)
         };
         let mut later = state.memberships.range(removal..).map(|(_, members)| members).peekable();
@@ -165,7 +169,7 @@ impl Checker {
     /// true if `since` is 0, because no membership was known then.
     pub(crate) fn is_true_since(&self, since: u64, holds: impl Fn(&Membership) -> bool) -> bool {
         let state = self.lock();
-        let first = state.entry(since);
+        let first = state.entry_index_of(since);
         since == 0 || state.memberships.range(first..).any(|(_, members)| holds(members))
     }
 
@@ -236,8 +240,10 @@ impl State {
     /// Records a membership that a server has reported. A known membership must be the same on all
     /// servers, and a new one must be a valid successor of the one before it.
     pub(super) fn add_membership(&mut self, membership: &Membership) {
-        let index = self.entry(membership.index());
+        // The API numbers commands, but the checker keeps memberships by the index of their entry.
+        let index = self.entry_index_of(membership.index());
         if index == 0 {
+            // The server belongs to no cluster yet.
             return;
         }
         if let Some(known) = self.memberships.get(&index).cloned() {
@@ -249,8 +255,9 @@ impl State {
         }
 
         self.counts.membership_changes += 1;
-        let before = self.memberships.range(..index).next_back();
-        let before = before.map(|(_, before)| before.clone()).unwrap_or_default();
+        let previous = self.memberships.range(..index).next_back();
+        let previous_index = previous.map(|(&index, _)| index);
+        let before = previous.map(|(_, members)| members.clone()).unwrap_or_default();
         self.note(|| difference(&before, membership));
         let is_new_learner =
             |member: &Member| member.role != Role::Voter && before.member(member.id).is_none();
@@ -258,23 +265,23 @@ impl State {
             self.sometimes("a learner was added");
         }
 
-        self.check_effects(&before, membership);
+        self.check_changes_were_requested(&before, membership);
         self.check_removed_stay_removed(membership);
         self.check_version(&before, membership);
 
-        // The rules for a single step apply only if no log has another change in between.
-        if let Some((&previous, before)) = self.memberships.range(..index).next_back()
-            && self.changes.range(previous + 1..index).next().is_none()
+        // Statuses can skip a membership. The rules for a single step therefore apply only if no
+        // log has another change in between.
+        if let Some(previous_index) = previous_index
+            && self.changes.range(previous_index + 1..index).next().is_none()
         {
-            let before = before.clone();
             self.check_step(&before, membership);
         }
 
         self.memberships.insert(index, membership.clone());
-        self.check_postponed();
+        self.retry_postponed_quorum_checks();
     }
 
-    /// Checks two memberships that directly follow each other.
+    /// Checks that two consecutive memberships follow Raft's rules for changing the voters.
     fn check_step(&mut self, before: &Membership, membership: &Membership) {
         let voters = |members: &Membership| {
             members.voters().map(|voter| voter.id).collect::<BTreeSet<NodeId>>()
@@ -283,12 +290,13 @@ impl State {
         let new = voters(membership);
 
         // Only a joint configuration may change more than one voter.
-        let step = old.symmetric_difference(&new).count();
-        let joint = before.is_joint() || membership.is_joint();
-        self.check(Invariant::MembershipSafety, joint || step <= 1, || {
+        let changed_voters = old.symmetric_difference(&new).count();
+        let uses_joint = before.is_joint() || membership.is_joint();
+        self.check(Invariant::MembershipSafety, uses_joint || changed_voters <= 1, || {
             format!("more than one voter in one step: {}", difference(before, membership))
         });
 
+        // A joint configuration must begin with the old voters, and end with its new voters.
         if membership.is_joint() {
             let outgoing: BTreeSet<_> =
                 membership.outgoing_voters().map(|voter| voter.id).collect();
@@ -309,7 +317,8 @@ impl State {
             self.sometimes("a joint configuration was left");
         }
 
-        // Record which kinds of changes the run has covered.
+        // Count the kinds of changes for the coverage report. The target is the membership that an
+        // operator has requested, and that the leader reaches step by step.
         let has_leaving_members =
             |members: &Membership| members.target().members().count() < members.members().count();
         if has_leaving_members(before) && !has_leaving_members(membership) {
@@ -346,7 +355,7 @@ impl State {
         let id = status.id;
         let Some(removed) = status.removed else { return };
         self.sometimes("a removed server learned of its removal");
-        let since = self.memberships.range(self.entry(removed.index)..);
+        let since = self.memberships.range(self.entry_index_of(removed.index)..);
         let named =
             since.map(|(_, members)| members).find(|members| members.member(id).is_some()).cloned();
         self.check(Invariant::MembershipSafety, named.is_none(), || {
@@ -361,8 +370,8 @@ impl State {
     fn check_leader_is_voter(&mut self, status: &Status) {
         let id = status.id;
         let membership = &status.membership;
-        let later = self.changes.range(self.entry(membership.index()) + 1..).next();
-        if later.is_some_and(|&change| change <= self.entry(status.commit)) {
+        let later = self.changes.range(self.entry_index_of(membership.index()) + 1..).next();
+        if later.is_some_and(|&change| change <= self.entry_index_of(status.commit)) {
             // A later membership may be in effect, which the server does not report yet.
             return;
         }
@@ -378,7 +387,7 @@ impl State {
     /// Checks that a removed server never becomes a member again, because it may have lost
     /// acknowledged data.
     fn check_removed_stay_removed(&mut self, membership: &Membership) {
-        let index = self.entry(membership.index());
+        let index = self.entry_index_of(membership.index());
         let earlier = || self.memberships.range(..index).rev().map(|(_, members)| members);
         let Some(before) = earlier().next() else { return };
         let returned = membership.members().map(|member| member.id).find(|&id| {
@@ -390,28 +399,34 @@ impl State {
         });
     }
 
-    /// Checks that the active version never decreases, and that all members support it.
+    /// Checks the active version, which determines the formats and commands that the cluster uses.
+    /// It must never decrease, all members must support it, and it must not change while it is
+    /// pinned (held). `before` is the previous membership that the checker has seen.
     fn check_version(&mut self, before: &Membership, membership: &Membership) {
         let active = membership.version();
         if active.application != before.version().application && before.index() > 0 {
             self.sometimes("the active version has risen");
         }
 
-        let between = self.entry(before.index()) + 1..self.entry(membership.index());
-        let is_next = self.changes.range(between).next().is_none();
+        let between =
+            self.entry_index_of(before.index()) + 1..self.entry_index_of(membership.index());
+        let is_consecutive = self.changes.range(between).next().is_none();
         let outdated = membership.members().find(|member| {
-            // An operator may add a server that has not started yet, also right after a rise.
-            let is_added_later = !is_next && before.member(member.id).is_none();
-            let may_be_unknown = active == FIRST || active == before.version() || is_added_later;
-            let unannounced = member.version.is_unknown() && may_be_unknown;
-            !(member.version.includes(active) || unannounced)
+            // A server that was added before its first start has no known version. That is valid
+            // unless the version has risen while this server was already a member.
+            let may_be_added_after_rise = !is_consecutive && before.member(member.id).is_none();
+            let may_be_unknown =
+                active == FIRST_VERSION || active == before.version() || may_be_added_after_rise;
+            let is_excused = member.version.is_unknown() && may_be_unknown;
+            !member.version.includes(active) && !is_excused
         });
         let holds = outdated.is_none() && active.includes(before.version());
         self.check(Invariant::KnownCommands, holds, || {
             format!("the active version changed to {active}, but {outdated:?} does not support it")
         });
 
-        let may_rise = !is_next || !before.is_version_held();
+        // A change that the checker has not seen may have unpinned the version.
+        let may_rise = !is_consecutive || !before.is_version_held();
         self.check(Invariant::KnownCommands, may_rise || active == before.version(), || {
             format!("the active version changed to {active} although it was held")
         });
@@ -434,8 +449,9 @@ impl State {
             || (member.role != Role::Voter && first.is_some_and(is_unchecked))
     }
 
-    /// Checks that the stop of a server has a cause that the run has provided.
-    fn stopped(&mut self, id: NodeId, reason: &StopReason, disk_failed: bool) {
+    /// Checks that server `id` has stopped only because of a shutdown or an injected fault.
+    /// `disk_failed` is true if the simulator has made its disk fail.
+    fn check_stop_reason(&mut self, id: NodeId, reason: &StopReason, disk_failed: bool) {
         let text = reason.to_string();
         let excused = match reason {
             StopReason::Shutdown => true,
@@ -445,19 +461,16 @@ impl State {
                     format!("server {id} stopped, although it has the same directory")
                 });
             }
-            // A failed snapshot is no reason to stop, because the log still has all entries.
-            StopReason::Storage(_) if SNAPSHOT_FAILURES.iter().any(|what| text.contains(what)) => {
-                false
-            }
-            // A full disk never stops the log.
-            StopReason::Storage(StorageError::Io { source, .. })
-                if source.kind() == ErrorKind::StorageFull =>
-            {
-                false
-            }
-            // "Fault model" in Guarantees: a failed operation or corruption may stop a server.
-            StopReason::Storage(_) => {
-                (disk_failed && is_injected(reason)) || self.damaged.contains(&id)
+            StopReason::Storage(error) => {
+                // A server must survive a full disk. It must also survive a failed snapshot,
+                // because the log still has all entries.
+                let is_disk_full = match error {
+                    StorageError::Io { source, .. } => source.kind() == ErrorKind::StorageFull,
+                    _ => false,
+                };
+                let is_snapshot = SNAPSHOT_FAILURES.iter().any(|what| text.contains(what));
+                let has_fault = (disk_failed && is_injected(reason)) || self.damaged.contains(&id);
+                has_fault && !is_disk_full && !is_snapshot
             }
             // A state machine reports the corruption of a snapshot that it reads.
             StopReason::StateMachine(_) if text.contains("is corrupt") => {
@@ -468,13 +481,14 @@ impl State {
                 self.sometimes("a command failed on a server");
                 self.failed_commands.iter().any(|log_id| text.contains(&log_id.to_string()))
             }
-            // Only an empty server may give up its id. Its supervisor starts it again.
+            // Only a server with an empty log may find that its id was used before.
             StopReason::UsedId => self.disks.get(&id).is_none_or(|disk| disk.last() == 0),
+            // A server may have been rolled back after it had announced a newer version.
             StopReason::UnsupportedVersion(error) => {
                 self.sometimes("a server with an old release stopped");
                 self.has_announced(id, error.active)
             }
-            // The exception "A disk image is restored" in Guarantees.
+            // A server that was set back to an old disk image counts as damaged, too.
             StopReason::DataLoss(_) => self.damaged.contains(&id),
             _ => false,
         };
@@ -489,6 +503,6 @@ impl State {
 }
 
 /// The active version of a new cluster.
-const FIRST: Version = Version { kontiki: 1, application: 1 };
+const FIRST_VERSION: Version = Version { kontiki: 1, application: 1 };
 /// The operations of the file store that write a snapshot.
 const SNAPSHOT_FAILURES: [&str; 2] = ["creating a snapshot", "writing a snapshot"];

@@ -228,11 +228,13 @@ pub(crate) struct State {
     violation: Option<Violation>,
     /// The readable trace, if it was requested.
     trace: Option<Vec<String>>,
+    /// How often each situation of the coverage report has occurred.
     sometimes: BTreeMap<&'static str, u64>,
     counts: Counts,
     /// A hash of the log up to each entry, by index and term.
     prefixes: BTreeMap<(u64, u64), u64>,
     disks: BTreeMap<NodeId, Disk>,
+    /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
     /// The highest commit index that a server has sent or written.
     announced_commit: u64,
@@ -325,9 +327,10 @@ impl Counts {
 }
 
 impl Checker {
+    /// Creates the checker of one Raft group, with time limits that fit the options of the run.
     pub(crate) fn new(sim: Sim, options: &Options) -> Self {
-        // A server with one thread does nothing else while it takes a snapshot. Each backup of a
-        // database takes a thread, too.
+        // A snapshot can delay the ticks of a server if it occupies the only thread. With a
+        // database, each backup takes a thread, too, so any limited number of threads can be busy.
         let may_block = options.threads == 1 || (options.threads > 1 && options.database);
         let busy_ms = if may_block { options.snapshot_ms } else { 0 };
 
@@ -392,6 +395,7 @@ impl Checker {
         self.lock().violated(invariant, what);
     }
 
+    /// Counts a situation for the coverage report, which shows that runs really reach it.
     pub(crate) fn sometimes(&self, name: &'static str) {
         self.lock().sometimes(name);
     }

@@ -124,7 +124,8 @@ impl Checker {
 }
 
 impl State {
-    pub(super) fn follow_series(&mut self, from: NodeId, to: NodeId) {
+    /// Records a message for [`Checker::was_heard`], in runs with lost disks.
+    pub(super) fn record_message_series(&mut self, from: NodeId, to: NodeId) {
         if self.places.limit.is_none() {
             return;
         }

@@ -12,7 +12,7 @@ impl Checker {
     pub(crate) fn kept_state(&self, at: LogId) {
         let mut state = self.lock();
         state.sometimes("a durable state machine kept its state");
-        if state.position(state.entry(at.index)) != at.index {
+        if state.position(state.entry_index_of(at.index)) != at.index {
             state.sometimes("a durable state had a part of an entry");
         }
     }
@@ -20,24 +20,24 @@ impl Checker {
 
 impl State {
     /// Returns the entry that contains a committed position.
-    pub(super) fn entry(&self, position: u64) -> u64 {
+    pub(super) fn entry_index_of(&self, position: u64) -> u64 {
         match self.batches_after {
             Some(after) if position > after => after + (position - after).div_ceil(PER_ENTRY),
             _ => position,
         }
     }
 
-    /// Like [`entry`](Self::entry), with the term.
+    /// Like [`Self::entry_index_of`], with the term.
     pub(super) fn entry_id(&self, position: LogId) -> LogId {
-        LogId { index: self.entry(position.index), ..position }
+        LogId { index: self.entry_index_of(position.index), ..position }
     }
 
-    /// Like [`entry`](Self::entry), for the commit index of a status. Returns `None` in the short
-    /// time before [`learn_batches`](Self::learn_batches).
+    /// Like [`Self::entry_index_of`], for the commit index of a status. Returns `None` in the short
+    /// time before [`Self::learn_position_mapping`].
     pub(super) fn reported_entry(&self, position: u64) -> Option<u64> {
         let is_known = self.batches_after.is_some()
             || self.raises.first().is_none_or(|(index, _)| position < *index);
-        is_known.then(|| self.entry(position))
+        is_known.then(|| self.entry_index_of(position))
     }
 
     /// Returns the last position of a committed entry.
@@ -49,7 +49,7 @@ impl State {
     }
 
     /// Records entries with several commands, and the changes that permit them.
-    pub(super) fn follow_batches(&mut self, batch: &WriteBatch) {
+    pub(super) fn record_entries(&mut self, batch: &WriteBatch) {
         for entry in &batch.entries {
             if is_batch(entry) {
                 self.sometimes("an entry had several commands");
@@ -67,7 +67,7 @@ impl State {
 
     /// Learns the last entry whose position is its index, as soon as a server has stored that it is
     /// committed. No server may apply later entries before.
-    pub(super) fn learn_batches(&mut self, id: NodeId) {
+    pub(super) fn learn_position_mapping(&mut self, id: NodeId) {
         if self.batches_after.is_some() {
             return;
         }

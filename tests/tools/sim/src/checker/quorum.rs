@@ -15,8 +15,9 @@ pub(super) struct FirstApply {
 }
 
 impl Checker {
-    /// Returns whether the other voters can elect a leader, which then has all committed entries.
-    /// The lost servers return with new ids, so no vote is repeated.
+    /// Returns whether the cluster is certain to survive if the `lost` servers lose their disks:
+    /// the other voters can elect a leader, which then has all committed entries. The lost servers
+    /// return with new ids, so no vote is repeated.
     pub(crate) fn keeps_quorum_without(&self, lost: &[NodeId]) -> bool {
         let has_change = self.has_uncommitted_change();
         let state = self.lock();
@@ -27,34 +28,28 @@ impl Checker {
 
         // All surviving voters must know the present set of voters, which must not be about to
         // shrink. A voter that knows an older set might wait for the vote of a lost server.
-        let ids =
-            |membership: &Membership| membership.voters().map(|voter| voter.id).collect::<Vec<_>>();
-        let is_same = |membership: &Membership| {
-            !membership.is_joint()
-                && ids(membership) == ids(members)
-                && membership.has_witness() == members.has_witness()
-        };
-        let same = state.memberships.iter().rev().take_while(|(_, membership)| is_same(membership));
-        let changed_at = same.last().map_or(u64::MAX, |(&index, _)| index);
-        let knows = |id| state.disks.get(&id).is_some_and(|disk| disk.commit >= changed_at);
-        let target = members.target();
-        let stays = |voter: &Member| target.voters().any(|planned| planned.id == voter.id);
+        let voters_changed_at = state.first_index_with_voters_of(members);
+        let knows_voters =
+            |id| state.disks.get(&id).is_some_and(|disk| disk.commit >= voters_changed_at);
+        let planned_members = members.target();
+        let stays = |voter: &Member| planned_members.voters().any(|planned| planned.id == voter.id);
         let is_settled =
-            |voter: &Member| stays(voter) && (lost.contains(&voter.id) || knows(voter.id));
+            |voter: &Member| stays(voter) && (lost.contains(&voter.id) || knows_voters(voter.id));
         if !members.voters().all(is_settled) {
             return false;
         }
 
-        // The survivors must be a majority, even if the leader promotes the lost learners.
+        // The survivors must be a majority, even if the leader still promotes the lost learners
+        // that are waiting to become voters (staging).
         let is_lost = |member: &&Member| lost.contains(&member.id);
         let voters = members.voters().count();
         let survivors = voters - members.voters().filter(is_lost).count();
-        let promoted = members
+        let lost_future_voters = members
             .members()
             .filter(is_lost)
             .filter(|member| members.is_staging(member.id))
             .count();
-        2 * survivors > voters + promoted
+        2 * survivors > voters + lost_future_voters
     }
 }
 
@@ -67,19 +62,34 @@ impl State {
         self.check_quorum(first);
     }
 
+    /// Returns the index since which all memberships have had the voters and the witness of
+    /// `current`, or `u64::MAX` if the newest one differs or is joint.
+    fn first_index_with_voters_of(&self, current: &Membership) -> u64 {
+        let ids =
+            |membership: &Membership| membership.voters().map(|voter| voter.id).collect::<Vec<_>>();
+        let is_same = |membership: &Membership| {
+            !membership.is_joint()
+                && ids(membership) == ids(current)
+                && membership.has_witness() == current.has_witness()
+        };
+        let same = self.memberships.iter().rev().take_while(|(_, membership)| is_same(membership));
+        same.last().map_or(u64::MAX, |(&index, _)| index)
+    }
+
     /// Checks a commit index that a server has sent or written. A leader that is the first to
     /// advance it must have committed an entry of its own term (thesis 3.6.2).
     pub(super) fn commit_announced(&mut self, id: NodeId, term: u64, commit: u64) {
-        if commit <= self.announced_commit.max(self.entry(self.committed())) {
+        if commit <= self.announced_commit.max(self.entry_index_of(self.committed())) {
             return;
         }
         self.announced_commit = commit;
 
         let leads = self.leaders.get(&term) == Some(&id);
         let disk = self.disks.get(&id);
-        let stored = disk.and_then(|disk| disk.term_at(commit));
-        let entry_term = stored.unwrap_or(term);
-        // A server limits the commit index to the end of its own log.
+        let stored_term = disk.and_then(|disk| disk.term_at(commit));
+        let entry_term = stored_term.unwrap_or(term);
+        // A server announces no commit index beyond the end of its own disk. The real commit index
+        // may then be higher, so the announced entry can be of an older term.
         let is_capped = disk.is_some_and(|disk| disk.last() == commit);
         self.check(Invariant::CommittedOnQuorum, !leads || is_capped || entry_term == term, || {
             format!(
@@ -88,43 +98,50 @@ impl State {
             )
         });
 
-        // A follower may not have stored the entry yet.
-        if leads || stored.is_some() {
+        // The entry must be on a quorum of disks. Skip this for a follower that has not stored the
+        // entry yet, because the entry's term is unknown then.
+        if leads || stored_term.is_some() {
             self.check_first_apply(id, LogId { term: entry_term, index: commit });
         }
     }
 
     /// Checks the postponed entries again, because another membership is known.
-    pub(super) fn check_postponed(&mut self) {
+    pub(super) fn retry_postponed_quorum_checks(&mut self) {
         for first in std::mem::take(&mut self.postponed) {
             self.check_quorum(first);
         }
     }
 
-    /// Checks that the holders of an entry are a quorum of the membership in effect.
+    /// Checks that an entry was on the disks of a quorum when it was first seen to be committed.
+    /// `first.holders` are the servers that had stored it then.
+    ///
+    /// The checker learns memberships from the statuses of the servers, which lag behind the logs.
+    /// It postpones the check if the membership in effect may still be unknown.
     fn check_quorum(&mut self, first: FirstApply) {
         let index = first.at.index;
-        // The engine uses the membership that is in effect when it commits: that of the last change
-        // before the entry, or, if this change was committed at the same time, the one before.
+        // The leader counts the quorum of the last membership up to the entry. If that membership
+        // is committed together with the entry, the leader still uses the one before it.
         let known = self.memberships.range(..=index).rev().take(2);
         let candidates: Vec<Membership> = known.map(|(_, members)| members.clone()).collect();
-        let Some(newest) = candidates.first().map(|members| self.entry(members.index())) else {
-            return;
-        };
-        let holds = |id| first.holders.contains(&id);
-        if candidates.iter().any(|membership| self.is_quorum_in(first.at.term, membership, holds)) {
+        let Some(newest) = candidates.first() else { return };
+        let newest_index = self.entry_index_of(newest.index());
+
+        let has_entry = |id| first.holders.contains(&id);
+        let is_on_quorum = |membership| self.is_quorum_in(first.at.term, membership, has_entry);
+        if candidates.iter().any(is_on_quorum) {
             self.counts.checks += 1;
             return;
         }
 
         // A log has a later change that no server has reported yet, so try again later.
-        if self.changes.range(newest + 1..).next().is_some_and(|&change| change <= index) {
+        if self.changes.range(newest_index + 1..).next().is_some_and(|&change| change <= index) {
             self.postponed.push(first);
             return;
         }
 
-        // A status shows only the last of several changes that follow each other quickly.
-        let has_quorum = newest == index && self.is_quorum_before(&first);
+        // If the entry is itself a change, no status may ever have shown the membership before it,
+        // because changes can follow each other quickly. Take that membership from the logs.
+        let has_quorum = newest_index == index && self.is_quorum_before(&first);
         self.check(Invariant::CommittedOnQuorum, has_quorum, || {
             let FirstApply { by, at, holders } = &first;
             format!(

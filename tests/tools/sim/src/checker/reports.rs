@@ -107,15 +107,18 @@ impl Checker {
         joined.contains_key(&id) && !requests.iter().any(may_differ)
     }
 
-    /// Checks a change that was reported as successful. `after` is the returned membership.
+    /// Checks that a change that was reported as successful shows in the returned membership,
+    /// `after`.
     pub(crate) fn change_reported(&self, change: &Change, after: &Membership) {
         let has_role = |id, role| after.member(id).is_some_and(|member| member.role == role);
         let is_removed = |id| after.member(id).is_none();
+        // `Add` and `SetTarget` return while new voters are still learners. Their effect shows only
+        // in the target: the membership that the leader reaches after they have caught up.
         let target = after.target();
         let is_planned =
             |new: &Member| target.member(new.id).is_some_and(|member| member.role == new.role);
 
-        let holds = match change {
+        let has_effect = match change {
             Change::Add(new) => is_planned(new),
             Change::Demote(id) => has_role(*id, Role::Learner),
             Change::HoldVersion(held) => after.is_version_held() == *held,
@@ -123,6 +126,7 @@ impl Checker {
             Change::Remove(id) => is_removed(*id),
             Change::RemoveWithWitness(id) => is_removed(*id) && !after.has_witness(),
             Change::RemoveWitness => !after.has_witness(),
+            // A learner becomes the third voter in place of the witness.
             Change::ReplaceWitness(id) => has_role(*id, Role::Voter) && !after.has_witness(),
             Change::Replace { old, new } => is_removed(*old) && has_role(new.id, new.role),
             Change::SetAutopilot(config) => after.autopilot() == config,
@@ -132,11 +136,12 @@ impl Checker {
             Change::Update(new) => after
                 .member(new.id)
                 .is_some_and(|member| member.address == new.address && member.name == new.name),
+            // `AddWitness`, `RaiseVersion` and `ReachTarget` are not checked here.
             _ => true,
         };
 
         let mut state = self.lock();
-        state.check(Invariant::ReportedResults, holds, || {
+        state.check(Invariant::ReportedResults, has_effect, || {
             let members: Vec<&Member> = after.members().collect();
             format!("{change:?} was reported as successful, but returned {members:?}")
         });
@@ -273,7 +278,7 @@ impl State {
 
     /// Checks that each difference between two memberships was requested, and that this request was
     /// not reported as rejected.
-    pub(super) fn check_effects(&mut self, before: &Membership, after: &Membership) {
+    pub(super) fn check_changes_were_requested(&mut self, before: &Membership, after: &Membership) {
         if before.index() == 0 {
             return;
         }

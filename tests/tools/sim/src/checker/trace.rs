@@ -47,6 +47,7 @@ pub(super) fn short_ids(text: &str) -> String {
     let mut short = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(tail) = rest.find(ID_TAIL) {
+        // An id consists of the number in hexadecimal, followed by `ID_TAIL`.
         let head = tail.checked_sub(ID_HEAD).and_then(|from| rest.get(from..tail));
         let number = head.and_then(|head| u64::from_str_radix(&head.replace('-', ""), 16).ok());
         match number {
@@ -58,6 +59,7 @@ pub(super) fn short_ids(text: &str) -> String {
         }
         rest = &rest[tail + ID_TAIL.len()..];
     }
+
     short.push_str(rest);
     short
 }

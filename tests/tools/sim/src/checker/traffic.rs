@@ -83,8 +83,8 @@ impl Checker {
         }
     }
 
-    /// Records a request that a server sends, and checks that the server backs off while the leader
-    /// is overloaded.
+    /// Records a proposal that server `from` forwards to the leader, and checks that the server
+    /// backs off after the leader has rejected a proposal as overloaded.
     pub(crate) fn request_sent(&self, from: NodeId, request: Request) {
         let Request::Proposal(number) = request else { return };
         let mut state = self.lock();
@@ -92,9 +92,10 @@ impl Checker {
 
         let now = state.sim.elapsed();
         let tick = state.tick;
-        let newest = state.newest_term();
+        let newest_term = state.newest_term();
         let Some(overloaded) = state.traffic.overloaded.get_mut(&from) else { return };
-        if overloaded.term != newest {
+        if overloaded.term != newest_term {
+            // A new leader ends the back-off.
             state.traffic.overloaded.remove(&from);
             return;
         }
@@ -104,20 +105,22 @@ impl Checker {
             return;
         }
 
+        // Permit a fixed number of attempts, and one more for each election timeout.
         overloaded.last = now;
         overloaded.attempts += 1;
         let attempts = overloaded.attempts;
-        let time = now - overloaded.since;
-        let timeouts = time.as_nanos() / state.election_timeout.as_nanos();
-        let max = MAX_ATTEMPTS + u32::try_from(timeouts).unwrap_or(u32::MAX);
-        state.check(Invariant::Bounded, attempts <= max, || {
+        let overloaded_for = now - overloaded.since;
+        let timeouts = overloaded_for.as_nanos() / state.election_timeout.as_nanos();
+        let max_attempts = MAX_ATTEMPTS + u32::try_from(timeouts).unwrap_or(u32::MAX);
+        state.check(Invariant::Bounded, attempts <= max_attempts, || {
             format!(
-                "server {from} sent commands {attempts} times in {time:?} to an overloaded leader"
+                "server {from} sent commands {attempts} times in {overloaded_for:?} to an \
+                 overloaded leader"
             )
         });
     }
 
-    /// Records a response that a server receives.
+    /// Records whether the leader's response tells server `to` to back off.
     pub(crate) fn response_received(&self, to: NodeId, response: Request) {
         let mut state = self.lock();
         let now = state.sim.elapsed();

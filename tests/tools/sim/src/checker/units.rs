@@ -15,7 +15,7 @@ impl Checker {
 impl State {
     /// Checks a command that was applied for the first time. The one before it in the same call
     /// must have a lower position.
-    pub(super) fn check_unit(&mut self, command: u64, at: LogId) {
+    pub(super) fn check_order_within_call(&mut self, command: u64, at: LogId) {
         let Some(earlier) = self.units.get(&command).copied() else { return };
         let applied = self.commands.get(&earlier).and_then(|state| state.applied);
         let is_in_order = applied.is_some_and(|earlier| earlier.index < at.index);

@@ -7,7 +7,11 @@ use super::{Checker, Invariant, State};
 use crate::plan::Moment;
 
 impl Checker {
-    /// Checks a message that a server sends. Returns the moment at which a planned crash may occur.
+    /// Checks a Raft message that a server is about to send against the contents of its disk. `to`
+    /// is `None` if the id of the receiver is unknown.
+    ///
+    /// Returns the step of the protocol that the message completes, if it is one at which the
+    /// simulator can inject a fault, such as a crash directly after a vote.
     pub(crate) fn sending(
         &self,
         from: NodeId,
@@ -21,14 +25,14 @@ impl Checker {
         state.check_term_is_durable(from, summary);
         state.follow_elections(from, to, summary);
         if summary.kind == RaftKind::Append {
-            // A heartbeat contains a lower commit index if its receiver is behind.
+            // Use only appends: a heartbeat has a lower commit index if its receiver is behind.
             state.commit_announced(from, summary.term, summary.commit);
         }
         if summary.kind == RaftKind::AppendResponse {
             state.check_rejections(from, summary);
         }
 
-        // Check what the message promises, or record its situation.
+        // Check what the message promises. Rejections and transfers only count for coverage.
         match summary.kind {
             RaftKind::Append | RaftKind::Heartbeat => state.check_leader(from, summary),
             RaftKind::AppendResponse if !summary.reject => {
@@ -101,8 +105,8 @@ impl State {
     fn check_vote(&mut self, from: NodeId, to: NodeId, term: u64) {
         let (stored_term, stored_vote) =
             self.disks.get(&from).map_or((0, 0), |disk| (disk.term, disk.vote));
-        // If the same write already contains a later term, the server cannot vote in this one
-        // again.
+        // A later term on the disk is as safe as the vote itself, because the server can then never
+        // vote in `term` again.
         let durable = stored_term > term || (stored_term == term && stored_vote == to.raft_id());
         self.check(Invariant::VoteDurable, durable, || {
             format!(
@@ -153,6 +157,7 @@ impl State {
     /// all committed entries. Returns [`Moment::Elected`] for the first such message of a term.
     fn check_leader(&mut self, from: NodeId, summary: &MessageSummary) -> Option<Moment> {
         if summary.kind == RaftKind::Append {
+            // Remember the term of the last entry, to compare it with the acknowledgements.
             self.appended.insert((summary.term, summary.last.index), summary.last.term);
         }
 
@@ -170,8 +175,9 @@ impl State {
             self.sometimes("a leader was elected in a joint configuration");
         }
 
-        // A server that was paused after its election may be late. If there already is a later
-        // leader, that one may have committed the entry.
+        // The new leader must have the last entry that any server has applied. But a pause can
+        // delay its first message until a later leader exists and has committed further entries, so
+        // check only the leader of the latest term.
         let is_latest = self.terms_with_leader.last() == Some(&summary.term);
         let committed = self
             .applied

@@ -20,21 +20,26 @@ impl Checker {
         }
     }
 
-    /// Checks that each voter that the witness could elect has all committed commands, and that
-    /// the server of the record has stored its term. An old copy of the object proves neither.
+    /// Checks that the witness, the tiebreaker of two voters, cannot elect a server that lacks a
+    /// committed command. Also checks that the writer of its `record` has stored the record's term.
+    ///
+    /// An open record says that `record.server` commits alone, so only this server can be elected.
+    /// A closed record says that both voters are in sync. Nothing is checked if `is_old_copy`: the
+    /// simulator itself has then put an outdated record into the store.
     pub(crate) fn check_record(&self, record: Record, is_old_copy: bool) {
         let mut state = self.lock();
-        let Some((&changed_at, members)) = state.memberships.last_key_value() else { return };
+        let Some((&membership_index, members)) = state.memberships.last_key_value() else { return };
         if is_old_copy || !members.has_witness() {
             return;
         }
 
-        // A server that votes in only one half of a joint configuration needs other servers, too.
-        let in_both = |id: &NodeId| {
+        // In a joint configuration, a voter of only one half cannot win with the witness alone.
+        let votes_in_both_halves = |id: &NodeId| {
             !members.is_joint() || members.outgoing_voters().any(|voter| voter.id == *id)
         };
-        let voters: Vec<NodeId> = members.voters().map(|voter| voter.id).filter(in_both).collect();
-        let has_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
+        let voters: Vec<NodeId> =
+            members.voters().map(|voter| voter.id).filter(votes_in_both_halves).collect();
+        let has_writer_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
         let committed = state.entry_id(state.last_command());
 
         for id in voters {
@@ -43,21 +48,22 @@ impl Checker {
                 continue;
             }
             let Some(disk) = state.disks.get(&id) else { continue };
-            let is_own = record.server == id.raft_id();
-            let term = disk.term;
+            let is_writer = record.server == id.raft_id();
+            let stored_term = disk.term;
 
             // A new voter does not campaign before it has the entry that promotes it.
-            let may_campaign = disk.last() >= changed_at;
-            // A leader that leaves closes the record at its own last entry, which this voter needs.
-            let lacks_end = has_left && disk.last() < record.end;
-            let is_permitted = (is_own || !record.is_open) && may_campaign && !lacks_end;
+            let may_campaign = disk.last() >= membership_index;
+            // A leader that leaves the cluster writes its last index into the record as `end`. The
+            // witness then elects no voter with a shorter log.
+            let lacks_end = has_writer_left && disk.last() < record.end;
+            let is_electable = (is_writer || !record.is_open) && may_campaign && !lacks_end;
 
-            let is_safe = !is_permitted || disk.holds(committed);
+            let is_safe = !is_electable || disk.holds(committed);
             state.check(Invariant::WitnessTruthful, is_safe, || {
                 format!("{record:?} permits server {id}, which lacks {committed}")
             });
-            state.check(Invariant::VoteDurable, !is_own || term >= record.term, || {
-                format!("server {id} has written {record:?}, but has stored term {term}")
+            state.check(Invariant::VoteDurable, !is_writer || stored_term >= record.term, || {
+                format!("server {id} has written {record:?}, but has stored term {stored_term}")
             });
         }
     }
