@@ -59,7 +59,8 @@ impl Cluster {
         process.spawn(Box::pin(async move { self.back_up(n, &host).await }));
     }
 
-    /// Checks that a backup contains or reports each group that has existed all the time.
+    /// Backs up all groups through server `n`. Each group that has existed throughout the backup
+    /// must either be saved, or be reported as missing.
     async fn back_up(&self, n: u64, host: &Host) {
         let process = self.sim.process(n);
         let directory = format!("backup-{}", process.random());
@@ -70,7 +71,7 @@ impl Cluster {
         let Ok(files) = process.files(&directory).list().await else { return };
         self.checker.note(|| format!("operator receives for the backup: {results:?}"));
 
-        // A group may be missing if a removal has begun since its creation.
+        // Expect only groups whose count of removals is still the same as at their creation.
         expected.retain(|group, removals| {
             self.groups.lock().existence.removals(*group) == Some(*removals)
         });

@@ -44,14 +44,16 @@ impl Cluster {
         })
     }
 
-    /// Breaks some new groups in one of three ways, and removes them again. Returns an error if
-    /// this disturbs the other groups. All servers must run without faults.
+    /// Checks that Raft groups on the same server are isolated from each other: creates groups with
+    /// a defective state machine, and removes them again. Returns an error if this disturbs a
+    /// healthy group. All servers must run without other faults.
     pub(crate) async fn break_groups(self: Arc<Self>) -> Result<(), String> {
         let Some((n, healthy)) = self.healthy_replica() else { return Ok(()) };
         let host = self.groups.host(n).ok_or("a server is off")?;
         let (defect, count) = match self.options.seed % 3 {
             0 => (Defect::Fails, 1),
             1 => (Defect::FailsExceptOn(n), 1),
+            // Use as many groups as a server takes snapshots at the same time.
             _ => (Defect::SnapshotsHang, MAX_SNAPSHOTS),
         };
 
@@ -62,7 +64,7 @@ impl Cluster {
         let numbers = (FIRST_NUMBER..FIRST_NUMBER + count).map(GroupId);
         let mut broken = Vec::new();
         for number in numbers.clone() {
-            // The catalog may be changing its leader.
+            // Retry, because the replicated list of groups may be changing its leader.
             while let Err(error) = host.create_on(number, KIND, &servers).await
                 && !matches!(error, GroupError::Exists { .. })
             {
@@ -71,7 +73,8 @@ impl Cluster {
             broken.push(host.group(number).map_err(|error| error.to_string())?);
         }
 
-        // Preferred leaders may change because of the new groups.
+        // The new groups may cause leadership transfers in the others. Wait until all groups are
+        // idle, and have stopped their heartbeats (they sleep).
         let are_asleep = || self.groups.hosts().iter().all(|(_, host)| sleeps(host));
         self.wait("the groups do not sleep", are_asleep).await?;
 

@@ -33,7 +33,8 @@ impl Cluster {
         }
     }
 
-    /// Creates a group with a checker of its own. If `servers` is empty, the host selects them.
+    /// Creates a Raft group with a checker of its own, on `servers` or, if that is empty, on
+    /// servers that kontiki selects.
     async fn create_group(&self, group: u64, servers: &[u64]) {
         let Some(host) = self.any_host() else { return };
         let cluster = self.other_group();
@@ -41,10 +42,12 @@ impl Cluster {
         cluster.checker.keep_trace_like(&self.checker);
         let Some(creation) = self.groups.add(group, cluster) else { return };
 
-        // The name of the kind tells the servers to which creation a replica belongs.
+        // A group number can be reused after a removal, but `creation` is unique. It serves as the
+        // name of the state machine's kind, by which each new replica finds its checker.
         let kind = creation.to_string();
         let servers = self.ids(servers);
         let creating = async {
+            // Backups must contain the group from its creation until another removal begins.
             let removals = self.groups.lock().existence.removals(group);
             match &servers[..] {
                 [] => host.create(GroupId(group), &kind).await,
@@ -54,11 +57,12 @@ impl Cluster {
             Ok(())
         };
 
-        // In the history of the catalog, a creation is a compare-and-set on an empty key.
+        // The list of groups (the catalog) is checked for linearizability as a key-value store, in
+        // which a creation is a compare-and-set on an empty key.
         let call = Call::CompareAndSet { expected: None, value: creation };
         self.change_catalog(&host, group, call, creating, |error| match error {
             GroupError::Exists { .. } => Effect::Done(Response::Refused),
-            GroupError::Propose(error) => of_proposal(error),
+            GroupError::Propose(error) => effect_of_failed_proposal(error),
             GroupError::Invalid { .. }
             | GroupError::UnknownKind { .. }
             | GroupError::UnknownServer { .. } => Effect::Nothing,
@@ -77,7 +81,7 @@ impl Cluster {
         let removing = host.remove(GroupId(group));
         self.change_catalog(&host, group, Call::Delete, removing, |error| match error {
             GroupError::NotFound { .. } => Effect::Done(Response::Found { value: None }),
-            GroupError::Propose(error) => of_proposal(error),
+            GroupError::Propose(error) => effect_of_failed_proposal(error),
             // The catalog could not be read, so nothing was proposed.
             _ => Effect::Nothing,
         })
@@ -85,8 +89,11 @@ impl Cluster {
         self.groups.lock().existence.removal_ended(group);
     }
 
-    /// Executes an operation, and records it in the history of the catalog. `effect_of` tells what
-    /// an operation that has returned an error has done to the catalog.
+    /// Awaits the creation or removal of a group, and records it for the linearizability check of
+    /// the catalog, the replicated list of groups.
+    ///
+    /// `call` describes `operation` as an access to the key `group`. If the operation returns an
+    /// error, `effect_of` tells whether it has taken effect.
     async fn change_catalog(
         &self,
         host: &Host,
@@ -110,6 +117,7 @@ impl Cluster {
         let at = self.sim.elapsed();
         match effect {
             Effect::Done(response) => {
+                // Operations on the catalog report no log index.
                 self.history().done(recorded, Done { at, response, index: 0 });
             }
             Effect::Nothing => self.history().not_applied(recorded, at),
@@ -169,7 +177,7 @@ impl Cluster {
     }
 }
 
-fn of_proposal(error: &ProposeError) -> Effect {
+fn effect_of_failed_proposal(error: &ProposeError) -> Effect {
     if error.is_not_applied() { Effect::Nothing } else { Effect::Unknown }
 }
 

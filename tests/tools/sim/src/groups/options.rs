@@ -19,12 +19,15 @@ impl Options {
         options
     }
 
-    /// Draws the servers, disks and links of a run with groups.
+    /// Draws the options of a run whose servers are hosts, which run many Raft groups each. `kinds`
+    /// are the kinds of faults that occur.
+    ///
+    /// Some options have a random stream of their own, so that they do not shift the other draws.
     pub(crate) fn of_hosts(seed: u64, kinds: BTreeSet<Kind>) -> Self {
         let mut rng = stream(seed, Stream::Groups);
         let voters = *rng.choice([3, 4, 4, 5].iter()).unwrap_or(&3);
-        let has_messages = kinds.contains(&Kind::Message);
-        let mut ppm = |max| if has_messages { log_uniform(&mut rng, max) } else { 0 };
+        let has_message_faults = kinds.contains(&Kind::Message);
+        let mut ppm = |max| if has_message_faults { log_uniform(&mut rng, max) } else { 0 };
         let loss_ppm = ppm(20_000);
         let duplication_ppm = ppm(100_000);
 
@@ -33,10 +36,12 @@ impl Options {
             seed,
             voters,
             groups: (GROUPS_PER_SERVER * voters).div_ceil(REPLICAS),
+            // In three of four runs, the servers find each other with a list of addresses.
             has_list: stream(seed, Stream::List).u8(..4) != 0,
             clients: pick(&[2, 3, 4]),
             keys: 2,
             think_ms: pick(&[20, 50, 100]),
+            // The number of commands that a client sometimes proposes with one call.
             unit_commands: if pick(&[0, 1]) == 0 { 0 } else { 3 },
             faults_ms: pick(&[30_000, 60_000]),
             fault_every_ms: pick(&[4_000, 10_000]),
@@ -46,7 +51,7 @@ impl Options {
                 _ => NetworkKind::Messages,
             },
             tick_ms: pick(&[20, 50]),
-            // With few snapshots, the common log has to copy the old entries of the groups.
+            // With rare snapshots, the log that all groups share has to copy their old entries.
             snapshot_after: pick(&[5, 20, 100, 10_000]),
             snapshot_by_cost: stream(seed, Stream::Snapshots).u8(..3) == 0,
             trailing: pick(&[0, 1, 10]),
@@ -57,7 +62,8 @@ impl Options {
             loss_ppm,
             duplication_ppm,
             batches: pick(&[0, 1, 2]) > 0,
-            // A group sleeps only if the next entry with time is many election timeouts away.
+            // While a lease is open, the leader periodically appends the time. Only long leases
+            // make this so rare that an idle group can stop its heartbeats in between.
             max_lease_ms: 80_000,
             // The library prefers one server of each group as its leader.
             priorities: true,

@@ -42,23 +42,26 @@ fn draw_backups(options: &Options, rng: &mut Rng, operations: &[Timed]) -> Vec<T
 /// Draws a move, a leadership transfer or a removal of one group. A removed group is created again.
 fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {
     let group = rng.u64(1..=options.groups);
+
+    // One shuffle selects the two ends of a transfer, and the servers of the replicas.
     let mut servers: Vec<u64> = options.servers().collect();
     rng.shuffle(&mut servers);
     let via = servers[0];
     let to = servers[1 % servers.len()];
     servers.truncate(MAX_REPLICAS);
 
-    let place = || Fault::PlaceGroup { group, servers: servers.clone() };
+    let move_group = || Fault::PlaceGroup { group, servers: servers.clone() };
     let later = at_ms + rng.u64(..3_000);
     let mut operations = match rng.u8(..6) {
-        0..=1 => vec![(at_ms, place())],
-        2 => vec![(at_ms, place()), (later, Fault::RemoveGroup { group })],
+        0..=1 => vec![(at_ms, move_group())],
+        2 => vec![(at_ms, move_group()), (later, Fault::RemoveGroup { group })],
         3 => vec![(at_ms, Fault::TransferGroup { group, via, to })],
         _ => vec![(at_ms, Fault::RemoveGroup { group })],
     };
 
     if matches!(operations.last(), Some((_, Fault::RemoveGroup { .. }))) {
-        // The new group may have the same number while servers still have data of the old one.
+        // Reuse the number while servers may still have data of the old group. An empty list lets
+        // kontiki select the servers.
         let servers = if rng.bool() { servers } else { Vec::new() };
         operations.push((later + rng.u64(..3_000), Fault::CreateGroup { group, servers }));
         if options.has(Kind::Crash) && rng.bool() {

@@ -63,8 +63,9 @@ impl Cluster {
         }
     }
 
-    /// Returns whether a group had to serve requests at server `n` since `began`. The servers that
-    /// `n` reaches must be a quorum, and have had the same contacts for some time.
+    /// Returns whether a request to `group` that began at server `n` at the time `began` must
+    /// succeed, although the run has faults. That is so if the voters that `n` reaches are a
+    /// quorum, and their links have been stable for long enough to recover from the last fault.
     pub(super) fn must_serve(&self, group: &Group, n: u64, began: Duration) -> bool {
         let checker = &group.cluster.checker;
         let members = checker.membership();
@@ -73,23 +74,26 @@ impl Cluster {
             let mut voters = members.voters().chain(members.outgoing_voters());
             voters.any(|voter| voter.id == id_of(n))
         };
-        let servers: Vec<u64> = self.options.servers().filter(|&n| is_voter(n)).collect();
-        if checker.newest_term() == 0 || group.is_ending() || !servers.contains(&n) {
+        let voting_servers: Vec<u64> = self.options.servers().filter(|&n| is_voter(n)).collect();
+        let has_had_leader = checker.newest_term() > 0;
+        if !has_had_leader || group.is_ending() || !voting_servers.contains(&n) {
             return false;
         }
 
         let contacts = self.groups.lock().contacts.clone();
         let contact_of = |a: u64, b: u64| contacts.get(&(a.min(b), a.max(b))).copied();
         let is_reachable = |peer: &u64| matches!(contact_of(n, *peer), Some((Contact::Works, _)));
-        let reachable: BTreeSet<u64> = servers.iter().copied().filter(is_reachable).collect();
+        let reachable: BTreeSet<u64> =
+            voting_servers.iter().copied().filter(is_reachable).collect();
 
         // These servers must have reached each other, and none of the rest, for long enough.
-        let latest = began.saturating_sub(self.time_to_serve());
-        let is_settled = |a, b| {
+        let stable_from = began.saturating_sub(self.time_to_serve());
+        let is_stable = |a, b| {
             let expected = if reachable.contains(&b) { Contact::Works } else { Contact::Broken };
-            contact_of(a, b).is_some_and(|(contact, since)| contact == expected && since <= latest)
+            contact_of(a, b)
+                .is_some_and(|(contact, since)| contact == expected && since <= stable_from)
         };
-        reachable.iter().all(|&a| servers.iter().all(|&b| is_settled(a, b)))
+        reachable.iter().all(|&a| voting_servers.iter().all(|&b| is_stable(a, b)))
             && is_quorum(&members, |id| reachable.iter().any(|&n| id_of(n) == id))
     }
 

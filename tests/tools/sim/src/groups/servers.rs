@@ -15,7 +15,9 @@ use crate::machine::Registers;
 use crate::own_id::OwnId;
 
 impl Cluster {
-    /// Starts a server. Returns the node with which it takes part in the cluster of all servers.
+    /// Starts server `n` as a `Host`, which runs many Raft groups, with wrappers that report to the
+    /// checkers. Returns its node of the catalog: the group of all servers that lists the other
+    /// groups.
     pub(crate) async fn start_host(
         self: &Arc<Self>,
         n: u64,
@@ -24,10 +26,13 @@ impl Cluster {
     ) -> Result<Raft, StartError> {
         let transport = self.transport(n, process).await?;
         let mut config = self.node_config(n);
+
+        // The periodic verification of files (scrubbing) wakes idle groups. Switch it off in full
+        // runs, which check that such groups stay silent.
         let scrub_every = if self.options.is_short { config.scrub_every } else { Duration::ZERO };
-        let snapshot_after = config.snapshot_after_entries;
+        let group_snapshot_after = config.snapshot_after_entries;
         let release = self.release(n);
-        config.snapshot_after_entries = snapshot_after.min(MAX_CATALOG_ENTRIES);
+        config.snapshot_after_entries = group_snapshot_after.min(MAX_CATALOG_ENTRIES);
 
         let cluster = Arc::clone(self);
         let runtime = Arc::clone(process);
@@ -41,7 +46,8 @@ impl Cluster {
             builder = builder.single_server();
         }
 
-        // Each creation of a group has its own kind, which connects its replicas to its checker.
+        // Register one kind of state machine for each group that the run may ever create. The kind
+        // tells a starting replica to which group's checker it reports.
         for creation in 0..MAX_CREATIONS {
             let cluster = Arc::clone(self);
             let runtime = Arc::clone(process);
@@ -50,9 +56,8 @@ impl Cluster {
             let kind = Kind::state_machine(name, |_, _| Box::new(Registers::default()))
                 .replicas(if is_small { 2 } else { 3 })
                 .configure(move |config| {
-                    config.snapshot_after_entries = snapshot_after;
+                    config.snapshot_after_entries = group_snapshot_after;
                     config.application_version = release;
-                    // Each pass of scrubbing wakes a group, and some checks need a long sleep.
                     config.scrub_every = scrub_every;
                 })
                 .wrap_parts(move |parts| cluster.watch_replica(n, &runtime, creation, parts));

@@ -82,10 +82,10 @@ impl Cluster {
         let mut agreed = None;
         for (n, host) in &hosts {
             let groups = host.groups();
-            if let Some(busy) = groups.iter().find(|group| !self.is_done(*n, group)) {
+            if let Some(busy) = groups.iter().find(|group| !self.is_replica_settled(*n, group)) {
                 return Err(format!("server {n} reports {busy:?}"));
             }
-            let common: Vec<GroupStatus> = groups.into_iter().map(without_own_part).collect();
+            let common: Vec<GroupStatus> = groups.into_iter().map(without_local_fields).collect();
             match &agreed {
                 None => agreed = Some(common),
                 Some(others) if *others == common => {}
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// Returns whether the replica of a server is as its status requires.
-    fn is_done(&self, n: u64, status: &GroupStatus) -> bool {
+    fn is_replica_settled(&self, n: u64, status: &GroupStatus) -> bool {
         let has_replica = status.servers.contains(&self.id(n));
         let is_ready = match &status.replica {
             ReplicaState::Elsewhere => !has_replica,
@@ -164,7 +164,7 @@ impl Cluster {
 }
 
 /// Removes what is different on each server.
-fn without_own_part(mut status: GroupStatus) -> GroupStatus {
+fn without_local_fields(mut status: GroupStatus) -> GroupStatus {
     status.replica = ReplicaState::Elsewhere;
     status.leader = None;
     status
