@@ -129,10 +129,13 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
     if let Err(panic) = executed {
         cluster.checker.violated(Invariant::NoPanic, panic_text(&*panic));
     }
+
+    // On request, one seed in a hundred fails on purpose, to prove that failures are reported.
     if cluster.options.canary && stream(cluster.options.seed, Stream::Canary).u8(..100) == 0 {
         cluster.checker.violated(Invariant::Canary, "requested violation".to_owned());
     }
 
+    // `sometimes` counts how often the run has reached each rare situation.
     let (counts, mut sometimes) = cluster.totals();
     let exhaustions = cluster.sim.descriptors_exhausted();
     if exhaustions > 0 {
@@ -264,11 +267,12 @@ impl Run {
         }
 
         // End the faults, and run the final checks that fit this kind of run.
-        if self.may_exceed_budget() {
+        if self.may_lose_quorum() {
             self.finish_with_hidden_disks();
         } else if options.groups > 0 {
             self.finish_groups();
         } else if self.is_brief {
+            // A test of an application skips the checks that only concern the library.
             self.finish_briefly();
         } else if options.is_short {
             self.finish_short_run();
@@ -290,7 +294,8 @@ impl Run {
         }
     }
 
-    /// Starts the clients, and the operators and unknown hosts that the options ask for.
+    /// Starts the background tasks of a run: the clients and, depending on the options, operators
+    /// and unknown machines that try to join.
     fn start_actors(&self) {
         let options = &self.cluster.options;
         for number in 1..=options.clients {
@@ -333,7 +338,7 @@ impl Run {
     /// Returns whether the run ends because a second cluster has formed. Only a run with hidden
     /// disks has something left to check then.
     fn ends_with_split_brain(&self) -> bool {
-        self.cluster.checker.has_second_cluster() && !self.may_exceed_budget()
+        self.cluster.checker.has_second_cluster() && !self.may_lose_quorum()
     }
 
     /// Advances the time to the next scheduled action, or by a short interval.
@@ -361,12 +366,15 @@ impl Run {
         }
     }
 
-    /// Detects servers that have stopped, and checks the status of all servers.
+    /// Acts as the supervisor after each step of the simulation: restarts or replaces the servers
+    /// that have stopped, and then checks the status of all servers.
     fn observe(&mut self) {
         let cluster = Arc::clone(&self.cluster);
-        // This comes first, because a server that was shut down has no tasks left either.
+        // Handle stopped nodes first. They have no tasks left, so the next loop would mistake a
+        // clean shutdown for a crash.
         for n in cluster.numbers(|state| state == State::Stopped) {
-            if !cluster.exit(n) {
+            let has_exited_cleanly = cluster.exit(n);
+            if !has_exited_cleanly {
                 cluster.end_failed(n);
             }
             self.outages.entry(n).or_insert(DEFAULT_DOWN_MS);
@@ -376,6 +384,8 @@ impl Run {
             cluster.process_ended(n);
             self.schedule_restart(n);
         }
+
+        // A server whose data is lost or corrupt must return with a new id.
         for n in cluster.numbers(|state| state == State::Lost) {
             self.cluster.sim.kill(n);
             self.replace(n);
@@ -496,7 +506,8 @@ impl Cluster {
         }
     }
 
-    /// Tells the checker which noteworthy situations the status of a node shows.
+    /// Counts the rare situations that a status shows for the coverage report, and tells the
+    /// checker about a lack of disk space.
     fn record_situations(&self, status: &Status) {
         if status.counters.lease_reads > 0 {
             self.checker.sometimes("a lease confirmed reads");

@@ -65,10 +65,10 @@ impl Run {
     }
 }
 
-/// Draws faults after which a server may have to join again.
+/// Draws the faults of a run that delete, corrupt or exchange the database of a server.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::DatabaseFaults);
-    // A host has a database for each replica, and none of its own.
+    // Skip multi-group servers: they have a database for each replica, and none of their own.
     let has_faults = options.groups == 0 && options.has(Kind::Wipe);
     let count = if has_faults { rng.u64(4..12).min(options.faults_ms / 1_500) } else { 0 };
 
@@ -77,7 +77,9 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
         let at_ms = rng.u64(..options.faults_ms);
         let server = rng.u64(options.servers());
         let fault = match rng.u8(..6) {
-            // A single server would form a cluster with this data, which the clients do not know.
+            // This database has data from before the application used kontiki. A single voter would
+            // form a cluster with that data, which no client has written. The parity of the time
+            // serves as a coin toss.
             0 if at_ms % 2 == 0 && options.has_list && options.voters > 1 => {
                 DatabaseFault::FromBeforeKontiki
             }

@@ -53,8 +53,10 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
 }
 
 impl Run {
-    /// Removes a host that has failed, and to which groups may be moving. They must settle on the
-    /// other hosts. A new host then takes its place.
+    /// Fails the multi-group server (host) `n` for good, while groups may be moving to it. After
+    /// its removal, the groups must settle on the other hosts. A new host then replaces it.
+    ///
+    /// Does nothing unless the cluster becomes calm, and survives the loss of this host's data.
     pub(crate) fn lose_host(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         let is_calm = |run: &Self| {
@@ -65,7 +67,8 @@ impl Run {
             return;
         }
 
-        // A host that was being replaced has chosen its id only now.
+        // Read the id only after the wait, during which a host that was being replaced may have
+        // chosen a new one.
         let id = cluster.id(n);
         let servers = cluster.running_members();
         let mut rng = stream(self.now_ms(), Stream::Hosts);
@@ -78,7 +81,7 @@ impl Run {
             return;
         }
 
-        // Move the groups while the failed host is still a member.
+        // Move the groups over an unreliable network, while the failed host is still a member.
         cluster.set_faulty(true);
         self.place_groups_randomly(&groups, &servers, n, &mut rng);
         self.run_for(rng.u32(..8) * timeout);
@@ -112,14 +115,14 @@ impl Run {
         let has_replica =
             |group: &Cluster| group.checker.membership().member(group.id(failed)).is_some();
         for number in 1..=self.cluster.options.groups {
-            // Fewer than three replicas survive no loss of a voter.
-            let votes =
+            // A group that keeps a voter on the failed server needs three replicas for a quorum.
+            let has_replica_on_failed =
                 groups.iter().any(|group| group.number == number && has_replica(&group.cluster));
-            let count = rng.usize(1..=3);
-            let may_use_failed = !votes || count == 3;
+            let replicas = rng.usize(1..=3);
+            let may_use_failed = !has_replica_on_failed || replicas == 3;
 
             let permitted = servers.iter().copied().filter(|&n| n != failed || may_use_failed);
-            let servers = rng.choose_multiple(permitted, count);
+            let servers = rng.choose_multiple(permitted, replicas);
             if servers.contains(&failed) {
                 self.cluster
                     .checker

@@ -14,8 +14,8 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::PLAIN
 };
 
-/// Draws one restore, and a membership change and a failure while it is in progress. Random faults
-/// rarely meet this short time.
+/// Draws the restore of a backup into the running cluster. May add a membership change and server
+/// failures at about the same time, because random faults rarely hit this short period.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Restores);
     let from = rng.u64(options.servers());
@@ -39,15 +39,16 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     }
 
     if options.has(Kind::Crash) && rng.bool() {
-        // One server misses entries, and is needed when another one fails.
+        // Server `behind` is down from before the restore until shortly after its start, so it
+        // misses entries. It is then needed for the quorum, because a server fails for good.
         let down_ms = rng.u64(..=at_ms.min(10 * options.election_ms()));
-        let late_ms = options.election_ms();
+        let overlap_ms = options.election_ms();
         let behind = rng.u64(1..=options.voters);
         let server = rng.u64(1..=options.voters);
-        let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + late_ms };
+        let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + overlap_ms };
         faults.push(Timed { at_ms: at_ms - down_ms, fault: crash });
         faults.push(Timed {
-            at_ms: at_ms + rng.u64(..late_ms),
+            at_ms: at_ms + rng.u64(..overlap_ms),
             fault: Fault::FailForGood { server },
         });
     }

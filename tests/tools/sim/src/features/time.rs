@@ -16,16 +16,18 @@ pub(super) const PLUGIN: Plugin = Plugin {
     },
     is_on: |options| options.lease_every > 0,
     evidence: &["a lease expired"],
-    check_after_healing: change_leaders,
+    check_after_healing: check_expiry_across_leaders,
     ..Plugin::PLAIN
 };
 
-/// Checks that a long lease expires without commands, although no server leads for as long as the
-/// interval in which it appends the time.
-fn change_leaders(run: &mut Run) {
+/// Checks that a lease (a TTL in the state) expires in an idle cluster whose leader keeps changing.
+///
+/// Leases expire by a clock in the log, which the leader advances with periodic entries. Here, each
+/// leader is replaced before one such period has passed.
+fn check_expiry_across_leaders(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
     let options = &cluster.options;
-    // On a distant link, the transfers would take most of the time, which does not count.
+    // The clock stands still between two leaders. On slow links, that would be most of the time.
     let is_fast = options.is_fast() && options.delay_us <= 20_000;
     if !run.has_trial(Trial::ChangingLeaders) || options.groups > 0 || !is_fast {
         return;
@@ -50,7 +52,7 @@ fn change_leaders(run: &mut Run) {
 
         let operator = Arc::clone(&cluster);
         cluster.operate(async move { operator.transfer(to, operator.id(to)).await });
-        if run.until(TERM, |run| run.cluster.checker.longest_lease().is_none()) {
+        if run.until(TRANSFER_INTERVAL, |run| run.cluster.checker.longest_lease().is_none()) {
             return cluster.checker.sometimes("a lease expired while the leader kept changing");
         }
     }
@@ -60,4 +62,4 @@ fn change_leaders(run: &mut Run) {
 }
 
 /// The time between two transfers. The shortest interval is a second.
-const TERM: Duration = Duration::from_millis(700);
+const TRANSFER_INTERVAL: Duration = Duration::from_millis(700);

@@ -15,19 +15,22 @@ use crate::features::witness::is_changing;
 use crate::plan::{Fault, Target};
 
 impl Run {
-    /// Switches a server off for as long as the check takes. With `replaces`, this happens that
-    /// many microseconds after an operator has begun to replace a voter with a learner.
+    /// Kills the `target` server if kontiki's `may_stop` permits it, and checks that the cluster
+    /// stays available without it.
+    ///
+    /// `replaces` names a voter and a delay in microseconds. If it is set, an operator begins to
+    /// replace this voter with a learner, and the kill follows after the delay.
     pub(super) fn stay_off(&mut self, target: Target, replaces: Option<(Target, u64)>) {
         let cluster = Arc::clone(&self.cluster);
         if replaces.is_some() && cluster.options.groups == 0 {
             self.add_learner();
         }
-        // Corrupt data is a fault that is still to come.
+        // A server with corrupt data can stop at any time, which would be a second failure.
         if cluster.lost_members().into_iter().any(|id| cluster.checker.is_damaged(id)) {
             return;
         }
 
-        // The check reserves nothing, so the operators must not begin another change.
+        // A membership change would invalidate the result of `may_stop`, so block other operators.
         cluster.holds_changes.store(true, Ordering::Relaxed);
         let timeout = cluster.options.election_timeout();
         let is_ready = |run: &Self| {
@@ -133,18 +136,19 @@ impl Cluster {
             _ => None,
         };
 
-        // A replacement must tolerate the failure of any server, if the cluster did before.
-        let checked = if replacement.is_some() { self.running_voters() } else { Vec::new() };
-        for server in checked.into_iter().chain([n]) {
+        // A replacement must tolerate a failure only if the cluster could spare each voter before
+        // it, so `may_stop` must then succeed for all voters.
+        let also_checked = if replacement.is_some() { self.running_voters() } else { Vec::new() };
+        for server in also_checked.into_iter().chain([n]) {
             if !self.may_stop(server).await {
                 return false;
             }
         }
 
         // Begin the replacement, so that the server fails while it is in progress.
-        let is_whole = self.running_members().len() == members.members().count();
+        let all_members_run = self.running_members().len() == members.members().count();
         if let Some((old, new, delay_us)) = replacement
-            && is_whole
+            && all_members_run
             && self.agrees_on(&members)
         {
             self.checker.sometimes("a server stayed off during a replacement");
@@ -153,7 +157,8 @@ impl Cluster {
             let clock = self.sim.process(0);
             self.operate(async move { drop(operator.request_change(change).await) });
             clock.timer(clock.now() + Duration::from_micros(delay_us)).await;
-            // A new partner that is too slow for the leader counts as failed, as the status says.
+            // With a witness, the leader commits alone if the new voter is too slow. That already
+            // counts as the one failure that the pair tolerates.
             if !self.options.is_fast() && self.works_alone() {
                 return false;
             }

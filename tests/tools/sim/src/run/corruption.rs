@@ -40,10 +40,12 @@ impl Run {
             Fault::Misdirected { .. } => {
                 (candidates.any(|files| files.misplace_sector()), "a sector was misplaced")
             }
+            // The empty prefix matches all file names.
             _ => (candidates.any(|files| files.flip_bit("")), "a bit was flipped on a disk"),
         };
         if is_corrupt {
             cluster.checker.sometimes(situation);
+            // A flipped bit corrupts one record of the log, and the other faults any number.
             let max_records = if matches!(fault, Fault::BitFlip { .. }) { 1 } else { usize::MAX };
             self.note_corruption(server, max_records);
         }
@@ -63,7 +65,9 @@ impl Run {
         }
     }
 
-    /// Returns the node of the server if a bit was flipped.
+    /// Flips a bit in the log or a snapshot of running server `n`. Only the disk changes, not the
+    /// page cache. Returns the server's node, or `None` if it is not safe or possible to flip a bit
+    /// now.
     fn flip_while_running(&self, n: u64) -> Option<kontiki::Raft> {
         let cluster = &self.cluster;
         let process = self.cluster.sim.process(n);
@@ -74,7 +78,8 @@ impl Run {
         }
 
         let [log, snapshots] = cluster.directories(n, &process);
-        // The snapshots of a host's catalog begin with a key of zeros.
+        // On a multi-group server, select the snapshots of the group that lists all other groups.
+        // Their file names begin with zeros.
         let prefix = if cluster.options.groups > 0 { "0000000000000000" } else { "snapshot-" };
         let hits_snapshot = process.random().is_multiple_of(3);
         let is_flipped = if hits_snapshot {
@@ -86,18 +91,20 @@ impl Run {
             return None;
         }
 
-        self.note_corruption(n, 1);
+        let corrupt_records = 1;
+        self.note_corruption(n, corrupt_records);
         Some(raft)
     }
 
-    /// Flips a bit on the disk of a running server, which must then heal its disk or stop.
+    /// Flips a bit on the disk of running server `n`. Its periodic verification of the files
+    /// (scrubbing) must then repair the disk, unless the server stops.
     fn check_healing(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         let Some(raft) = self.flip_while_running(n) else { return };
         let before = raft.status().counters;
 
         // An unreadable entry that is not applied yet stops the server.
-        let runs = |run: &Self| {
+        let is_running = |run: &Self| {
             let status = raft.status();
             let is_member = run.cluster.checker.membership().member(status.id).is_some();
             run.cluster.raft(n).is_some() && status.stop_reason.is_none() && is_member
@@ -107,19 +114,20 @@ impl Run {
         let is_done = |run: &Self| {
             let status = raft.status();
             let is_scrubbed = status.counters.scrubs > before.scrubs + 1;
-            !runs(run) || (is_scrubbed && !status.has_corrupt_files)
+            !is_running(run) || (is_scrubbed && !status.has_corrupt_files)
         };
         let within = 100 * cluster.options.election_timeout() + cluster.options.max_start_time();
         if !self.until_progress_ends(within, is_done) {
             return self.violated(Invariant::DamageFound, &format!("server {n} does not heal"));
         }
 
-        if runs(self) {
+        if is_running(self) {
             if raft.status().counters.corrupt_files > before.corrupt_files {
                 cluster.checker.sometimes("scrubbing healed a disk");
             }
             cluster.checker.healed(raft.id());
             cluster.groups.set_damaged(n, false);
+            // Restart the server, so that it has to read the repaired files.
             self.crash(n, self.now_ms());
         }
     }

@@ -38,9 +38,9 @@ impl Run {
         self.keep_minority_down();
 
         let timeout = self.cluster.options.election_timeout();
-        // The servers may have to look up each other first.
+        // Allow for slow lookups of host names.
         let connecting = 2 * Duration::from_millis(self.cluster.options.lookup_ms);
-        // While a minority is down, the leader may need a follower that is far behind.
+        // A quorum may now need a follower that is far behind, so wait as long as it catches up.
         let has_leader = |run: &Self| run.cluster.leader().is_some();
         if !self.until_progress_ends(40 * timeout + connecting, has_leader) {
             return self
@@ -63,16 +63,16 @@ impl Run {
         self.check_each_member();
         self.check_quiet();
         self.change_while_behind();
-        self.kill_successor();
+        self.check_dead_successor();
         self.exceed_pending_limit();
-        self.find_leader();
+        self.check_leader_search();
         self.shut_down_and_recover();
     }
 
     /// Shuts the cluster down, checks its history, and tests one kind of disaster recovery.
     fn shut_down_and_recover(&mut self) {
         let mut rng = stream(self.cluster.options.seed, Stream::Recovery);
-        let recovers = rng.bool();
+        let prefers_recovery = rng.bool();
         let restores = rng.u8(..3) == 0;
         let backup = if restores { self.back_up() } else { None };
 
@@ -84,13 +84,15 @@ impl Run {
             return;
         }
 
-        // Only fixed ids can form a cluster again.
+        // Bootstrapping again with the old ids needs fixed ids. With a list of addresses, kontiki
+        // chooses the ids itself.
         let can_form_again = !self.cluster.options.has_list && !self.cluster.options.witness;
-        if !recovers && can_form_again {
+        if !prefers_recovery && can_form_again {
             self.reform_cluster();
         } else if let Some(backup) = backup {
             self.restore_offline(backup);
         } else {
+            // Continue with the data of a single survivor.
             self.recover_cluster();
         }
 
@@ -134,12 +136,14 @@ impl Run {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether some server commits a new command soon.
+    /// Retries a write at the current leader, and returns whether it succeeds in time.
     pub(crate) fn commits(&mut self) -> bool {
         let cluster = Arc::clone(&self.cluster);
+        // This client uses only commands that every release supports.
         let mut client = cluster.new_old_client();
         let is_done = Arc::new(AtomicBool::new(false));
         let has_committed = Arc::clone(&is_done);
+
         spawn(&self.cluster.sim.process(0), async move {
             loop {
                 let up = cluster.numbers(|state| state == State::Up).into_iter();
@@ -272,10 +276,11 @@ impl Run {
             cluster.set_free_bytes(n, None);
             cluster.set_disk_stalled(n, false);
             if cluster.options.volume_bytes().is_some() {
-                // A segment that is in use forever would keep all later ones, and fill the volume.
+                // If the log can never delete one segment, it keeps all later ones, too, and would
+                // fill a volume of limited size.
                 cluster.set_files_in_use(n, None);
             }
-            // A server that is still joining has not met this fault yet.
+            // Cancel a pending failure of the state's disk, which a joining server has not hit yet.
             cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);
         }
 
@@ -288,6 +293,8 @@ impl Run {
                 self.act(action);
             }
         }
+
+        // A server that still stops because of an earlier fault restarts after 10 ms.
         self.outages = servers.iter().map(|&n| (n, 10)).collect();
     }
 
@@ -351,10 +358,12 @@ impl Run {
         let options = self.cluster.options.clone();
         let timeout = options.election_timeout();
 
-        // The last comparison of the states takes as long as a snapshot.
+        let autopilot_removes_servers = options.min_quorum.is_some();
+
+        // A comparison of the states may be in progress, and takes as long as a snapshot.
         let comparison = Duration::from_millis(options.snapshot_ms);
         // A server that autopilot has removed may learn this in the first pause, and join again.
-        let pauses = if options.min_quorum.is_some() { 2 } else { 1 };
+        let pauses = if autopilot_removes_servers { 2 } else { 1 };
         for _ in 0..pauses {
             self.stop_changes();
             // By then, all pending requests have ended, all delayed messages have arrived, and the
@@ -363,9 +372,9 @@ impl Run {
             self.run_for(pause + comparison);
         }
 
-        if options.min_quorum.is_some() && options.lookup_ms > 0 {
-            // With slow lookups, autopilot waits longer than this before it removes a server that
-            // stays down.
+        if autopilot_removes_servers && options.lookup_ms > 0 {
+            // With slow lookups of host names, autopilot's timeout for dead servers outlasts the
+            // pauses above.
             let are_removed = |run: &Self| {
                 let cluster = &run.cluster;
                 let members = run.cluster.checker.membership();
@@ -381,7 +390,7 @@ impl Run {
         // A command that was still pending may have got a lease.
         self.end_leases(&[Arc::clone(&self.cluster)]);
         if let Some(sessions) = self.cluster.options.sessions {
-            // The log time advances until the last session has expired.
+            // The leader appends entries with the time until the last client session has expired.
             self.run_for(2 * Duration::from_millis(sessions.timeout_ms));
         }
     }
@@ -475,7 +484,8 @@ impl Run {
 }
 
 impl Cluster {
-    /// Alternates writes and reads at one member after another, until enough have succeeded.
+    /// Alternates writes and reads at one member after another, skipping the servers in `except`.
+    /// Counts the successes in `served`, and returns after `FINAL_REQUESTS` of them.
     async fn send_final_requests(
         self: Arc<Self>,
         mut client: Client,

@@ -51,6 +51,7 @@ impl Run {
             Action::Resume(n) => cluster.resume(n),
             Action::Unmute(n, kind) => cluster.links.unmute(n, kind),
             Action::Start(n) if cluster.state(n) == State::Down => {
+                // Keep the data of the stopped server for a later test of the recovery tools.
                 self.read_stopped(n);
                 cluster.start(n);
             }
@@ -118,7 +119,7 @@ impl Run {
             | Fault::HalfBroken(_)
             | Fault::LoseHost { .. }
             | Fault::RestoreImage { .. }
-            | Fault::StayOff { .. } => self.without_other_faults(|run| run.only_fault(&fault)),
+            | Fault::StayOff { .. } => self.without_other_faults(|run| run.exclusive_fault(&fault)),
             Fault::Upgrade { server, release } => self.install_release(server, release),
             Fault::Add { .. }
             | Fault::Demote { .. }
@@ -141,7 +142,7 @@ impl Run {
     }
 
     /// Runs a fault whose checks hold only while there is no other one.
-    fn only_fault(&mut self, fault: &Fault) {
+    fn exclusive_fault(&mut self, fault: &Fault) {
         match *fault {
             Fault::FailForGood { server } => self.fail_for_good(server),
             Fault::HalfBroken(fault) => self.half_break(fault),
@@ -152,6 +153,7 @@ impl Run {
         }
     }
 
+    /// Injects a defect into the state machine of a random group, and schedules its end.
     fn application_fault(&mut self, fault: &Fault, now: u64) {
         let Some(cluster) = self.cluster.any_group() else { return };
         let application = cluster.application.clone();
@@ -208,6 +210,7 @@ impl Run {
                 }
                 self.crash(n, now + down_ms);
             }
+            // The crash happens later. `outages` tells the supervisor when to restart the server.
             Fault::CrashAfter { server, moment, down_ms } => {
                 self.outages.insert(server, down_ms);
                 self.cluster.links.crash_at(server, moment);
@@ -297,6 +300,7 @@ impl Run {
     fn network_fault(&mut self, fault: Fault, now: u64) {
         let servers: Vec<u64> = self.cluster.options.servers().collect();
         match fault {
+            // `a` and `c` lose their link, but both still reach all other servers.
             Fault::Bridge { a, c, ms } => self.cut_links(links_between(&[a], &[c]), now + ms),
             Fault::Isolate { target, ms } => {
                 let Some(n) = self.choose_server(target) else { return };
@@ -329,7 +333,7 @@ impl Run {
                 let until_ms = now + ms;
                 self.cluster.checker.sometimes("a link flapped");
                 self.act(Action::Flap { a, b, period_ms, until_ms, cut: true });
-                // The action cuts the link itself, but the fault counts as a partition, too.
+                // The action has cut the link. This call only counts the fault as a partition.
                 self.cut_links(Vec::new(), until_ms);
             }
             _ => {}
@@ -360,6 +364,8 @@ impl Run {
 
     /// Injects a fault of a disk, and schedules its end if it has a duration. Ignores faults that
     /// do not apply to the present state of the server, or to a run with groups.
+    ///
+    /// A fault with `down_ms` may stop the server, which then restarts after that time.
     fn disk_fault(&mut self, fault: &Fault, now: u64) {
         let cluster = Arc::clone(&self.cluster);
         match *fault {
@@ -378,8 +384,9 @@ impl Run {
                 cluster.set_free_bytes(server, Some(free_bytes));
                 self.schedule_at(now + ms, Action::FreeDisk(server));
             }
-            // Only for a running node: the creation of a log needs a rename, but afterwards, files
-            // in use are no reason for a server to stop.
+            // Files whose names contain `part` cannot be removed or renamed. A server must tolerate
+            // that, even across a crash. It must already run, because creating a log needs a
+            // rename.
             Fault::FilesInUse { server, ref part, ms } if cluster.raft(server).is_some() => {
                 cluster.checker.sometimes("files of a log could not be removed");
                 cluster.set_files_in_use(server, Some(part));
@@ -475,11 +482,11 @@ impl Run {
             // A server that has moved counts as lost until the others know its new address.
             return;
         }
-        if cluster.options.groups > 0 && !self.fits_hosts(fault) {
+        if cluster.options.groups > 0 && !self.is_possible_with_groups(fault) {
             return;
         }
 
-        // Simple membership changes share the operator below. The other arms start their own.
+        // An arm either yields a simple change, which is requested below, or does its own work.
         let change = match *fault {
             Fault::Add { server } => return self.add(server),
             Fault::Move { server } => return self.relocate(server),
@@ -590,8 +597,8 @@ impl Run {
         membership.member(*id).is_some_and(|member| member.address != *address)
     }
 
-    /// Starts a server with an empty disk. Returns `false` if the server is a member, or must not
-    /// be erased yet.
+    /// Starts server `n` with an empty disk, so that it can be added to the cluster. Returns
+    /// `false`, and does nothing, if the server is a member or must not be erased yet.
     fn start_uninitialized(&self, n: u64) -> bool {
         let cluster = &self.cluster;
         let membership = cluster.checker.membership();
@@ -600,6 +607,7 @@ impl Run {
             return false;
         }
 
+        // A server that has run before must be erased first.
         if cluster.state(n) != State::Absent {
             if !cluster.checker.was_member(cluster.id(n)) {
                 // The server is already being added, and this cannot be undone.

@@ -19,18 +19,19 @@ use crate::stateless::Stateless;
 use crate::trials::Trial;
 
 impl Run {
-    /// Forms the new cluster. It must serve requests, and the server with the old log must not take
-    /// part in it.
+    /// After the final shutdown, bootstraps a new cluster with the old ids and addresses, while one
+    /// server still has its old log. The new cluster must serve requests, and that server must not
+    /// take part in it.
     pub(super) fn reform_cluster(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let options = &cluster.options;
-        let changes = [Kind::BitFlip, Kind::Membership, Kind::Wipe];
-        if options.voters < 3 || changes.iter().any(|kind| options.has(*kind)) {
-            // The first servers may no longer be the members.
+        let member_changing_faults = [Kind::BitFlip, Kind::Membership, Kind::Wipe];
+        if options.voters < 3 || member_changing_faults.iter().any(|kind| options.has(*kind)) {
+            // The test needs the initial voters as members, and a quorum without one of them.
             return;
         }
 
-        // The first founder that exits cleanly keeps its old log.
+        // The first of these voters that exits cleanly keeps its old log.
         let mut stopped = cluster.numbers(|state| state == State::Stopped).into_iter();
         let Some(old) = stopped.find(|&n| n <= options.voters && cluster.exit(n)) else { return };
         for n in (1..=options.voters).filter(|&n| n != old) {
@@ -41,8 +42,10 @@ impl Run {
         let within = 400 * options.election_timeout();
         let forming = Arc::clone(&cluster).serve_reformed(old);
         let (invariant, what) = match cluster.sim.run_until(within, forming) {
-            Ok(Ok(false)) => return,
-            Ok(Ok(true)) => {
+            Ok(Ok(has_old_taken_part)) => {
+                if !has_old_taken_part {
+                    return;
+                }
                 (Invariant::MembershipSafety, "it contains a server of the old cluster".into())
             }
             Ok(Err(error)) => (Invariant::NoPanic, format!("a server cannot start: {error}")),
@@ -62,26 +65,28 @@ impl Cluster {
 
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
-        // The old snapshots contain the head of the watched state machine.
+        // The old snapshots begin with a header for the checker, which these state machines accept.
         let machine: Box<dyn StateMachine> = if self.options.database {
             Box::new(self.unwatched_machine(old))
         } else {
             self.stateless_machine(old)
         };
-        let kept = self.start_unwatched(old, stores, machine).await?;
-        let before = kept.status().last;
+        let old_node = self.start_unwatched(old, stores, machine).await?;
+        let last_before = old_node.status().last;
 
-        // The other servers start with empty stores, and bootstrap with a new token.
+        // The other servers start with empty stores. They bootstrap with a new token, which
+        // distinguishes the new cluster from the old one.
         let mut nodes = Vec::new();
         for n in (1..=self.options.voters).filter(|&n| n != old) {
             let log = Box::new(MemoryLogStore::new());
             let stores: Stores = (log, Arc::new(MemorySnapshotStore::new()));
             let raft = self.start_unwatched(n, stores, self.stateless_machine(n)).await?;
             if nodes.is_empty() && self.options.trials.contains(&Trial::LostDisk) {
-                self.form_with_old_token(&raft, &kept).await;
+                // A bootstrap with the old token must be rejected.
+                self.form_with_old_token(&raft, &old_node).await;
             }
             let members = (1..=self.options.voters).map(|n| self.member(n)).collect();
-            // If this fails, no command succeeds.
+            // A failure shows below, where no proposal would succeed.
             let _ = raft.bootstrap(members, "again").await;
             nodes.push(raft);
         }
@@ -90,8 +95,8 @@ impl Cluster {
         // Give the old server time to react to the messages of the new cluster.
         let clock = self.sim.process(0);
         clock.timer(clock.now() + 5 * self.options.election_timeout()).await;
-        let after = kept.status();
-        Ok(after.leader.is_some() || after.last != before)
+        let after = old_node.status();
+        Ok(after.leader.is_some() || after.last != last_before)
     }
 
     fn stateless_machine(&self, n: u64) -> Box<dyn StateMachine> {

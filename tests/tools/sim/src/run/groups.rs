@@ -64,7 +64,7 @@ impl Run {
 
     /// Returns whether the operator of hosts makes this change. Hosts join and change their roles.
     /// Their removal needs the steps of the guide for groups, which only lost hosts take here.
-    pub(super) fn fits_hosts(&self, fault: &Fault) -> bool {
+    pub(super) fn is_possible_with_groups(&self, fault: &Fault) -> bool {
         match fault {
             // The checks at the end stop one server.
             Fault::Demote { .. } => {
@@ -151,14 +151,16 @@ impl Run {
         self.violated(Invariant::GroupsAgree, &reason);
     }
 
-    /// Stops one server. All groups must continue to serve, and can be replaced.
+    /// Kills one multi-group server. All groups must continue to serve, and it must be possible to
+    /// remove a group and create it again.
     fn work_without_a_server(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let mut rng = stream(cluster.options.seed, Stream::Minority);
         let n = rng.u64(1..=cluster.options.voters);
         let number = rng.u64(1..=cluster.options.groups);
 
-        // A group is also settled just before a host that has joined gets its missing replica.
+        // Each group needs three voters to survive the kill. `wait_for_groups` alone could return
+        // just before a server that has joined gets its missing replica.
         let is_complete = |group: &Group| group.cluster.checker.membership().voters().count() >= 3;
         self.until(MAX_SETTLE_TIME, |run| run.cluster.current_groups().iter().all(is_complete));
         self.wait_for_groups();
@@ -189,7 +191,7 @@ impl Run {
     pub(super) fn check_that_all_serve(&mut self, within: Duration) {
         let pending = Arc::new(AtomicUsize::new(0));
         for Group { number, cluster, .. } in self.cluster.current_groups() {
-            // A server may just have deleted an earlier replica.
+            // Skip replicas that have left the group, which their server may just have deleted.
             let members = cluster.checker.membership();
             let is_member = |n: &u64| members.member(cluster.id(*n)).is_some();
             let up = cluster.numbers(|state| state == State::Up);
@@ -223,9 +225,10 @@ impl Run {
         }
     }
 
-    /// Checks that all groups fall asleep, and that they then send no messages.
+    /// Checks that all idle groups fall asleep, which stops their heartbeats, and that they then
+    /// send no messages at all.
     fn check_sleep(&mut self) {
-        // A heartbeat that arrives late wakes its receiver.
+        // Remove what would wake a group: reordered heartbeats, and leases or sessions that expire.
         self.cluster.keep_message_order();
         let groups = self.cluster.current_groups().into_iter().map(|group| group.cluster);
         let groups: Vec<_> = groups.collect();
@@ -237,7 +240,9 @@ impl Run {
             |run: &Self| run.cluster.current_groups().iter().all(|group| group.cluster.is_asleep());
         let within = MAX_TIME_AWAKE + 40 * timeout;
         let have_slept = self.until(within, are_asleep);
-        // After an upgrade, the clock of a group may have become active only in the meantime.
+
+        // An upgrade may have activated the clock of a group only during that wait. Its leases then
+        // began to run late and kept it awake, so let them expire, and wait once more.
         let had_leases = groups.iter().any(|group| group.checker.longest_lease().is_some());
         self.end_leases(&groups);
         let may_sleep = have_slept || had_leases;
@@ -302,10 +307,13 @@ impl Run {
             self.fault(Fault::RemoveGroup { group }, self.now_ms());
         }
 
+        // The log that the groups of a server share must shrink to a few segments, plus the entries
+        // for the list of groups (the catalog).
         let mut max_bytes = MAX_SEGMENTS * self.cluster.options.segment_bytes + MAX_CATALOG_BYTES;
         if self.cluster.checker.all_sometimes().contains_key("files of a log could not be removed")
         {
-            // The current segment has grown while the next one could not be renamed.
+            // An earlier fault has blocked the rename that begins a new segment, so the current
+            // segment has grown beyond its usual size.
             max_bytes += SEGMENT_GROWTH_BYTES;
         }
         if self.until(MAX_SETTLE_TIME, |run| run.has_removed_all_data(max_bytes)) {

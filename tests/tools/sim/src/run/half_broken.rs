@@ -53,8 +53,12 @@ impl Run {
             && self.can_be_whole()
     }
 
-    /// Injects a lasting fault, and lets an operator try to stop or remove a server. The cluster
-    /// must commit commands if it tolerates the fault, and after each action that it permits.
+    /// Injects a lasting gray failure, and lets an operator try to stop or remove a server. The
+    /// cluster must commit commands if it tolerates the fault, and after each action that it
+    /// permits.
+    ///
+    /// With `fault.is_idle`, nothing is written before the operator acts, so kontiki must notice
+    /// the fault without the help of commands.
     fn operate_during(&mut self, fault: HalfBroken) {
         let cluster = Arc::clone(&self.cluster);
         let victims: Vec<u64> = match fault.victim {
@@ -62,17 +66,18 @@ impl Run {
             None => cluster.options.servers().collect(),
         };
 
-        // A group without a voter on the leader's server would have no link at all.
+        // `FollowersApart` leaves only the links to the leader's server. Skip it if a group has no
+        // voter there, because that group would have no link at all.
         let hub = cluster.leader().unwrap_or_default();
         let has_hub = |cluster: &Arc<Cluster>| cluster.running_voters().contains(&hub);
-        if fault.defect == Defect::FollowersApart && !self.applications().iter().all(has_hub) {
+        if fault.defect == Defect::FollowersApart && !self.client_groups().iter().all(has_hub) {
             return;
         }
 
         // The cluster must tolerate a fault of a minority, and slow disks everywhere.
         let is_redundant =
             |cluster: &Arc<Cluster>| cluster.checker.membership().tolerated_failures() > 0;
-        let is_minority = fault.victim.is_some() && self.applications().iter().all(is_redundant);
+        let is_minority = fault.victim.is_some() && self.client_groups().iter().all(is_redundant);
         let must_commit = is_minority || fault.defect == Defect::SlowDisk;
 
         for &n in &victims {
@@ -93,7 +98,8 @@ impl Run {
         // The operator acts while the fault lasts.
         let Some(n) = self.choose_server(fault.stops) else { return };
         if fault.removes {
-            // Servers may be replaced although all disks are full.
+            // kontiki permits a removal even if all disks are full, so a permitted removal promises
+            // commits only if the fault itself is tolerated.
             if must_commit && self.try_to_remove(n) {
                 self.check_commits(fault, &format!("the removal of {n} stops all commits"));
             }
@@ -153,9 +159,9 @@ impl Run {
 
     /// Checks that the cluster, or each group, commits a new command through some server.
     fn check_commits(&mut self, fault: HalfBroken, what: &str) {
-        let applications = self.applications();
-        let pending = Arc::new(AtomicUsize::new(applications.len()));
-        for cluster in applications {
+        let client_groups = self.client_groups();
+        let pending = Arc::new(AtomicUsize::new(client_groups.len()));
+        for cluster in client_groups {
             let pending = Arc::clone(&pending);
             spawn(&self.cluster.sim.process(0), async move {
                 cluster.commit_anywhere(fault.defect == Defect::SlowDisk).await;
@@ -178,9 +184,9 @@ impl Run {
     /// Waits for as long as the disks store further entries. With a lowered limit for writes, each
     /// entry can need a slow fsync of its own, and new commands and votes wait behind thousands.
     fn wait_for_backlog(&mut self, within: Duration, is_done: impl Fn(&Self) -> bool) {
-        let applications = self.applications();
+        let client_groups = self.client_groups();
         let stored =
-            || applications.iter().map(|cluster| cluster.checker.stored_entries()).sum::<u64>();
+            || client_groups.iter().map(|cluster| cluster.checker.stored_entries()).sum::<u64>();
         let mut before = stored();
         while !self.until(within, &is_done) && before < stored() {
             before = stored();
@@ -213,7 +219,7 @@ impl Run {
     }
 
     /// Returns the clusters that accept the commands of clients.
-    fn applications(&self) -> Vec<Arc<Cluster>> {
+    fn client_groups(&self) -> Vec<Arc<Cluster>> {
         match self.cluster.options.groups {
             0 => vec![Arc::clone(&self.cluster)],
             _ => self.cluster.current_groups().into_iter().map(|group| group.cluster).collect(),
@@ -222,7 +228,8 @@ impl Run {
 }
 
 impl Cluster {
-    /// Gives server `n` a defect that lasts until the faults end.
+    /// Gives server `n` a gray failure: it keeps running with a defective link or disk until the
+    /// faults end.
     fn break_server(&self, n: u64, defect: Defect) {
         let others = |n| self.options.servers().filter(move |other| *other != n);
         match defect {

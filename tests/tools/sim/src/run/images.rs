@@ -48,8 +48,9 @@ impl Run {
         }
     }
 
-    /// Sets a server back in the cases in which the library must cope with it. In the other cases,
-    /// detection can fail ("A disk image is restored" in Guarantees).
+    /// Sets server `n` back to an old image of its disk, so that it forgets votes and entries.
+    /// Skips the cases in which kontiki may fail to detect this ("A disk image is restored" in
+    /// Guarantees).
     fn set_back_if_detectable(&mut self, n: u64, image: Image) {
         let cluster = Arc::clone(&self.cluster);
         let members = cluster.checker.membership();
@@ -57,7 +58,8 @@ impl Run {
             voters(&image.members) == voters(&members) && !image.members.is_joint();
 
         if let Some((leader, follower)) = cluster.ready_pair() {
-            // The witness would elect the image if the intact server responded late.
+            // Two voters with a witness as their tiebreaker restart together. The intact server
+            // must respond quickly, or the witness would elect the outdated one.
             if has_same_voters && self.responds_at_once() {
                 self.crash(leader, self.now_ms() + 1);
                 self.crash(follower, self.now_ms() + 1);
@@ -69,11 +71,14 @@ impl Run {
             return self.set_back_follower(n, image);
         }
 
-        // An old membership with several voters could have a quorum of servers that were removed.
+        // The image has an outdated membership. Continue only if the server was its only voter:
+        // several old voters could form a quorum of servers that were removed since.
         let was_only_voter = voters(&image.members) == [image.id].into();
         if !was_only_voter || !self.responds_at_once() {
             return;
         }
+
+        // Only with a list of addresses can the server find the grown cluster before it leads.
         if cluster.options.has_list && cluster.sim.process(0).random().is_multiple_of(2) {
             self.set_back_follower(n, image);
         } else {
@@ -126,9 +131,11 @@ impl Run {
         self.until(20 * cluster.options.election_timeout(), is_back);
     }
 
-    /// Starts the image of a first server, in which it is the only voter, while it cannot reach the
-    /// others. The guide admits that it leads then. If its term is that of the real leader, one of
-    /// the two must stop when they meet. The run ends afterwards.
+    /// Provokes a split brain, and checks that it is detected. The run ends afterwards.
+    ///
+    /// Server `n` starts in isolation from an old disk image in which it is the only voter, so it
+    /// elects itself, as the guide admits. If its term is that of the real leader, one of the two
+    /// must stop when they meet.
     fn split_brain(&mut self, n: u64, image: Image) {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
@@ -138,7 +145,7 @@ impl Run {
         if !self.until(10 * timeout, |run| run.cluster.leader().is_some()) {
             return;
         }
-        let Some(real) = cluster.leader().and_then(|n| cluster.raft(n)) else { return };
+        let Some(real_leader) = cluster.leader().and_then(|n| cluster.raft(n)) else { return };
         cluster.check_history();
         cluster.checker.admit_second_cluster();
 
@@ -147,39 +154,43 @@ impl Run {
         for (from, to) in links() {
             cluster.cut(from, to);
         }
-        cluster.restore_image(n, image, true);
+        let with_state = true;
+        cluster.restore_image(n, image, with_state);
         cluster.start(n);
         self.until(10 * timeout, |run| {
             run.cluster.raft(n).is_some_and(|raft| raft.status().can_serve)
         });
-        let Some(old) = cluster.raft(n) else { return };
+        let Some(stale_leader) = cluster.raft(n) else { return };
 
         // Continue only if both lead in the same term, and the real leader knows the other server.
-        let have_split = || {
-            let statuses = [old.status(), real.status()];
+        let lead_in_same_term = || {
+            let statuses = [stale_leader.status(), real_leader.status()];
             statuses[0].term == statuses[1].term
                 && statuses
                     .iter()
                     .all(|status| status.role == RaftRole::Leader && status.stop_reason.is_none())
                 && cluster.state(n) == State::Up
         };
-        if !have_split() || real.status().membership.member(old.id()).is_none() {
+        if !lead_in_same_term()
+            || real_leader.status().membership.member(stale_leader.id()).is_none()
+        {
             return;
         }
         cluster.checker.sometimes("an old image led in the term of the real leader");
 
-        // Let the two leaders meet.
+        // Let the two leaders meet. A third of the runs restart the stale leader at this moment.
         for (from, to) in links() {
             cluster.reconnect(from, to);
         }
         let within = 10 * timeout + cluster.options.max_connection_time();
         if cluster.sim.process(0).random().is_multiple_of(3) {
-            return self.restart_other_leader(n, old.status().term, within);
+            return self.restart_other_leader(n, stale_leader.status().term, within);
         }
         let has_stopped =
             |raft: &Raft| matches!(raft.status().stop_reason, Some(StopReason::DataLoss(_)));
-        let is_noticed = self.until(within, |_| has_stopped(&old) || has_stopped(&real));
-        if !is_noticed && have_split() {
+        let is_noticed =
+            self.until(within, |_| has_stopped(&stale_leader) || has_stopped(&real_leader));
+        if !is_noticed && lead_in_same_term() {
             self.violated(
                 Invariant::LossNoticed,
                 "two leaders of one term do not notice each other",

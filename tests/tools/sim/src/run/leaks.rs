@@ -15,19 +15,21 @@ impl Run {
     /// Checks that idle servers have few connections, open files, snapshots and tasks.
     pub(super) fn check_leaks(&mut self) {
         let cluster = Arc::clone(&self.cluster);
-        // Connections to an earlier id or address of a server are closed later.
+        // Earlier ids and addresses count as peers, because their connections are closed late.
         let peers = cluster.options.servers().count() - 1 + cluster.earlier_identities();
         if cluster.options.unknown_host_ms > 0 {
-            // An unknown host whose server was down connects later, until its request times out.
+            // Machines outside of the cluster may still be trying to join. Wait until their
+            // requests have timed out, and their idle connections are closed.
             let has_few = |n| cluster.sim.connections(n) <= MAX_CONNECTIONS * peers;
             let within = Config::default().request_timeout + IDLE_TIMEOUT;
             self.until(within, |_| cluster.options.servers().all(has_few));
         }
 
         for n in cluster.numbers(|state| state == State::Up) {
-            // A removed server takes no further snapshots, so it may keep one that the next one
-            // would delete.
+            // Old snapshots are deleted when a new one is taken. A removed server takes none, so it
+            // may keep one more.
             let is_removed = cluster.raft(n).is_some_and(|raft| raft.status().removed.is_some());
+            // A server with a database keeps its last two checkpoints, which count as snapshots.
             let checkpoints = if cluster.options.database { 2 } else { 0 };
             let mut max_snapshots =
                 SENT_SNAPSHOTS + cluster.options.snapshots_to_keep.max(checkpoints);

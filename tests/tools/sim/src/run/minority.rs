@@ -22,8 +22,9 @@ impl Run {
         let options = self.cluster.options.clone();
         let mut rng = stream(options.seed, Stream::Minority);
 
-        // A message for each command, sent again if another one overtakes it, is too slow for many
-        // clients. With slow lookups, the others may not be connected yet.
+        // Skip half of the runs, and those in which even a healthy majority may be too slow. If
+        // each command of a burst needs an append of its own, reordering causes many
+        // retransmissions. With slow lookups of host names, the majority may not be connected yet.
         let has_large_bursts =
             options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
         let is_overloaded = options.is_overloaded || has_large_bursts;
@@ -39,7 +40,7 @@ impl Run {
         let faults: Vec<Fault> =
             minority.iter().flat_map(|&n| lasting_faults(&options, n, &mut rng)).collect();
         let description = format!("{faults:?}");
-        // A server that cannot reach the leader serves no requests.
+        // Excuse both ends of a broken link, because either may be cut off from the leader.
         let other_ends = faults.iter().filter_map(|fault| match fault {
             Fault::Bridge { c: other, .. } | Fault::Flap { b: other, .. } => Some(*other),
             _ => None,
@@ -76,8 +77,10 @@ impl Run {
         }
     }
 
-    /// Kills a minority of the voters in half of the runs with crashes. If the members may change,
-    /// this happens at the moment at which the removal of another voter is reported.
+    /// Kills a minority of the voters for the rest of the run, in half of the runs with crashes.
+    ///
+    /// If the run has membership changes, first removes another voter, and kills the minority as
+    /// soon as that removal is reported.
     pub(super) fn keep_minority_down(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let mut rng = stream(cluster.options.seed, Stream::Loop);
@@ -143,12 +146,15 @@ impl Cluster {
             && voters.iter().all(is_current)
     }
 
-    /// Removes a voter. When this is reported, kills it and the largest minority of the others,
-    /// which includes the leader.
+    /// Removes a voter, and then immediately kills it and the largest minority of the `others`,
+    /// including the leader. The survivors have a quorum only if they know of the removal.
     async fn remove_and_fail(&self, removed: u64, mut others: Vec<u64>) {
         let change = Change::Remove(self.id(removed));
         self.checker.change_requested(&change);
+
+        // Retry until the removal is confirmed. `NotFound` means that the voter is already gone.
         loop {
+            // A leader that is removed first transfers its leadership.
             self.checker.transfer_requested();
             if let Some(raft) = self.raft(others[0])
                 && let Ok(_) | Err(MembershipError::NotFound { .. }) =

@@ -87,8 +87,12 @@ impl Cluster {
         let log = MemoryLogStore::new();
         let snapshots = Arc::new(MemorySnapshotStore::new());
         let empty_log = Box::new(log.clone());
-        let (bump, min) = self.bump(at, u32::MAX)?;
+        // A bump makes the new cluster skip log positions and terms, so that fencing tokens keep
+        // increasing.
+        let newest_version = u32::MAX;
+        let (bump, skipped_to) = self.bump(at, newest_version)?;
         match self.read_stopped(n).await?.witness_object() {
+            // The restore also retires the old cluster's witness, so that it elects no old server.
             Some(object) => {
                 let names = self.objects().names();
                 let old = OldWitness::new(process.clone(), Arc::new(self.witness_of(n)));
@@ -115,7 +119,7 @@ impl Cluster {
         let is_same = registers.is_equal(&state);
         let command = with_number(0, &Write::Put { key: 0, value: 0 }.encode(), &[]);
         let first_position = raft.propose(command).await?.log_id;
-        check_bumped(first_position, min)?;
+        check_bumped(first_position, skipped_to)?;
         Ok(is_same)
     }
 }

@@ -70,8 +70,11 @@ impl Servers {
         agreed.map(|()| has_stopped)
     }
 
-    /// Forms a cluster, and copies the disk of one server after another between its commands.
-    /// Returns `None` if a term has begun since the first copy. Its number would be used again.
+    /// Forms a cluster of three servers, and returns an image of each disk. Commands are written
+    /// between the copies, so the images have different ages.
+    ///
+    /// Returns `None` if a new term has begun meanwhile, because servers that start from the older
+    /// images would use that term a second time.
     async fn take_images(&mut self) -> Result<Option<Vec<MemoryStores>>, BoxError> {
         let disks = <[MemoryStores; 3]>::default();
         let mut servers = Vec::new();

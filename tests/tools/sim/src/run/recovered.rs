@@ -33,8 +33,9 @@ impl Run {
         self.stopped = read.ok().and_then(Result::ok).map(|data| (n, data));
     }
 
-    /// Stops a server and looks for the leader, with data of that server that may be old.
-    pub(super) fn find_leader(&mut self) {
+    /// Checks that the recovery tool finds the leader of a working cluster from the data of a
+    /// stopped server. The data was read earlier in the run, so its membership may be outdated.
+    pub(super) fn check_leader_search(&mut self) {
         let Some((n, data)) = self.stopped.take() else { return };
         let cluster = Arc::clone(&self.cluster);
         if !cluster.can_find_leader_from(n, &data) {
@@ -59,11 +60,11 @@ impl Run {
                 Some(data.find_leader(&*process, bound, timeout).await?.id)
             }
         };
-        let found = cluster.sim.run_until(2 * timeout, searching).ok().flatten();
+        let reported_leader = cluster.sim.run_until(2 * timeout, searching).ok().flatten();
 
         let leader = cluster.leader().map(|leader| cluster.id(leader));
-        if found.is_none() || found != leader {
-            let what = format!("the recovery tool finds {found:?}, but {leader:?} leads");
+        if reported_leader.is_none() || reported_leader != leader {
+            let what = format!("the recovery tool finds {reported_leader:?}, but {leader:?} leads");
             self.violated(Invariant::MembershipSafety, &what);
         }
     }
@@ -145,8 +146,9 @@ impl Cluster {
         Ok((Bump::new(positions, count)?, min))
     }
 
-    /// Recovers a cluster from one stopped member. Returns whether this survivor has the same state
-    /// as before, and the id of the new cluster.
+    /// Performs disaster recovery: turns one stopped member into a new cluster. Returns whether
+    /// this survivor has kept its state and has adopted the new cluster id, or `true` if there is
+    /// no survivor to test.
     async fn serve_recovered(self: Arc<Self>) -> Result<bool, BoxError> {
         // The survivor is the member with the highest last entry.
         let members = self.checker.membership();
@@ -160,12 +162,15 @@ impl Cluster {
         let Some((_, n)) = best else { return Ok(true) };
 
         // Rewrite its data as that of a new cluster.
-        let cluster = ClusterId::from_random(1, 2);
+        let new_cluster_id = ClusterId::from_random(1, 2);
         let mut survivor = self.read_stopped(n).await?;
         survivor.retire_witness(self.sim.process(n), Arc::new(self.witness_of(n))).await?;
-        let (bump, min) = self.bump(survivor.last(), survivor.membership().version().kontiki)?;
+        // A bump makes the new cluster skip log positions and terms, so that fencing tokens keep
+        // increasing.
+        let (bump, skipped_to) =
+            self.bump(survivor.last(), survivor.membership().version().kontiki)?;
         survivor.bump(bump)?;
-        survivor.recover(cluster).await?;
+        survivor.recover(new_cluster_id).await?;
 
         let machine = self.unwatched_machine(n);
         let registers = machine.inner.clone();
@@ -178,8 +183,8 @@ impl Cluster {
         let write = Write::Put { key: 0, value: 0 }.encode();
         let command = crate::machine::with_number(0, &write, &[]);
         let first_position = raft.propose(command).await?.log_id;
-        check_bumped(first_position, min)?;
-        Ok(is_same && raft.status().cluster == cluster)
+        check_bumped(first_position, skipped_to)?;
+        Ok(is_same && raft.status().cluster == new_cluster_id)
     }
 }
 

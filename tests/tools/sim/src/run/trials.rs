@@ -59,9 +59,9 @@ impl Run {
         self.end_trial();
     }
 
-    /// Stalls the disk of the leader, and kills a follower that has all its entries. The leader
-    /// must name another one as its successor.
-    pub(crate) fn kill_successor(&mut self) {
+    /// Checks that a leader with a stalled disk does not transfer its leadership to a dead
+    /// follower, even if that follower has all entries.
+    pub(crate) fn check_dead_successor(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         if !self.has_trial(Trial::DeadSuccessor) {
             return;
@@ -69,23 +69,25 @@ impl Run {
         let voters = cluster.running_voters();
         let timeout = cluster.options.election_timeout();
         let Some(leader) = cluster.leader() else { return };
+        // A quorum must remain without the leader and the dead follower.
         if voters.len() < 5 {
             return;
         }
         let Some(raft) = cluster.raft(leader) else { return };
-        let Some(dead) = voters.iter().copied().filter(|n| *n != leader).max() else { return };
+        let Some(victim) = voters.iter().copied().filter(|n| *n != leader).max() else { return };
 
-        let before = raft.status().last;
+        let last_before = raft.status().last;
         cluster.checker.fault_began();
         cluster.set_disk_stalled(leader, true);
         cluster.write_in_background(&raft);
 
-        // With a majority, the leader commits its entry although its own disk is stalled.
-        let is_replicated = |_: &Self| raft.status().commit > before.index;
+        // The followers alone are a quorum, so the entry commits. Give all of them a moment to
+        // store it, and then kill one.
+        let is_replicated = |_: &Self| raft.status().commit > last_before.index;
         if self.until(timeout / 4, is_replicated) {
             self.run_for(timeout / 8);
-            if !self.is_over() && self.names_dead_successor(&raft, dead) {
-                let what = format!("the leader names the dead server {dead} as its successor");
+            if !self.is_over() && self.names_dead_successor(&raft, victim) {
+                let what = format!("the leader names the dead server {victim} as its successor");
                 return self.violated(Invariant::LeaderResponds, &what);
             }
         }

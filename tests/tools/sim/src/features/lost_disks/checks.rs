@@ -98,7 +98,12 @@ impl Cluster {
         });
     }
 
-    /// Returns why the leader on machine `n` must not remove the voter `old` now.
+    /// Returns why the leader on machine `n` must not remove the voter `old` now, or `None` if the
+    /// removal is valid.
+    ///
+    /// A server that has lost its disk returns with a new id, and asks for the voter slot (place)
+    /// of its old id. The leader may remove the old id only after it has been silent for a waiting
+    /// time.
     fn reason_to_stay(
         &self,
         n: u64,
@@ -106,23 +111,26 @@ impl Cluster {
         old: &Member,
         members: &Membership,
     ) -> Option<&'static str> {
-        let speed = if self.options.has(Kind::Clock) { 1.1 } else { 1.0 };
-        let wait = self.options.replace_lost_after().div_f64(speed);
-        // Ticks are not exact.
-        let ticks = Duration::from_millis(4 * self.options.tick_ms);
-        let began = (self.sim.elapsed() + ticks).saturating_sub(wait);
+        // Find the latest time at which the wait can have begun. Allow for a clock that is 10 %
+        // fast, and for a few ticks of rounding.
+        let max_clock_speed = if self.options.has(Kind::Clock) { 1.1 } else { 1.0 };
+        let wait = self.options.replace_lost_after().div_f64(max_clock_speed);
+        let tolerance = Duration::from_millis(4 * self.options.tick_ms);
+        let wait_began = (self.sim.elapsed() + tolerance).saturating_sub(wait);
 
-        let (name, started_at) = self.claimant(n, &old.address).unwrap_or_default();
+        let (new_name, new_started_at) = self.claimant(n, &old.address).unwrap_or_default();
         let stays =
             |voter: &Member| members.target().voters().any(|planned| planned.id == voter.id);
-        let has_all = self.has_operator() || members.voters().count() as u64 == self.options.voters;
+        // The expected number of voters is known only if no operator changes the members.
+        let has_all_voters =
+            self.has_operator() || members.voters().count() as u64 == self.options.voters;
 
         let reasons = [
             (self.checker.was_heard(self.id(n), old.id, wait), "a voter has heard of it"),
-            (elected_at > began, "it has not led for the waiting time"),
-            (name != old.name, "the server at that address has another name"),
-            (started_at > began, "the new server has not waited"),
-            (members.vacant_place().is_some() || !has_all, "another place is vacant"),
+            (elected_at > wait_began, "it has not led for the waiting time"),
+            (new_name != old.name, "the server at that address has another name"),
+            (new_started_at > wait_began, "the new server has not waited"),
+            (members.vacant_place().is_some() || !has_all_voters, "another place is vacant"),
             (members.is_joint() || !members.voters().all(stays), "an operator has set a target"),
             (self.is_needed(n, old.id), "a group moves, or has no quorum without it"),
         ];

@@ -27,7 +27,12 @@ impl Aim {
         matches!(self.step, LossStep::Deleting | LossStep::Moving)
     }
 
-    /// Returns whether the server is now at the step that the disturbance waits for.
+    /// Returns whether a server that returns after a lost disk has reached `self.step`, at which
+    /// the simulator wants to inject another fault.
+    ///
+    /// The leader first waits for the old id, and then removes it, which leaves its voter slot
+    /// vacant until the new id has caught up. If the old disk reappears, the server moves the old
+    /// data aside, joins again, and finally deletes that data.
     fn is_reached(self, cluster: &Cluster) -> bool {
         let n = self.server;
         let leader_reports = |is_step: &dyn Fn(LostDiskStep) -> bool| {
@@ -36,17 +41,18 @@ impl Aim {
                 .is_some_and(|raft| raft.status().lost_disks.iter().any(|disk| is_step(disk.step)))
         };
         let wait = cluster.options.replace_lost_after();
-        let waits_at_most = |max: Duration| {
+        let wait_ends_within = |max: Duration| {
             leader_reports(&|step| match step {
                 LostDiskStep::Waiting { remaining } => remaining <= max,
+                // The leader also waits while a group needs the old voter.
                 step => step == LostDiskStep::GroupsNeedIt,
             })
         };
         let exists = |name| cluster.sim.exists(n, &format!("{}/{name}", cluster.data_dir(n)));
 
         match self.step {
-            LossStep::Waiting => waits_at_most(wait / 2),
-            LossStep::Due => waits_at_most(wait / 4),
+            LossStep::Waiting => wait_ends_within(wait / 2),
+            LossStep::Due => wait_ends_within(wait / 4),
             LossStep::Vacant => leader_reports(&|step| step == LostDiskStep::Vacant),
             LossStep::CatchingUp => {
                 cluster.raft(n).map(|raft| raft.status()).is_some_and(|status| {
@@ -62,7 +68,10 @@ impl Aim {
 }
 
 impl Run {
-    /// Like [`until`](Self::until), and injects the disturbance when its step is reached.
+    /// Runs the simulation until `condition` is true, for at most `within`.
+    ///
+    /// `aim` is a fault that waits for a server to reach a certain step of its return after a lost
+    /// disk. If that happens in the meantime, injects the fault and sets `aim` to `None`.
     pub(super) fn until_disturbed(
         &mut self,
         aim: &mut Option<Aim>,
@@ -71,34 +80,36 @@ impl Run {
     ) {
         let cluster = Arc::clone(&self.cluster);
         let end = cluster.sim.elapsed() + within;
-        while let Some(waiting) = *aim {
+        while let Some(pending) = *aim {
             if condition(self) || cluster.sim.elapsed() >= end || self.is_over() {
                 return;
             }
 
             // Look more often for a step that could pass unnoticed within one interval.
-            let parts = if waiting.is_short() { 50 } else { 1 };
-            for _ in 0..parts {
-                cluster.sim.run_for(INTERVAL / parts);
-                if waiting.is_reached(&cluster) {
+            let polls = if pending.is_short() { 50 } else { 1 };
+            for _ in 0..polls {
+                cluster.sim.run_for(INTERVAL / polls);
+                if pending.is_reached(&cluster) {
                     *aim = None;
-                    self.disturb(waiting);
+                    self.disturb(pending);
                     break;
                 }
             }
 
-            // The supervisor and the other faults take their turn.
+            // Unlike `sim.run_for`, this also restarts servers and injects the scheduled faults.
             self.run_for(Duration::from_millis(1));
         }
         self.until(end.saturating_sub(cluster.sim.elapsed()), condition);
     }
 
-    /// Injects a disturbance. Does nothing if it needs a leader or a follower, and there is none.
+    /// Injects a further fault while `server` returns after a lost disk. Does nothing if the fault
+    /// does not fit this run, or needs a leader or a follower and there is none.
     fn disturb(&mut self, Aim { server, step, disturbance }: Aim) {
         let cluster = Arc::clone(&self.cluster);
         let now = self.now_ms();
         cluster.checker.note(|| format!("{disturbance:?} while server {server} is at {step:?}"));
 
+        // The low byte of one random number selects a follower, and the rest a time for restarts.
         let leader = cluster.leader();
         let random = cluster.sim.process(0).random();
         let mut followers = cluster.running_voters();
@@ -122,7 +133,7 @@ impl Run {
                     .sometimes("the leader had a damaged snapshot while a disk was lost");
                 self.fault(Fault::SnapshotDamaged, now);
             }
-            (Disturbance::HideOthers, ..) if self.may_exceed_budget() => {
+            (Disturbance::HideOthers, ..) if self.may_lose_quorum() => {
                 for n in cluster.options.servers().filter(|&n| n != server) {
                     self.unmount(n, DatabaseDisk::Same);
                     cluster.start(n);
@@ -133,6 +144,7 @@ impl Run {
                 cluster.note_operator();
                 cluster.operate(Arc::clone(&cluster).set_unreachable_target(follower));
             }
+            // In a run with groups, the operator moves the groups instead.
             (Disturbance::SetTarget, ..) if cluster.running_members().len() >= 3 => {
                 let mut rng = Rng::with_seed(random);
                 for group in 1..=cluster.options.groups {

@@ -39,8 +39,9 @@ impl Run {
         }
     }
 
-    /// Ends a run in which a quorum may have lost its disks. The cluster need not serve then, but a
-    /// recovery must find all committed commands in some directory.
+    /// Ends a run in which a quorum may have started without its disks, whose directories were
+    /// hidden but not erased. The servers need not serve then, and may even have formed a second
+    /// cluster. But disaster recovery must find all commands of the first one in some directory.
     pub(crate) fn finish_with_hidden_disks(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         self.heal();
@@ -51,22 +52,28 @@ impl Run {
             cluster.check_history();
         }
 
-        let Some((first, committed)) = cluster.checker.first_cluster() else { return };
+        let Some((first_cluster, committed)) = cluster.checker.first_cluster() else { return };
         let mut directories = cluster.losses().hidden.clone();
         directories.extend(cluster.options.servers().map(|n| (n, cluster.data_dir(n))));
         for (n, directory) in directories {
-            for (log, snapshots) in STORES {
-                let paths =
-                    [format!("{directory}/{log}log"), format!("{directory}/{snapshots}snapshots")];
+            // A server that joins again moves its old stores into a subdirectory.
+            for (log_prefix, snapshot_prefix) in STORE_PREFIXES {
+                let paths = [
+                    format!("{directory}/{log_prefix}log"),
+                    format!("{directory}/{snapshot_prefix}snapshots"),
+                ];
                 if !paths.iter().all(|path| cluster.sim.exists(n, path)) {
                     continue;
                 }
 
-                let reading = read(cluster.sim.process(n), paths, cluster.store_config());
+                let reading = try_recovery(cluster.sim.process(n), paths, cluster.store_config());
                 let recovered = cluster.sim.run_until(Duration::from_secs(60), reading);
                 cluster.sim.exit(n);
                 // A log with a later entry has all committed ones before it.
-                if matches!(recovered, Ok(Ok((id, last))) if id == first && last >= committed) {
+                if let Ok(Ok((id, last))) = recovered
+                    && id == first_cluster
+                    && last >= committed
+                {
                     return;
                 }
             }
@@ -104,7 +111,7 @@ impl Cluster {
 }
 
 /// Returns the cluster and the last position of a server's data, if it can be recovered.
-async fn read(
+async fn try_recovery(
     process: Arc<SimProcess>,
     paths: [String; 2],
     config: FileStoreConfig,
@@ -119,7 +126,7 @@ async fn read(
 }
 
 /// The directories in a data directory that may contain a log and its snapshots.
-const STORES: [(&str, &str); 5] = [
+const STORE_PREFIXES: [(&str, &str); 5] = [
     ("", ""),
     ("replaced/", "replaced/"),
     ("", "replaced.moving/"),

@@ -28,8 +28,10 @@ pub(super) enum DatabaseDisk {
 }
 
 impl Run {
-    /// Injects a loss, and disturbs one step of the server's return. Other faults continue, unless
-    /// they would make this loss unsafe. A loss during another scenario is postponed.
+    /// Takes the disk or the address of `server` away, and waits until the cluster is complete
+    /// again. When the server's return reaches `step`, injects `disturbance` as a further fault.
+    ///
+    /// Only one such scenario of several steps runs at a time, so this one may be postponed.
     pub(crate) fn loss(
         &mut self,
         server: u64,
@@ -45,30 +47,32 @@ impl Run {
             return self.schedule_at(self.now_ms() + 1_000, Action::Fault(fault));
         }
 
-        let steps = |run: &mut Self| {
+        let scenario = |run: &mut Self| {
             let mut aim = Some(Aim { server, step, disturbance });
             let wait = run.cluster.options.replace_lost_after();
-            // The version rises soon after the cluster has formed.
+            // Automatic replacement needs this data version, which a new cluster soon activates.
             run.until(wait, |run| run.cluster.checker.membership().version().kontiki >= VERSION);
             run.lose(server, loss, &mut aim);
             run.until_disturbed(&mut aim, 4 * wait, |run| run.cluster.has_all_places());
         };
 
         match loss {
-            // Another failure could let the unwatched server join, or separate those that move.
+            // Another fault could separate the servers that exchange their addresses, or let the
+            // impostor (stranger or twin) join, which no checker watches.
             Loss::ExchangedAddresses | Loss::Stranger | Loss::Twin => {
-                self.without_other_faults(steps)
+                self.without_other_faults(scenario)
             }
-            // Until it notices the loss, a leader could work alone, and write only to that disk.
+            // After another fault, the witness could let the leader commit alone. Until it notices
+            // the loss, the leader would then write commands only to the erased disk.
             Loss::ErasedWhileRunning if self.cluster.options.witness => {
-                self.without_other_faults(steps);
+                self.without_other_faults(scenario);
             }
-            _ => self.with_other_faults(steps),
+            _ => self.with_other_faults(scenario),
         }
     }
 
     /// Returns whether a quorum may lose its disks in this run.
-    pub(crate) fn may_exceed_budget(&self) -> bool {
+    pub(crate) fn may_lose_quorum(&self) -> bool {
         self.cluster.options.lost_disks == Some(LossLimit::OnlyHidden)
     }
 
@@ -86,23 +90,28 @@ impl Run {
         Unmounted { directory, volume, is_damaged }
     }
 
-    /// Injects one kind of loss at server `n`. Some kinds also affect the voters after it.
+    /// Takes the disk or the address of server `n` away. Some kinds of loss also affect the voters
+    /// with the next numbers. `aim` is a further fault that waits for a step of the server's
+    /// return.
     fn lose(&mut self, n: u64, loss: Loss, aim: &mut Option<Aim>) {
         let cluster = Arc::clone(&self.cluster);
         let voters = cluster.options.voters;
+        // Yields `n` and the voters after it. Their numbers begin at 1, and wrap around.
         let next_voters =
             |count: u64| (0..count.min(voters)).map(|offset| (n - 1 + offset) % voters + 1);
+
         match loss {
             Loss::Erased { off_ms } => self.erase(&[n], off_ms, aim),
-            // "A pair with a witness is degraded" in Guarantees: a small disk can be the other
-            // fault that lets a leader work alone. Its commands are then lost with its disk.
+            // If a small disk fills up, the witness can let the leader commit alone, and its
+            // commands would be lost with its disk. So stop the server before erasing it ("A pair
+            // with a witness is degraded" in Guarantees).
             Loss::ErasedWhileRunning
                 if cluster.options.witness && cluster.options.volume_bytes().is_some() =>
             {
                 self.erase(&[n], 0, aim)
             }
             Loss::ErasedWhileRunning => {
-                if self.wait_for_budget(&[n]) {
+                if self.wait_until_can_lose(&[n]) {
                     self.erase_running(n);
                 }
             }
@@ -122,14 +131,14 @@ impl Run {
     }
 
     /// Waits until the cluster can survive the loss of these servers, and returns whether it can.
-    fn wait_for_budget(&mut self, servers: &[u64]) -> bool {
+    fn wait_until_can_lose(&mut self, servers: &[u64]) -> bool {
         let within = 2 * self.cluster.options.replace_lost_after();
         self.until(within, |run| run.can_lose(servers)) && !self.is_over()
     }
 
     fn erase(&mut self, servers: &[u64], off_ms: u64, aim: &mut Option<Aim>) {
         let cluster = Arc::clone(&self.cluster);
-        if !self.wait_for_budget(servers) {
+        if !self.wait_until_can_lose(servers) {
             return;
         }
 
@@ -179,16 +188,19 @@ impl Run {
     }
 
     /// Stops servers for `off_ms`, starts them without their disks, and mounts the disks `mount_ms`
-    /// later.
+    /// later. `aim` is a further fault that waits for a step of a server's return.
+    ///
+    /// Does nothing if this would cost the quorum, unless the run is meant to test that.
     fn mount_late(&mut self, servers: &[u64], off_ms: u64, mount_ms: u64, aim: &mut Option<Aim>) {
         let cluster = Arc::clone(&self.cluster);
-        let is_permitted = if self.may_exceed_budget() {
+        let is_permitted = if self.may_lose_quorum() {
             servers.iter().all(|&n| matches!(cluster.state(n), State::Up | State::Down))
         } else if cluster.options.groups > 0 {
-            // The leader keeps the place of a server that a group needs.
+            // Only the cluster of all servers (the catalog) must keep its quorum. The groups get
+            // their replicas back, because the leader does not remove a server that a group needs.
             !self.has_loss() && self.can_lose_catalog(servers)
         } else {
-            self.wait_for_budget(servers)
+            self.wait_until_can_lose(servers)
         };
         if !is_permitted {
             return;
@@ -229,7 +241,7 @@ impl Run {
     /// Guarantees).
     fn may_mount(&self, n: u64, unmounted: &[NodeId]) -> bool {
         let cluster = &self.cluster;
-        if self.may_exceed_budget() {
+        if self.may_lose_quorum() {
             return !cluster.uses_path(n);
         }
 

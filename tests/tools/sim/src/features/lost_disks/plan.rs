@@ -116,11 +116,13 @@ impl Options {
     }
 }
 
-/// Draws losses. A loss that is due during another one follows it.
+/// Draws the disk losses of a run. Each comes with a second fault (the disturbance), and with the
+/// step of the server's return at which that fault strikes.
 pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     let Some(limit) = options.lost_disks else { return Vec::new() };
     let mut rng = stream(options.seed, Stream::Losses);
     let count = if limit == LossLimit::Minority { rng.u64(1..=2) } else { rng.u64(1..=3) };
+    // The time after which the leader replaces a voter that has lost its disk.
     let wait_ms = 10 * options.election_ms();
 
     let mut faults = Vec::new();
@@ -129,13 +131,16 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
         let loss = draw_loss(options, limit, wait_ms, &mut rng);
 
         // Only a server whose old disk returns after the waiting time has old data to move.
-        let returns = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > wait_ms);
-        let step = rng.choice(if returns { &STEPS[2..] } else { &STEPS[..4] }).copied();
+        let has_old_data = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > wait_ms);
+        let steps = if has_old_data { STEPS_WITH_OLD_DATA } else { STEPS_WITHOUT_OLD_DATA };
+        let step = rng.choice(steps).copied();
 
+        // Half of the disturbances are a crash of the returning server.
         let others: &[_] = match limit {
             LossLimit::OnlyHidden => &[Disturbance::HideOthers],
-            _ if options.groups > 0 => &OTHERS[1..],
-            _ => &OTHERS,
+            // Runs with groups omit the first one, which corrupts a snapshot.
+            LossLimit::Minority if options.groups > 0 => &OTHER_DISTURBANCES[1..],
+            LossLimit::Minority => &OTHER_DISTURBANCES,
         };
         let disturbance = match rng.choice(others) {
             Some(other) if rng.bool() => *other,
@@ -172,9 +177,9 @@ fn draw_loss(options: &Options, limit: LossLimit, wait_ms: u64, rng: &mut Rng) -
     }
 }
 
-const STEPS: [LossStep; 7] = [
-    LossStep::Waiting,
-    LossStep::Due,
+const STEPS_WITHOUT_OLD_DATA: &[LossStep] =
+    &[LossStep::Waiting, LossStep::Due, LossStep::Vacant, LossStep::CatchingUp];
+const STEPS_WITH_OLD_DATA: &[LossStep] = &[
     LossStep::Vacant,
     LossStep::CatchingUp,
     LossStep::Moving,
@@ -182,7 +187,7 @@ const STEPS: [LossStep; 7] = [
     LossStep::Deleting,
 ];
 /// Runs with groups omit the first one.
-const OTHERS: [Disturbance; 5] = [
+const OTHER_DISTURBANCES: [Disturbance; 5] = [
     Disturbance::DamageSnapshot,
     Disturbance::CrashFollower,
     Disturbance::CrashLeader,

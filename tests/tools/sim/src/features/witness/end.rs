@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use kontiki::{Change, WitnessStatus};
 
-use super::store::MAX_DELAY;
+use super::store::MAX_DELAY_TIMEOUTS;
 use super::{CHECK, VERSION, WitnessFault, is_changing};
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
@@ -15,26 +15,30 @@ use crate::random::{Stream, stream};
 use crate::run::Run;
 
 impl Run {
-    /// Checks that the witness becomes ready after all faults, and lets the pair survive a failure.
+    /// Checks two voters and their witness (a tiebreaker in an external store) after all faults
+    /// have ended. The witness must become ready, and must then let the pair survive one failure.
     pub(super) fn check_healed_pair(&mut self) {
         let cluster = Arc::clone(&self.cluster);
+        // A store without a working compare-and-swap never becomes a witness.
         if cluster.options.store_ignores_conditions {
             return cluster.checker.sometimes("the store ignored conditions");
         }
 
-        // A follower that is slower than the clients never lets the leader close the record.
-        // Neither does one whose round trip exceeds the lag that the guide permits.
+        // The witness is ready only while the follower is in sync. Under load, this requires that
+        // the follower keeps up with the clients, and that a round trip is below the lag that the
+        // guide permits.
         let options = &cluster.options;
         let max_lag = options.election_timeout() * 7 / 10 - Duration::from_millis(options.tick_ms);
         if options.is_fast() && 2 * Duration::from_micros(options.min_delay_us) < max_lag {
-            self.expect_pair("under load");
+            self.expect_ready_pair("under load");
             self.check_return_under_load();
         }
 
         self.stop_clients();
         self.reaches_agreement();
-        let Some((_, follower)) = self.expect_pair("without load") else {
-            return self.check_final_record();
+        let Some((_, follower)) = self.expect_ready_pair("without load") else {
+            // The present members have no witness, so an earlier one must have been retired.
+            return self.check_witness_is_retired();
         };
 
         // An idle pair must rarely use the store, also after a leadership transfer.
@@ -47,10 +51,11 @@ impl Run {
         self.check_one_failure(&mut rng);
     }
 
-    /// Injects one random failure into a ready pair, which must continue to commit commands.
+    /// Injects one random failure into two voters whose witness (their tiebreaker) is ready. The
+    /// cluster must continue to commit commands.
     fn check_one_failure(&mut self, rng: &mut Rng) {
         let cluster = Arc::clone(&self.cluster);
-        let Some((leader, follower)) = self.expect_pair("after its check") else { return };
+        let Some((leader, follower)) = self.expect_ready_pair("after its check") else { return };
         let failure = Failure::draw(rng);
         let either = if rng.bool() { leader } else { follower };
 
@@ -65,7 +70,7 @@ impl Run {
             }
             Failure::RemovedFollower => self.remove_failed(follower),
             Failure::StoreLostWhileAlone => self.lose_store_while_alone(follower, rng.bool()),
-            Failure::WrongOneReturns => self.wait_for_failed(leader, follower),
+            Failure::WrongOneReturns => self.restart_outdated_server_first(leader, follower),
         }
         if !self.commits() {
             self.violated(Invariant::Progress, "the pair does not survive one failure");
@@ -73,7 +78,8 @@ impl Run {
 
         self.heal();
         if failure == Failure::RemovedFollower {
-            self.check_final_record();
+            // If the witness has left with the follower, it must grant no more votes.
+            self.check_witness_is_retired();
         }
     }
 
@@ -81,7 +87,7 @@ impl Run {
     pub(crate) fn wait_for_pair(&mut self) -> Option<(u64, u64)> {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
-        self.until((MAX_DELAY + 2) * timeout, |run| run.cluster.objects().is_idle());
+        self.until((MAX_DELAY_TIMEOUTS + 2) * timeout, |run| run.cluster.objects().is_idle());
 
         let end = cluster.sim.elapsed() + 10 * CHECK * timeout + cluster.options.max_start_time();
         while cluster.sim.elapsed() < end && cluster.may_have_witness() && !self.is_over() {
@@ -98,7 +104,9 @@ impl Run {
         cluster.ready_pair()
     }
 
-    fn expect_pair(&mut self, when: &str) -> Option<(u64, u64)> {
+    /// Like [`wait_for_pair`](Self::wait_for_pair), but a witness that should become ready and does
+    /// not is a violation. `when` completes its message.
+    fn expect_ready_pair(&mut self, when: &str) -> Option<(u64, u64)> {
         let pair = self.wait_for_pair();
         if pair.is_none() && self.cluster.may_have_witness() {
             self.violated(
@@ -109,14 +117,16 @@ impl Run {
         pair
     }
 
-    /// Cuts the link for a while. The record must be closed again, although the leader always has
-    /// entries that are still on their way to the other server.
+    /// Cuts the link between two voters for a while, so that one continues alone with the witness.
+    /// Afterwards, the pair must get in sync again, although a busy client ensures that the
+    /// follower always lacks the newest entries.
     fn check_return_under_load(&mut self) {
         let cluster = Arc::clone(&self.cluster);
-        let is_due = cluster.options.min_delay_us > 0
+        // Test all pairs with a distant link, and an eighth of the others.
+        let is_selected = cluster.options.min_delay_us > 0
             || stream(cluster.options.seed, Stream::Minority).u8(..8) == 0;
         let Some((leader, _)) = cluster.ready_pair() else { return };
-        if !is_due {
+        if !is_selected {
             return;
         }
 
@@ -134,38 +144,43 @@ impl Run {
         });
 
         self.run_for(2 * self.cluster.options.election_timeout());
-        self.expect_pair("after an outage under load");
+        self.expect_ready_pair("after an outage under load");
         is_done.store(true, Ordering::Relaxed);
     }
 
-    /// Checks that all members report the witness, that the object is rarely used, and that the
-    /// regular check moves the end of the record.
+    /// Checks how two idle voters use the store of their witness (their tiebreaker).
+    ///
+    /// The leader periodically rewrites the witness's record with the end of its log, and all
+    /// servers periodically read the record. The recorded end must advance, the store must see
+    /// hardly any other operations, and all members must report the witness as ready.
     fn check_quiet_store(&mut self) {
         let cluster = Arc::clone(&self.cluster);
-        if self.expect_pair("after a transfer").is_none() {
+        if self.expect_ready_pair("after a transfer").is_none() {
             return;
         }
 
-        // A new leader is ready with the closed record of its predecessor.
-        let is_own = |run: &Self| {
+        // A new leader reports a ready witness while the record is still that of its predecessor.
+        // Wait for its own write, so that it is not counted below.
+        let has_current_term = |run: &Self| {
             let term = run.cluster.checker.newest_term();
             run.cluster.objects().record().is_some_and(|record| record.term == term)
         };
-        if !self.until((MAX_DELAY + 2) * cluster.options.election_timeout(), is_own) {
+        let within = (MAX_DELAY_TIMEOUTS + 2) * cluster.options.election_timeout();
+        if !self.until(within, has_current_term) {
             self.violated(Invariant::Quiet, "the leader has not closed the record in its term");
         }
 
-        // Commit a command, so that the next regular check has a new end to record.
+        // Commit a command, so that the next rewrite has a new end to record.
         let old_record = cluster.objects().record();
         let term = cluster.checker.newest_term();
         self.commits();
-        self.expect_pair("after some commands");
+        self.expect_ready_pair("after some commands");
 
-        // Watch the store for a little more than one interval of the regular check.
+        // Watch the store for a little longer than the `CHECK` timeouts between two rewrites.
         let servers = cluster.running_members();
         let period = (CHECK + 2) * cluster.options.election_timeout();
         let operations_before = cluster.objects().operations_of(&servers);
-        // A restarted server reads the object in each election timeout until it is connected.
+        // A restarted server reads the record more often until it is connected to a leader.
         let has_leader =
             |&n: &u64| cluster.raft(n).is_some_and(|raft| raft.status().leader.is_some());
         let all_have_leader = servers.iter().all(has_leader);
@@ -173,19 +188,21 @@ impl Run {
         let new_record = cluster.objects().record();
         let operations = cluster.objects().operations_of(&servers) - operations_before;
 
-        // A preferred server may have taken over, and a comparison of the states blocks a server.
+        // The pair was not idle if a server with a higher priority has taken over, or if
+        // comparisons of the states have blocked a server.
         if cluster.checker.newest_term() != term || cluster.options.compare_states {
             return;
         }
-        // The last commands of the clients may have left a slow follower behind.
-        if !cluster.options.is_fast() && new_record.is_some_and(|record| record.is_open) {
+        // Nor was it idle if a slow follower fell behind, so that the leader commits alone.
+        let is_degraded = new_record.is_some_and(|record| record.is_open);
+        if !cluster.options.is_fast() && is_degraded {
             return;
         }
 
-        // Two checks, each with a replacement and a read of each server, and the regular reads. The
-        // leader also looks for the object of a removed witness.
+        // In each round, every server reads the record, and the leader also looks for the record of
+        // a removed witness.
         let read_rounds = 1 + period.as_secs() / READ_INTERVAL.as_secs();
-        let max_operations = 5 + (servers.len() as u64 + 1) * read_rounds + 2;
+        let max_operations = (servers.len() as u64 + 1) * read_rounds + MAX_REWRITE_OPERATIONS;
         if all_have_leader && operations > max_operations {
             self.violated(Invariant::Quiet, &format!("{operations} operations"));
         }
@@ -201,7 +218,7 @@ impl Run {
 
     /// Checks that the object of a removed witness gets a final record. Otherwise, it would elect
     /// an old image of a disk.
-    fn check_final_record(&mut self) {
+    fn check_witness_is_retired(&mut self) {
         let is_final = |run: &Self| {
             run.cluster.checker.membership().has_witness()
                 || run.cluster.objects().record().is_none_or(|record| record.server == 0)
@@ -250,7 +267,7 @@ impl Run {
     }
 
     /// The server that has worked alone fails, and the other one returns first.
-    fn wait_for_failed(&mut self, leader: u64, follower: u64) {
+    fn restart_outdated_server_first(&mut self, leader: u64, follower: u64) {
         let cluster = Arc::clone(&self.cluster);
         let timeout = cluster.options.election_timeout();
         self.crash_until_healed(follower);
@@ -332,3 +349,6 @@ impl Failure {
 const READ_INTERVAL: Duration = Duration::from_secs(10);
 /// Longer than the rest of the run.
 const LONG_MS: u64 = 1_000_000_000;
+/// The operations that are permitted for two periodic rewrites of the record, each with a
+/// compare-and-swap and a read of each server.
+const MAX_REWRITE_OPERATIONS: u64 = 7;

@@ -9,7 +9,8 @@ use crate::plan::{Fault, Target};
 use crate::run::{Action, Run};
 
 impl Run {
-    /// Injects a fault of a server or of the witness store, and schedules its end after `ms`.
+    /// Injects a fault into a cluster of two voters and a witness, and schedules its end after
+    /// `ms`. The witness is a tiebreaker that consists of one object in an external store.
     pub(crate) fn witness_fault(&mut self, server: u64, fault: WitnessFault, ms: u64) {
         if !self.cluster.options.witness {
             return;
@@ -28,8 +29,8 @@ impl Run {
                 self.witness_fault(server, WitnessFault::CutLink, ms);
                 self.witness_fault(server, WitnessFault::CutStore, ms);
             }
-            // Without its object, a witness cannot help to remove a server that is lost. That is
-            // quorum loss ("Two servers tolerate no failure" in Guarantees).
+            // Keep the object while a server has lost its disk: the survivor needs the witness to
+            // remove that server ("Two servers tolerate no failure" in Guarantees).
             WitnessFault::LoseObject => {
                 if !self.has_loss() {
                     cluster.objects().lose_newest();
@@ -51,6 +52,7 @@ impl Run {
             WitnessFault::Unmount => {
                 cluster.objects().unmounted.insert(server);
             }
+            // The server finds an outdated copy of the object below the store's mount point.
             WitnessFault::UnmountAboveCopy => {
                 self.without_other_faults(|run| run.unmount_above_copy(server, ms));
             }

@@ -35,11 +35,14 @@ pub(super) const PLUGIN: Plugin = Plugin {
     check_after_healing: Run::check_healed_pair,
 };
 
-/// Checks the record of the witness, counts its states, and cuts the link at a critical moment.
+/// Runs after each step of a simulation with a witness (the tiebreaker of two voters). Checks the
+/// witness's record, counts its states for coverage, and cuts the link at a critical moment.
 fn check(run: &mut Run) {
     let cluster = Arc::clone(&run.cluster);
     cluster.check_record();
     if cluster.has_lost_only_copy() {
+        // The server that committed alone has lost its data, which ends the run without a
+        // violation.
         return cluster.checker.admit_quorum_loss();
     }
 
@@ -54,7 +57,8 @@ fn check(run: &mut Run) {
         });
     }
 
-    // A close that arrives late is dangerous if the leader works alone again in the meantime.
+    // The store is delaying a write that closes the record, which declares both voters in sync. Cut
+    // their link now, so that the leader may commit alone again before that write arrives.
     let has_late_close = std::mem::take(&mut cluster.objects().has_late_close);
     if has_late_close && cluster.objects().fault_percent > 0 && cluster.options.has(Kind::Partition)
     {

@@ -98,7 +98,8 @@ impl Options {
     }
 }
 
-/// Draws faults that last about as long as the timeouts of a witness, in one or two series.
+/// Draws the faults of two voters and their witness. The faults come in one or two dense series,
+/// and last a few election timeouts each, about as long as the timeouts of the witness.
 pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::WitnessFaults);
     let common = permitted_faults(&COMMON, options);
@@ -107,7 +108,7 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
 
     let mut faults = Vec::new();
     if rng.u8(..8) == 0 {
-        // The share is mounted only after the leader has created the object.
+        // One server starts before the network share that stores the witness is mounted.
         let server = rng.u64(1..=2);
         let for_ms = rng.u64(..8 * timeout);
         let fault = WitnessFault::Unmount;

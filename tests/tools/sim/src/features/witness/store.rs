@@ -48,8 +48,10 @@ pub(crate) struct Objects {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record {
     pub(crate) term: u64,
+    /// The Raft id of the writer, or 0 in the final record of a retired witness.
     pub(crate) server: u64,
     pub(crate) end: u64,
+    /// `true` while the writer commits alone. A closed record says that both voters are in sync.
     pub(crate) is_open: bool,
 }
 
@@ -159,37 +161,45 @@ impl Objects {
         Some((content.clone(), hash(0, &content).to_string()))
     }
 
-    /// Executes a compare-and-swap, and returns whether the tag has matched or was ignored. Returns
-    /// an error if the write violates a rule for the records of a witness.
+    /// Executes a compare-and-swap on the simulated store of the witness. `tag` identifies the
+    /// expected content, and is `None` if the object must not exist.
+    ///
+    /// Returns whether the object was written, or an error if kontiki must never make this write.
     fn replace(
         &mut self,
         name: &str,
         tag: Option<&str>,
         new: &Bytes,
     ) -> Result<bool, &'static str> {
-        let old = self.read(name, false);
+        let is_stale_read = false;
+        let old = self.read(name, is_stale_read);
         if old.as_ref().map(|(_, tag)| tag.as_str()) != tag && !self.ignores_conditions {
             return Ok(false);
         }
 
         let versions = self.contents.entry(name.to_owned()).or_default();
         let existed = !versions.is_empty();
-        let has_returned = versions.contains(&Some(new.clone()));
+        let repeats_content = versions.contains(&Some(new.clone()));
         versions.push(Some(new.clone()));
 
-        // The rules apply only to records, not to other contents.
+        // The rules below apply only to contents that are the record of a witness.
         let Some(new) = Record::decode(new) else { return Ok(true) };
+        if self.ignores_conditions {
+            return Err("a store without conditions is used");
+        }
+
+        // A server whose network share is not mounted writes to a local `NAME@SERVER` instead.
         let is_same_witness = |other: &String| other.split('@').next() == name.split('@').next();
         match old.and_then(|(content, _)| Record::decode(&content)) {
-            _ if self.ignores_conditions => return Err("a store without conditions is used"),
             None if existed => return Err("a lost object was created again"),
             None if self.created.iter().any(is_same_witness) => {
                 return Err("an object was created in two places");
             }
             None => self.created.push(name.to_owned()),
             Some(_) if name.contains('@') => return Err("a copy below a mount point is used"),
-            Some(_) if has_returned => return Err("a content has returned"),
+            Some(_) if repeats_content => return Err("a content has returned"),
             Some(old) if old.term > new.term => return Err("a later term was replaced"),
+            // A valid update shows that this witness is in use. Track the newest such witness.
             Some(_) => self.newest = self.newest.max(self.created.iter().position(|n| n == name)),
         }
         Ok(true)
@@ -211,7 +221,7 @@ impl Objects {
         };
 
         let max = match mishap {
-            Late => MAX_DELAY * timeout,
+            Late => MAX_DELAY_TIMEOUTS * timeout,
             _ if self.slow.contains(&server) => timeout * 5 / 4,
             _ => timeout / 25,
         };
@@ -243,8 +253,13 @@ impl Connection {
         Ok(name)
     }
 
-    /// Executes an operation in the process of the store, so that it survives the server. `record`
-    /// is the record that it writes, if any. The flag tells `work` to return a misleading result.
+    /// Sends an operation to the simulated store of the witness, where it may be delayed, lost or
+    /// repeated. It runs in the store's process, so it can take effect after the server has
+    /// crashed.
+    ///
+    /// `record` is what the operation writes, if it writes a record. `work` executes the operation.
+    /// Its flag requests a misleading result: a stale read, or a successful write reported as
+    /// failed.
     async fn send<T: Send + 'static>(
         &self,
         record: Option<Record>,
@@ -252,7 +267,7 @@ impl Connection {
     ) -> io::Result<T> {
         let cluster = self.cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let timeout = cluster.options.election_timeout();
-        let closes = record.is_some_and(|record| !record.is_open);
+        let declares_in_sync = record.is_some_and(|record| !record.is_open);
         let writes_record = record.is_some();
         if writes_record {
             cluster.objects().pending += 1;
@@ -260,19 +275,22 @@ impl Connection {
 
         // Decide now what goes wrong with the operation.
         let (mishap, delay) = cluster.objects().draw(self.server, timeout);
-        if closes && mishap == Mishap::Late {
+        if declares_in_sync && mishap == Mishap::Late {
+            // Tell the run, which may then cut the link between the voters to make this write
+            // stale.
             cluster.objects().has_late_close = true;
         }
         cluster.checker.sometimes(match mishap {
             Mishap::Late => "an operation on the witness was late",
             Mishap::Lost | Mishap::ResponseLost => "an operation on the witness had no response",
-            Mishap::Misleading if closes => "a rejected replacement had succeeded",
+            Mishap::Misleading if declares_in_sync => "a rejected replacement had succeeded",
             Mishap::Misleading => "a response of the witness was misleading",
             Mishap::None => "a server used the witness",
             Mishap::Repeated => "an operation on the witness was repeated",
         });
 
         let store = cluster.sim.process(STORE);
+        // The epoch changes if a fault overwrites the object, which cancels pending operations.
         let epoch = cluster.objects().epoch;
         let (sender, response) = oneshot::channel();
         Arc::clone(&store).spawn(Box::pin(async move {
@@ -338,4 +356,4 @@ impl Witness for Connection {
 /// The process of the store.
 const STORE: u64 = 91;
 /// The election timeouts after which all operations have arrived.
-pub(super) const MAX_DELAY: u32 = 4;
+pub(super) const MAX_DELAY_TIMEOUTS: u32 = 4;
