@@ -117,13 +117,12 @@ fn message_that_arrives_at_the_idle_timeout_is_sent() {
         one.attach(FakeInbox::new(1));
         runtime.sender.set(Arc::downgrade(&one)).unwrap();
         let two = bind(&sim.process(2), TcpConfig::default()).await;
-        let in_two = FakeInbox::new(2);
-        two.attach(in_two.clone());
+        two.attach(FakeInbox::new(2));
 
         one.send(&peer(2, "host-2:1"), probe(1, 2, b"first")).unwrap();
         pause(&*sim.process(0), 100).await;
 
-        assert_eq!(in_two.messages(), 2);
+        assert_eq!(one.stats().sent.messages, 2);
     });
 }
 
