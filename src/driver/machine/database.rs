@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::applier::Applier;
 use super::disk_failure::machine_failed;
 use super::task_state::Database;
+use super::uploads::OldStates;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
@@ -203,7 +204,7 @@ impl Applier {
         let applied = self.machine.applied().await;
         let is_unchanged = applied.is_ok_and(|applied| applied < upload.begun_at);
         if !is_unchanged {
-            *lock(&upload.old_states) = states;
+            *lock(&upload.old_states) = OldStates { captures: states, was_attempted: false };
             self.node.shared.job_done(JobDone::Upload(UploadEvent::OldStateKept(upload.id)));
         }
     }
@@ -217,15 +218,16 @@ impl Applier {
     fn export_old_state(&mut self, meta: &SnapshotMeta, copies: usize) -> bool {
         let Some(upload) = self.uploads.current() else { return false };
 
-        // There are `MAX_EXPORT_ATTEMPTS` identical captures at first, and each attempt consumes
-        // one. A stream can be read only once. So without a file, reject a backup that needs
-        // several `copies`, which would use up the captures that a follower needs.
-        let mut captures = lock(&upload.old_states);
-        let is_first_attempt = captures.len() == MAX_EXPORT_ATTEMPTS;
+        // Each attempt consumes one capture, and a stream can be read only once. So without a file,
+        // reject a backup that needs several `copies`, which would use up the captures that a
+        // follower needs.
+        let mut old_states = lock(&upload.old_states);
+        let is_first_attempt = !old_states.was_attempted;
         if !is_first_attempt && copies != 1 {
             return false;
         }
-        let Some(state) = captures.pop() else { return false };
+        let Some(state) = old_states.captures.pop() else { return false };
+        old_states.was_attempted = true;
 
         // The pending checkpoint would be written after this file, but with an older position.
         self.database.pending_checkpoint = None;
@@ -247,7 +249,7 @@ impl Applier {
             // Each capture keeps the database from reusing space, so drop them once a file exists.
             let has_file = matches!(done, JobDone::SnapshotTaken(Ok(_)));
             if has_file && let Some(spare_captures) = spare_captures.upgrade() {
-                lock(&spare_captures).clear();
+                lock(&spare_captures).captures.clear();
             }
             done
         });

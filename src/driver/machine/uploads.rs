@@ -87,6 +87,13 @@ impl Uploads {
     }
 }
 
+/// Identical captures of a database. Each attempt to export that state consumes one.
+#[derive(Default)]
+pub(super) struct OldStates {
+    pub(super) captures: Vec<Box<dyn Snapshot>>,
+    pub(super) was_attempted: bool,
+}
+
 /// The upload whose parts the state machine's task has seen.
 pub(super) struct Upload {
     pub(super) id: u64,
@@ -96,7 +103,7 @@ pub(super) struct Upload {
     pub(super) begun_at: LogId,
     /// Captures of a database from before that entry, if the database has changed since, and no
     /// file has that state yet.
-    pub(super) old_states: Arc<Mutex<Vec<Box<dyn Snapshot>>>>,
+    pub(super) old_states: Arc<Mutex<OldStates>>,
     /// The encoded sessions before this entry.
     pub(super) sessions: Bytes,
     /// Whether the state machine has begun to check the state.

@@ -19,6 +19,7 @@ pub(super) struct Disk {
     pub(super) is_full: bool,
     pub(super) hides_size: bool,
     pub(super) captures: u64,
+    pub(super) fails_next_capture: bool,
     /// Whether each membership change adds a byte.
     pub(super) records_changes: bool,
     /// Adds a byte when it has passed.
@@ -95,6 +96,9 @@ impl BlockingStateMachine for Database {
 
     fn snapshot(&mut self) -> Result<WriteSnapshot, BoxError> {
         self.disk().captures += 1;
+        if std::mem::take(&mut self.disk().fails_next_capture) {
+            return Err("the database is busy".into());
+        }
         let content = self.content();
         Ok(Box::new(move |to| Ok(to.write_all(&content)?)))
     }

@@ -56,11 +56,12 @@ impl Machines {
 
 #[test]
 fn lagging_follower_gets_the_state_after_a_membership_change_during_a_restore() {
-    for restarts_leader in [false, true] {
+    for (restarts_leader, fails_capture) in [(false, false), (true, false), (true, true)] {
         run(|machines| async move {
             let databases = [(); 3].map(|()| Database::default());
             databases.iter().for_each(|one| one.disk().records_changes = true);
             let ([leader, _second], backup) = machines.lagging_third(&databases).await;
+            databases[0].disk().fails_next_capture = fails_capture;
             let change = async {
                 for is_held in [true, false] {
                     machines.pause(SECOND).await;
