@@ -38,7 +38,8 @@ impl OwnEntry {
         &mut self,
         node: &NodeContext,
     ) -> Option<(Change, Responder<ChangeResult>)> {
-        if node.core.leader().is_none() {
+        let has_leader = node.core.leader().is_some();
+        if !has_leader {
             return None;
         }
         let wanted = wanted_entry(&node.core, &node.env)?;

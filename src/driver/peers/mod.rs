@@ -1,4 +1,4 @@
-//! Messages to and from other servers, which all features send through the [`NodeContext`]. The
+//! Messages to and from other servers, which all components send through the [`NodeContext`]. The
 //! transport delivers messages to `inbox.rs`. `sent_requests.rs` sends requests,
 //! `pending_requests.rs` tracks them, and `probes.rs` sends messages without a response.
 //! `replies.rs` converts results, and `network.rs` sends everything to the addresses in

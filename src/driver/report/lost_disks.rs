@@ -1,4 +1,4 @@
-//! Publishes what the features know about servers that have lost their disks.
+//! Publishes what the components know about servers that have lost their disks.
 
 use std::mem::discriminant;
 

@@ -47,7 +47,7 @@ pub(super) struct CommitRequest {
     pub(super) retry_at: Tick,
 }
 
-/// The feature that reports some of the lost disks.
+/// The component that reports some of the lost disks.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Source {
     Directory,

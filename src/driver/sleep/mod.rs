@@ -1,7 +1,7 @@
 //! Groups without traffic sleep on all of their servers, if these run in a [`Host`](crate::Host). A
 //! sleeping node has no ticks and sends nothing, but processes every event. `state.rs` measures for
-//! how long a node was not in use, and `dispatch/features.rs` asks all features whether they need a
-//! tick, now or later.
+//! how long a node was not in use, and `dispatch/features.rs` asks all components whether they need
+//! a tick, now or later.
 //!
 //! 1. The leader asks the other members whether they can sleep. Until they respond, it sends no
 //!    heartbeats, which would wake them.

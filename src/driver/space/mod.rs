@@ -1,8 +1,8 @@
 //! Keeps a server running on a full disk.
 //!
 //! The log says how much space commands may use beside the next snapshot
-//! (`src/storage/file/space.rs`). As it shrinks, this feature asks for earlier compactions. Without
-//! any, a leader appends no commands, and a follower informs its leader (`followers.rs`).
+//! (`src/storage/file/space.rs`). As it shrinks, this component asks for earlier compactions.
+//! Without any, a leader appends no commands, and a follower informs its leader (`followers.rs`).
 //!
 //! A leader may exceed that space by a quarter of the margin, and a follower by half of it. On
 //! equal disks, followers therefore store all that the leader accepts before it hears of them.
