@@ -116,6 +116,7 @@ impl Applier {
 
         let mut commands = commands.peekable();
         while commands.peek().is_some() {
+            // Set this in each iteration, because a flush resets the buffer.
             buffer.has_envelopes = kind.is_envelope();
             match self.fill(buffer, kind, &mut commands) {
                 FillEnd::BufferFull => self.flush(buffer, kept_responses).await?,
@@ -161,6 +162,7 @@ impl Applier {
             if !is_accepted {
                 return FillEnd::Rejected { id, position };
             }
+            // Remember which of the responses the session must store for retries.
             buffer.command_ids.push((buffer.commands.len(), id));
             buffer.push(position, command);
         }
@@ -169,6 +171,7 @@ impl Applier {
     }
 
     /// Applies the commands in `buffer`, responds to their callers, and leaves the buffer empty.
+    /// If given, `kept_responses` collects the responses for callers that are not identified yet.
     pub(super) async fn flush(
         &mut self,
         buffer: &mut CommandBuffer,
@@ -184,14 +187,15 @@ impl Applier {
             self.deliver_membership_changes().await?;
         }
 
+        // Record the work, on which the next snapshot test, snapshot and checkpoint depend.
         self.state_tests.applied(commands.len());
         self.progress.add_bytes(bytes);
         self.database.last_command = last;
 
-        // The state machine need not produce responses unless they have a reader: a caller whose
-        // forwarded command has no known position yet, a client session, or a waiting caller.
+        // The state machine need not produce responses that nobody reads.
+        let has_session_commands = !command_ids.is_empty();
         let needs_responses = kept_responses.is_some()
-            || !command_ids.is_empty()
+            || has_session_commands
             || self.node.shared.applying_callers.has_up_to(last.index);
         let method = if has_envelopes {
             // Commands with values from their proposer, such as a timestamp, always get responses.
@@ -234,17 +238,19 @@ impl Applier {
             }
         };
 
-        // Run the call, and catch a panic. `applying` tracks which command is in progress.
-        let applying = &self.node.shared.applying;
+        // `tracker` records which command is in progress, and holds the replicated clock for it.
+        let tracker = &self.node.shared.applying;
         let first = positions.first().copied().unwrap_or_default();
-        applying.set_time(Some(self.sessions.state_time));
-        let (result, time) =
-            timed(&*self.node.runtime, pin!(caught(applying.run(first, apply)))).await;
-        drop(machine);
-        let (last_started, tracks_each_command) = applying.end();
+        tracker.set_time(Some(self.sessions.state_time));
 
-        self.progress.add_time(time.total);
-        self.call_times.applied(time, positions, &self.node.shared);
+        // Run the call, measure it, and catch a panic. Then release the lock.
+        let (result, call_time) =
+            timed(&*self.node.runtime, pin!(caught(tracker.run(first, apply)))).await;
+        drop(machine);
+        let (last_started, tracks_each_command) = tracker.end();
+
+        self.progress.add_time(call_time.total);
+        self.call_times.applied(call_time, positions, &self.node.shared);
 
         // A failure is blamed on the command in progress if that is known, or else on all of them.
         let is_command_known = tracks_each_command || positions.len() == 1;

@@ -45,6 +45,7 @@ impl Applier {
             }
             InternalEntry::Check { upload } => {
                 if self.uploads.is_current(upload) {
+                    // Skip an entry that is replayed after a restart: its check may have run.
                     if !self.uploads.is_checked() && self.progress.is_appended_since_start(index) {
                         self.start_check(index, Responder::None).await;
                     }
@@ -55,6 +56,7 @@ impl Applier {
                 if let Some(finished) = self.uploads.finish(upload) {
                     self.deliver_membership_changes().await?;
                     self.replace_state(finished, index, position).await?;
+                    // Store this server's id as the owner of the new database.
                     self.claim_database().await?;
                     return Ok(EFFECTIVE);
                 }

@@ -90,11 +90,13 @@ impl Applier {
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
 
-        // Drop what belongs to the old state: an unfinished restore of a backup, and pending
-        // callbacks. The replicated clock was loaded with the sessions, so publish its new value.
+        // Drop what belongs to the old state: a partly uploaded backup, and pending callbacks.
         self.uploads.cancel();
         self.callbacks = Callbacks::default();
+
+        // The replicated clock was loaded with the sessions.
         self.publish_time();
+        // The periodic test of encoding and decoding the state runs only if the state is small.
         self.state_tests.restored(meta.size_bytes);
 
         // The state machine reads the rest of the file.
@@ -102,6 +104,8 @@ impl Applier {
         restored.map_err(|error| machine_failed(Chain(&*error).to_string(), &error))?;
         let time = self.node.elapsed_since(began);
         let cost = restore_cost(&meta, &self.sessions, time);
+
+        // Make the new state durable. `kind` says whether the file was a copy of a database.
         let kind = self.finish_restore().await?;
 
         // The log now begins at this snapshot, so older ones are useless. Keep only this one.

@@ -20,9 +20,9 @@ pub(super) struct StateTests {
     /// The number of commands since the start of the node.
     commands: u64,
     /// The number of commands before the last test, or `None` if there was none.
-    tested: Option<u64>,
+    commands_at_last_test: Option<u64>,
     /// The result of the last test, once it has ended.
-    last: Arc<OnceLock<TestResult>>,
+    last_result: Arc<OnceLock<TestResult>>,
     is_large: bool,
 }
 
@@ -39,7 +39,7 @@ impl StateTests {
     /// snapshots.
     pub(super) fn new(snapshot_bytes: u64) -> Self {
         let is_large = snapshot_bytes > MAX_BYTES;
-        Self { commands: 0, tested: None, last: Arc::default(), is_large }
+        Self { commands: 0, commands_at_last_test: None, last_result: Arc::default(), is_large }
     }
 
     pub(super) fn applied(&mut self, commands: usize) {
@@ -57,12 +57,12 @@ impl StateTests {
         if self.is_large {
             return false;
         }
-        let Some(tested) = self.tested else { return true };
+        let Some(tested) = self.commands_at_last_test else { return true };
         if self.commands <= tested {
             return false;
         }
 
-        match self.last.get() {
+        match self.last_result.get() {
             Some(TestResult::Failed) => self.commands > tested + tested / RETRY_DIVISOR,
             Some(TestResult::Passed) => {
                 self.commands >= BACKOFF_FACTOR * tested && tested < LAST_TEST
@@ -80,9 +80,11 @@ impl StateTests {
         runtime: &dyn Runtime,
         shared: &Arc<SharedNode>,
     ) {
+        // The result goes to two places: this slot, which decides when the next test is due, and
+        // the event loop.
         let result_slot = Arc::new(OnceLock::new());
-        self.tested = Some(self.commands);
-        self.last = Arc::clone(&result_slot);
+        self.commands_at_last_test = Some(self.commands);
+        self.last_result = Arc::clone(&result_slot);
 
         let state = match state {
             Ok(state) => state,
@@ -93,9 +95,9 @@ impl StateTests {
             }
         };
 
-        let node = Arc::clone(shared);
+        let job_shared = Arc::clone(shared);
         spawn_job(runtime, shared, async move {
-            let outcome = write_and_decode(state, decoder, &node).await;
+            let outcome = write_and_decode(state, decoder, &job_shared).await;
             let result = match outcome {
                 Some(Ok(())) => TestResult::Passed,
                 Some(Err(_)) => TestResult::Failed,

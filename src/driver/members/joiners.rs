@@ -158,6 +158,7 @@ impl Members {
         // On a `Host`, this log assigns the groups to servers. An entry that is not applied yet may
         // give the learner another group, which the check above has missed.
         let is_applied = node.core.applied().index == node.core.last().index;
+        // Here, `check_groups` only limits the condition to a `Host`.
         if !node.env.server.check_groups(|_| is_applied) {
             return Conflict::Clearing(Next::Nothing);
         }
@@ -166,6 +167,7 @@ impl Members {
         let membership = node.core.membership();
         let cancels_target = membership.is_staging(learner) && !membership.leaving.is_empty();
 
+        // The removal may be rejected. It was proposed only if it has become the pending change.
         let was_changing = self.is_changing();
         let next = self.change_as_leader(node, Change::Remove(learner));
         let is_proposed = !was_changing && self.is_changing();

@@ -131,8 +131,8 @@ impl Members {
             return self.finish_without_entry(request, Err(MembershipError::InProgress));
         }
 
-        // An update may have failed only because its new address or name is still listed for a
-        // member that has moved away. `Ok(None)` means that the change has no effect.
+        // Plan an update again if it has failed only because its new address or name is still
+        // listed for a member that has moved away.
         let record = match replan_if_holder_moved(node, &mut request, plan) {
             Ok(Some(record)) => record,
             Ok(None) => {

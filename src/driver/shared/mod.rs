@@ -342,6 +342,16 @@ impl SharedNode {
         }
     }
 
+    /// Marks a call of the snapshot store as pending, so that a hanging store is detected.
+    pub(super) fn store_call_started(&self) {
+        self.note_store_call(true);
+    }
+
+    /// Marks the pending call of the snapshot store as finished.
+    pub(super) fn store_call_finished(&self) {
+        self.note_store_call(false);
+    }
+
     /// Returns since when the snapshot store has not responded while this server writes a snapshot.
     pub(super) fn store_call(&self) -> Option<Instant> {
         match *lock(&self.store_call) {

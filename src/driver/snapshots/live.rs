@@ -228,8 +228,7 @@ impl AsyncRead for LiveReader {
         };
         let mut buffer = lock(&buffer);
 
-        // Only the newest reader may continue, because an older one could evict bytes that it
-        // needs. A read error is final, or the incomplete stream would appear to end normally.
+        // Only the newest reader may continue: an older one could evict bytes from the buffer.
         if buffer.current_reader != self.id || buffer.cannot_resume {
             return Poll::Ready(Err(transfer_ended()));
         }
@@ -237,8 +236,9 @@ impl AsyncRead for LiveReader {
 
         // At the end of the buffer, read new bytes, and keep a copy for a later attempt.
         if self.offset == buffer.end {
-            let len = into.len().min(CHUNK_BYTES);
-            let read = ready!(buffer.unread.as_mut().poll_read(cx, &mut into[..len]));
+            let max_len = into.len().min(CHUNK_BYTES);
+            let read = ready!(buffer.unread.as_mut().poll_read(cx, &mut into[..max_len]));
+            // A read error is final, or the incomplete stream would appear to end normally.
             buffer.cannot_resume = read.is_err();
             let len = read?;
             buffer.push(&into[..len]);

@@ -55,9 +55,9 @@ async fn copy(
 
         // Mark the read as pending while it runs, so that a hanging store is detected.
         let mut chunk = vec![0; CHUNK_BYTES];
-        shared.note_store_call(true);
+        shared.store_call_started();
         let read = state.read(&mut chunk).await;
-        shared.note_store_call(false);
+        shared.store_call_finished();
         let len = read?;
         if len == 0 {
             break;
@@ -66,6 +66,7 @@ async fn copy(
         chunk.truncate(len);
         let sent = to.send(Ok(chunk)).await;
         if sent.is_err() {
+            // The decoder has stopped reading.
             break;
         }
     }

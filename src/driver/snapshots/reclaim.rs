@@ -31,6 +31,7 @@ impl Snapshots {
         // A state machine with its own database only writes small checkpoints, which need no
         // reservation. A full copy of the database that they are about to replace counts as older.
         if let Some(older_bytes) = self.source.copy_bytes(node) {
+            // Only a shared log reserves space for growth (see below). None of it is written yet.
             let written_growth = is_log_shared.then_some(0);
             return SnapshotUse { needed_bytes: 0, written_growth, older_bytes };
         }
@@ -45,8 +46,10 @@ impl Snapshots {
         // Apart from that growth, expect the size of the newest snapshot, unless a failed attempt
         // has shown that the state is larger.
         let newest_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
-        let expected_bytes = newest_bytes.max(self.upkeep.failed_bytes.saturating_sub(growth));
+        let failed_attempt_bytes = self.upkeep.failed_bytes.saturating_sub(growth);
+        let expected_bytes = newest_bytes.max(failed_attempt_bytes);
 
+        // What a running snapshot has written is on disk already, and needs no reservation.
         let written_bytes = node.shared.written_bytes.load(Ordering::Relaxed);
         let older_snapshots = if self.upkeep.has_older { config.snapshots_to_keep - 1 } else { 0 };
         SnapshotUse {

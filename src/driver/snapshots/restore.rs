@@ -235,6 +235,7 @@ impl StartAttempt<'_> {
         let mut candidates = usable.iter().peekable();
         let restored = loop {
             let meta = candidates.next().expect("the oldest file ends the loop");
+            // `start_from` fills this slot if the file itself cannot be read.
             let read_failure = FailureSlot::default();
             let error = match self.start_from(meta, &read_failure).await {
                 Ok(restored) => break restored,

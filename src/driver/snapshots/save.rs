@@ -86,7 +86,7 @@ pub(crate) async fn export(
     let size = match size_until_stop(shared, &mut *states[0]).await {
         Ok(Some(size)) => size,
         Ok(None) => {
-            // A file can be read repeatedly, so one captured state is enough.
+            // A file can be read repeatedly, so keep one view, and release the others now.
             let state = states.swap_remove(0);
             drop(states);
             let kind = SnapshotKind::Copy;
@@ -142,9 +142,9 @@ async fn write_file(
     kind: SnapshotKind,
 ) -> Result<TakenSnapshot, SaveError> {
     // Each call of the store is marked as pending while it runs, so that a hanging one is detected.
-    shared.note_store_call(true);
+    shared.store_call_started();
     let created = store.create(meta).await;
-    shared.note_store_call(false);
+    shared.store_call_finished();
     let mut sink = WatchedSink { inner: created?, shared, failure: None };
 
     // Write the content. The sink records its first I/O error, which is checked at the end.
@@ -163,9 +163,9 @@ async fn write_file(
     }
 
     // Make the snapshot durable before any older one is removed.
-    shared.note_store_call(true);
+    shared.store_call_started();
     let committed = sink.inner.commit().await;
-    shared.note_store_call(false);
+    shared.store_call_finished();
     let meta = committed?;
 
     let keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
@@ -309,9 +309,9 @@ impl WatchedSink<'_> {
     }
 
     async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
-        self.shared.note_store_call(true);
+        self.shared.store_call_started();
         let reader = self.inner.read_back(from).await;
-        self.shared.note_store_call(false);
+        self.shared.store_call_finished();
         reader
     }
 
