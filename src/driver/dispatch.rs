@@ -418,6 +418,7 @@ impl Driver {
         let Some(job) = node.core.take_apply() else { return };
         let keep_responses = node.requests.has_commands();
         let call_count = commands.own.start_applying(&job, keep_responses);
+        // These callers may soon send their next commands, which can then share a log write.
         event_loop.group_commit.responses_sent(call_count);
         machine.queue.start_entries(ApplyTask::Apply { job, keep_responses }, node.now);
     }

@@ -174,6 +174,7 @@ async fn ask_cluster(
         }
     }
 
+    // Remove the temporary inbox. A hanging transport must not block the start.
     let timeout = runtime.timer(runtime.now() + config.request_timeout);
     select(transport.detach(identity.group), timeout).await;
     removal
@@ -239,11 +240,12 @@ async fn reject_calls(
 ) {
     let directory = log.directory();
     let reason = loop {
-        let next_check = runtime.now() + MOUNT_CHECK_INTERVAL;
-        let calls = next_items(&shared.calls, &*runtime, next_check).await.unwrap_or_default();
-        // The wait returns no calls only if it has reached `next_check`.
-        let is_check_due = calls.is_empty();
-        let is_shut_down = calls.iter().any(|call| matches!(call, Call::Shutdown));
+        let next_mount_check = runtime.now() + MOUNT_CHECK_INTERVAL;
+        let calls =
+            next_items(&shared.calls, &*runtime, next_mount_check).await.unwrap_or_default();
+        // The wait returns no calls only if it has reached `next_mount_check`.
+        let is_mount_check_due = calls.is_empty();
+        let is_shutdown_requested = calls.iter().any(|call| matches!(call, Call::Shutdown));
         for call in calls {
             reject(call, removed);
         }
@@ -251,7 +253,7 @@ async fn reject_calls(
         // After a clean shutdown, the application calls `join_again`, which sets the data in the
         // directory aside. If a disk was mounted over the directory since the start, that data
         // belongs to another node id. Stop with an error then, so that it stays in place.
-        if (is_check_due || is_shut_down)
+        if (is_mount_check_due || is_shutdown_requested)
             && let Some(directory) = &directory
         {
             let timeout = runtime.timer(runtime.now() + MOUNT_CHECK_INTERVAL);
@@ -264,7 +266,7 @@ async fn reject_calls(
             }
         }
 
-        if is_shut_down {
+        if is_shutdown_requested {
             break StopReason::Shutdown;
         }
     };

@@ -349,6 +349,7 @@ impl Driver {
         self.node.publish();
         self.event_loop.timings.turn_ended(&self.node.core, self.node.now, &self.node.metrics);
         self.node.metrics.turn_ended(&self.node.core);
+        // A pending `join` may have waited for the membership that was just published.
         self.forming.finish_joining(&self.node, self.machine.queue.has_restore());
     }
 

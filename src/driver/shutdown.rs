@@ -22,13 +22,12 @@ impl Driver {
     /// the status contains the reason.
     pub(super) async fn shut_down(mut self: Box<Self>) {
         let reason = self.node.shutdown.reason.take().unwrap_or(StopReason::Shutdown);
+        // On a removed server, a clean shutdown becomes an error if its directory was replaced.
         let reason = self.directory.check_shutdown(&self.node, reason).await;
         let start = self.node.env.runtime.now();
 
-        // On a clean shutdown, a leader appends the time since it last advanced the replicated
-        // clock. That time would otherwise be lost, and TTLs would end late. Then inform the
-        // others.
         if reason == StopReason::Shutdown {
+            // A leader advances the replicated clock once more, or TTLs would end late.
             append_final_time(&mut self.node, &mut self.log_time);
             self.node.announce_shutdown().await;
         }

@@ -83,15 +83,15 @@ impl Commands {
             }
 
             // All servers with queued commands get the same share of the log, including this one.
-            let this_server = self.own.has_queued().then_some(node.env.id);
-            let server = self.forwarded.next_server(this_server)?;
-            let Some(forwarded) = self.forwarded.peek(server) else {
+            let local_candidate = self.own.has_queued().then_some(node.env.id);
+            let server = self.forwarded.next_server(local_candidate)?;
+            let Some(next_commands) = self.forwarded.peek(server) else {
                 // Only this server itself can be selected without having forwarded anything.
                 return self.next_own_proposal(node, allowance);
             };
 
             // Commands stay in their queue until the disk has space for them.
-            let has_space = allowance.take(disk_bytes_of(forwarded));
+            let has_space = allowance.take(disk_bytes_of(next_commands));
             self.note_space(node, has_space);
             if !has_space {
                 return None;
@@ -361,11 +361,11 @@ impl Commands {
     ) {
         self.reject_if_disk_stays_full(node, may_regain_space);
 
-        // Find out why commands are still in the queues: the disk is full, or the leader is
-        // overloaded. `overload_limit` is the value of the limit that the leader has reached.
+        // Find out why commands are still queued: the disk is full, or the leader is overloaded.
         let lacks_space = self.lacks_space_since.is_some();
         let overload_limit = match reached_limit(node) {
             Some(limit) if node.core.is_leader() => Some(limit),
+            // A follower infers the overload from the requests that it has forwarded.
             _ => node.requests.leader_limit(),
         };
 
@@ -395,7 +395,8 @@ impl Commands {
         let will_apply_up_to = if is_stalled { None } else { Some(node.core.commit()) };
         self.own.expire(node.now, will_apply_up_to, &queue_error);
 
-        if self.lacks_space_since.is_some() && !self.has_queued() {
+        // With empty queues, no command waits for disk space any more.
+        if lacks_space && !self.has_queued() {
             self.lacks_space_since = None;
         }
     }

@@ -163,17 +163,17 @@ impl OwnCommands {
             self.responses.clear();
         }
 
-        // Terms never decrease along the log. So once an entry of a new term is committed, commands
-        // of older terms at later positions can never commit.
         let mut callers = self.appended.take_up_to(job.last.index);
+
+        // The remaining callers wait for later positions. Terms never decrease along the log, so
+        // their commands can never commit if they are of an older term than this job.
         if self.applying_term != job.last.term {
             self.applying_term = job.last.term;
             self.reject_superseded();
         }
 
-        // A leader that assumed one command per entry has reported an entry index as the position
-        // of the command. If the entry can hold several commands after all, that position is wrong,
-        // and the response of the command cannot be found.
+        // Positions count commands, but a leader that assumed one command per entry has reported an
+        // entry index instead. If that entry may be a batch, the response cannot be found.
         let has_wrong_position = |(log_id, caller): &mut (LogId, ProposeCaller)| {
             caller.has_entry_index && job.positions.may_be_batch(EntryIndex(log_id.index))
         };

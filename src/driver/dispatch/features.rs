@@ -39,8 +39,8 @@ impl Driver {
         }
 
         node.core.handle_tick();
-        // Followers usually learn the commit index with the next command. There may be none, so let
-        // the core announce it without waiting any longer.
+        // Followers usually learn the commit index with the next command. There may be none, so
+        // mark the commit as awaited, which lets the core announce it separately.
         node.core.note_awaited_commit();
         // Requests that the leader has rejected may be retried now.
         node.requests.resume();

@@ -34,10 +34,11 @@ impl Driver {
         let timeout = Duration::from_millis(request.timeout_ms.into());
         let deadline = self.node.now + timeout.min(self.node.env.config.request_timeout);
 
+        // The name of a route reads "sender to executor".
         match request.body.properties().route {
             Route::AnyToAny => self.execute_request(id, request.body, deadline),
-            // The deduplicator remembers a limited number of requests. These requests bypass it, so
-            // that outsiders cannot evict those of members.
+            // Unlike below, skip the deduplicator. Its memory is limited, so outsiders could evict
+            // the requests of members.
             Route::AnyToLeader => self.handle_request_for_leader(from, request, deadline),
             Route::MemberToLeader => {
                 // Only members may forward requests, or an outsider could name a member as the
@@ -136,9 +137,9 @@ impl Driver {
             // The sender looks for a cluster to form or join.
             RequestBody::Discover { sender, .. } => self.introduce(id, sender),
             RequestBody::Join { member, .. } => {
-                // A new server needs a snapshot. This is the reason if the state cannot be saved.
-                let unreadable_state = snapshots.unreadable_state();
-                let next = members.add_joiner(node, id, member, deadline, unreadable_state);
+                // A new server needs a snapshot, so it is rejected if the state cannot be saved.
+                let save_error = snapshots.unreadable_state();
+                let next = members.add_joiner(node, id, member, deadline, save_error);
                 self.pass(next);
             }
             RequestBody::Propose { kind, commands: entries } => {

@@ -106,6 +106,7 @@ impl Forming {
     fn search(&mut self, node: &mut NodeContext) -> Option<FirstWrite> {
         let search = self.search.as_mut()?;
         let decision = search.next_step(node.now)?;
+        // A server that must not form a cluster gets `Wait` instead of `Create`.
         let decision = restrict_founding(node, decision, self.state_without_log);
 
         let config = &node.env.config;
@@ -348,9 +349,10 @@ impl Forming {
     ) {
         // Only a server without a cluster can join. If the search has already begun to join
         // automatically, the addresses of the caller replace those that the search has found.
-        let is_automatic =
+        let is_joining_automatically =
             matches!(self.state, Phase::Joining(Joining { responder: Responder::None, .. }));
-        if !matches!(self.state, Phase::Searching) && !is_automatic {
+        let may_join = matches!(self.state, Phase::Searching) || is_joining_automatically;
+        if !may_join {
             responder.fail(JoinError::AlreadyInitialized);
             return;
         }
@@ -538,8 +540,8 @@ impl Forming {
             }
         }
 
-        // Skip the first election timeout. `AtOnce` does so only for a single voter. `Preferred` is
-        // for the replica that a multi-group `Host` has chosen as leader by giving it a priority.
+        // Skip the first election timeout if a multi-group `Host` has chosen this replica as leader
+        // (`Preferred`), or if this server is the only voter (which `AtOnce` checks).
         let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
         let head_start = if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce };
         node.core.give_head_start(head_start);
@@ -568,15 +570,15 @@ impl Forming {
         let progress = node.shared.reception.bytes.load(Ordering::Relaxed)
             + node.core.last().index
             + node.core.applied().index;
-        let is_restoring = node.core.is_installing() || is_applying;
-        if is_restoring || progress != state.progress {
+        let is_loading_state = node.core.is_installing() || is_applying;
+        if is_loading_state || progress != state.progress {
             state.progress = progress;
             state.progressed_at = now;
         }
 
-        // Extend the deadline while the state is being restored, or can still be expected.
-        let expects_state = now < state.progressed_at + MAX_TIMEOUTS_WITHOUT_STATE * timeout;
-        if is_restoring || (is_in_contact && expects_state) {
+        // Loading the state always extends the deadline. Heartbeats alone do so for a while.
+        let has_recent_progress = now < state.progressed_at + MAX_TIMEOUTS_WITHOUT_STATE * timeout;
+        if is_loading_state || (is_in_contact && has_recent_progress) {
             state.deadline = state.deadline.max(now + timeout);
         }
 

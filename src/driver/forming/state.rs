@@ -297,8 +297,8 @@ impl Search {
         }
         let FormationProblem::NoResponse { addresses } = &problem else { return problem.into() };
 
-        // `wrong_node` includes connections of this server to itself. If its own address is not in
-        // the list, the list probably has that address in another spelling.
+        // The counter `wrong_node` also rises when this server connects to itself. If its own
+        // address is not listed, the list then probably has that address in another spelling.
         let is_listed = self.formation.addresses().iter().any(|listed| listed == own_address);
         if !is_listed && transport.stats().counters.wrong_node > 0 {
             let address = own_address.to_owned();

@@ -98,7 +98,7 @@ impl HealthExchange {
         }
 
         self.schedule_test_of_slow_disk(node);
-        self.test_disk(node, disk);
+        self.start_scheduled_disk_test(node, disk);
     }
 
     /// Reports a completed fsync of the log to the members that await one.
@@ -134,9 +134,11 @@ impl HealthExchange {
 
         match message {
             HealthMessage::Request { stamp, report, tests_disk, peers } => {
-                // Exchange the reports at once. Only a current release of kontiki sends any.
+                // Store the sender's report. Older releases send none, so its release is current.
                 let now = node.core.now();
                 self.note_report(node, from, report, Release::Current, now);
+
+                // Respond at once with this server's own report.
                 self.update_report(node, disk);
                 self.respond(node, from, stamp, ResponseCause::RequestReceived);
 
@@ -147,7 +149,7 @@ impl HealthExchange {
                 if tests_disk {
                     self.begin_test(node, from, Subject::Disk, stamp);
                 }
-                self.test_disk(node, disk);
+                self.start_scheduled_disk_test(node, disk);
             }
             HealthMessage::Response { stamp, report, has_stored, is_outpaced } => {
                 let Some(asked_at) = tick_of_stamp(node, stamp) else { return };
@@ -383,7 +385,7 @@ impl HealthExchange {
     }
 
     /// Starts the scheduled test of the disk, unless the log is being written.
-    fn test_disk(&mut self, node: &mut NodeContext, disk: DiskState) {
+    fn start_scheduled_disk_test(&mut self, node: &mut NodeContext, disk: DiskState) {
         if disk.is_writing || !self.must_test_disk {
             return;
         }

@@ -36,6 +36,7 @@ impl LogClock {
     /// are two clocks: `sessions` expires client sessions, and `state` serves the deadlines of the
     /// state machine, such as TTLs.
     pub(super) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
+        // `plan` sets the interval between the entries that advance a clock.
         self.sessions.plan(entries.time_step);
 
         // The clock of the state machine runs only while the state machine has a deadline.
@@ -57,7 +58,7 @@ impl LogClock {
         self.warn_at = None;
 
         // Approach the deadline in several steps, because a leader change loses the time since the
-        // last entry. Only the leader measures the time.
+        // last entry.
         let min_interval = MIN_INTERVAL.max(node.env.config.tick);
         let interval = (remaining / STEPS).min(MAX_INTERVAL).max(min_interval);
         self.state.plan(Some(interval));

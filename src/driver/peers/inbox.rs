@@ -157,7 +157,8 @@ impl SharedNode {
             return false;
         }
 
-        // A sender that does not know the cluster may only discover it and request to join it.
+        // A nil cluster id means "no cluster yet". Such a sender may only request discovery
+        // (`AnyToAny`), or to join (`AnyToLeader`) if this server has a cluster.
         if message.cluster.is_nil()
             && let MessageBody::Request(request) = &message.body
         {
@@ -168,15 +169,17 @@ impl SharedNode {
             };
         }
 
-        // Until this server belongs to a cluster, it otherwise accepts only responses.
+        // This server has no cluster: apart from discovery, it accepts only responses.
         if local.cluster.is_nil() {
             return matches!(message.body, MessageBody::Response(_));
         }
 
-        // The only other message from a server without a cluster is its response to discovery.
+        // Only the sender has no cluster: it may respond to discovery with an introduction.
         if message.cluster.is_nil() {
             return is_introduction(&message.body);
         }
+
+        // The normal case: both servers have a cluster.
         message.cluster == local.cluster
     }
 }

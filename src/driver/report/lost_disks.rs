@@ -26,7 +26,7 @@ impl NodeContext {
             .filter(|disk| !previous.clone().any(|old| is_same_step(old, disk)))
             .cloned()
             .collect();
-        let notifies_watchers = !new_steps.is_empty() || previous.count() != lost.len();
+        let should_notify_watchers = !new_steps.is_empty() || previous.count() != lost.len();
 
         // Replace the reports of this source.
         reports.retain(|(from, _)| *from != source);
@@ -40,7 +40,7 @@ impl NodeContext {
             let waiting = disks.clone().filter(|disk| disk.step == LostDiskStep::GroupsNeedIt);
             node.waiting_for_groups = waiting.filter_map(|disk| disk.old_id).collect();
             status.lost_disks = disks.cloned().collect();
-            notifies_watchers
+            should_notify_watchers
         });
         for disk in new_steps {
             self.shared.record(EventKind::LostDisk(disk));

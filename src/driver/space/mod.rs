@@ -35,7 +35,7 @@ pub(super) struct Space {
     shortage: Option<(Shortage, Instant)>,
     level: DiskSpace,
     /// The space at which the disk is no longer low.
-    enough_bytes: u64,
+    low_until_bytes: u64,
     /// The position up to which the leader of its term needs this server to store the log.
     needed: LogId,
     next_report: Instant,
@@ -70,7 +70,7 @@ impl Space {
             refusal: None,
             shortage: None,
             level: DiskSpace::Enough,
-            enough_bytes: 0,
+            low_until_bytes: 0,
             needed: LogId::default(),
             next_report: node.now,
             succession: Succession::default(),
@@ -340,8 +340,13 @@ impl Space {
         // Hysteresis: the space varies with each snapshot, so a low disk stays low until it has a
         // quarter more than is recommended.
         let usable_bytes = free_after_compaction.max(0).unsigned_abs();
-        let is_low = usable_bytes < recommended.max(self.enough_bytes);
-        self.enough_bytes = if is_low { self.enough_bytes.max(recommended / 4 * 5) } else { 0 };
+        let is_low = usable_bytes < recommended.max(self.low_until_bytes);
+        if is_low {
+            let recommended_with_margin = recommended / 4 * 5;
+            self.low_until_bytes = self.low_until_bytes.max(recommended_with_margin);
+        } else {
+            self.low_until_bytes = 0;
+        }
 
         let level = if is_full {
             DiskSpace::Full

@@ -103,8 +103,11 @@ impl Exchange {
     /// other server has found it too. `failures` counts the recently failed operations.
     pub(super) fn prepare_successor(&self, node: &NodeContext, failures: u32) -> Option<Pending> {
         // Only one operation runs at a time, and the reads of a lost current witness fail and
-        // repeat without end. Take every second turn, so that neither starves the other.
-        let may_run = node.core.membership().witness().is_none() || failures % 2 == 1;
+        // repeat without end. So run after every second failure, and neither starves the other.
+        let has_current_witness = node.core.membership().witness().is_some();
+        let is_successors_turn = failures % 2 == 1;
+        let may_run = !has_current_witness || is_successors_turn;
+
         let successor = self.successor?;
         if !may_run || successor.is_found {
             return None;
@@ -112,6 +115,7 @@ impl Exchange {
 
         let (store, id) = open(node, successor.id)?;
         let Some(seen_at) = successor.seen_at else {
+            // The object is not created yet. `Replaced` stands for any successful write.
             let create =
                 async move { store.create(id, successor.nonce).await.map(|()| Outcome::Replaced) };
             return Some(Pending {

@@ -61,8 +61,8 @@ impl Health {
             Ok(Outcome::Unknown) | Err(_) => {
                 // The first failure causes no pause. A compare-and-swap normally fails once after
                 // the other server has written the record.
-                let pause = (1_u64 << self.failures.min(MAX_DOUBLINGS)) - 1;
-                self.resume_at = now + pause.min(election_ticks);
+                let pause_ticks = (1_u64 << self.failures.min(MAX_DOUBLINGS)) - 1;
+                self.resume_at = now + pause_ticks.min(election_ticks);
                 self.failures = self.failures.wrapping_add(1);
             }
         }

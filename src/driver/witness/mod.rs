@@ -125,8 +125,10 @@ impl Witnessing {
     pub(super) fn tick(&mut self, node: &mut NodeContext) -> Next {
         let witness = node.core.membership().witness();
         let has_store = node.env.config.witness.is_some();
-        // Without a witness or a store, only a pending request for a witness needs cancelling.
-        if witness.is_none() && self.current.is_none() && !has_store {
+        // `self.current` is still the witness of the previous tick. Without a witness or a store,
+        // only a pending request for a witness needs cancelling.
+        let has_or_had_witness = witness.is_some() || self.current.is_some();
+        if !has_or_had_witness && !has_store {
             return cancel_without_store(node);
         }
 
@@ -151,11 +153,13 @@ impl Witnessing {
         }
         self.update_status(node);
 
-        // The leader announces the new witness, or else the current one. It includes the nonce that
-        // it has written there, so that the other server can check that it sees the same object.
+        // A new witness takes precedence over the current one.
         if let Some(next) = self.exchange.add_successor(node, &mut self.sharing) {
             return next;
         }
+
+        // The leader announces the nonce that it has written to the witness, so that the other
+        // server can check that it sees the same object.
         if node.core.is_leader()
             && let Some(witness) = witness
         {
@@ -301,12 +305,14 @@ impl Witnessing {
             return;
         }
 
-        // A voter that reads a final record normally shuts down, because its data is outdated. But
-        // if the record does not list it, it has only missed its own removal. It then just gets no
-        // vote, and waits until a member tells it. A leader that commits without the other server
-        // (`Solo`) needs no vote to continue, so it must still shut down.
-        let may_wait = is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
-        if may_wait
+        // A final record normally makes the core shut down, because its data is outdated. A voter
+        // that the record does not list has only missed its own removal. Hide the record behind an
+        // error, so that this voter gets no vote, and waits until a member reports the removal.
+        //
+        // A leader that commits alone (`Solo`) needs no vote, so it must still shut down.
+        let may_await_removal =
+            is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
+        if may_await_removal
             && let Ok(Outcome::Read(record, _)) = &result
             && is_retired_without(record, node.core.raft_id())
         {

@@ -82,6 +82,7 @@ impl PeerTest {
             return;
         }
 
+        // `process` identifies one start of the requesting server.
         let own_process = node.env.incarnation;
         match message {
             TestMessage::Request { process, number } => {
@@ -94,7 +95,7 @@ impl PeerTest {
                 self.acknowledged = self.acknowledged.max(number);
             }
             TestMessage::Tested { process, number, result } if process == own_process => {
-                // Keep the result of the request with the highest number.
+                // Keep the result of the request with the highest number, which is compared first.
                 let new_result = Some((number, result));
                 if new_result > self.result {
                     self.result = new_result;
