@@ -90,7 +90,8 @@ impl LogStore for WatchedLog {
         let end = recovered.last.index + 1;
         let mut entries = Vec::new();
         while next < end {
-            let more = reader.read(next..end, 1 << 20).await?;
+            let max_bytes = 1 << 20;
+            let more = reader.read(next..end, max_bytes).await?;
             next += more.len() as u64;
             entries.extend(more);
         }
@@ -134,8 +135,7 @@ impl LogStore for WatchedLog {
             self.id.set(identity.node);
         }
         self.checker.write_begun(self.id.get(), &batch);
-        // `None` starts the measurement of this write, and the call after the write ends it.
-        self.checker.time_write(self.id.get(), None);
+        self.checker.start_write_timer(self.id.get());
         let moments = moments_after(&batch);
         let requests_sync = batch.sync;
 
@@ -149,6 +149,8 @@ impl LogStore for WatchedLog {
         if pauses_afterwards {
             self.pause().await;
         }
+
+        // A server that was killed meanwhile must not report the write as complete.
         if !self.process.is_running() {
             return Err(StorageError::Poisoned);
         }
@@ -156,7 +158,7 @@ impl LogStore for WatchedLog {
         // Only the store in memory has a `disk_speed`. The file store fsyncs every write.
         let has_files = self.disk_speed.is_none();
         let is_durable = requests_sync || has_files;
-        self.checker.time_write(self.id.get(), Some(requests_sync));
+        self.checker.stop_write_timer(self.id.get(), requests_sync);
         // The watermark, the last fsynced record, limits what corruption can silently remove.
         let watermark = self.files.as_ref().map(|files| files.watermark(server));
         self.checker.write_done(self.id.get(), is_durable, watermark);

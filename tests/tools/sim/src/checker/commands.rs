@@ -84,6 +84,7 @@ impl Checker {
             AppliedCommand { term: log_id.term, command, at: state.sim.elapsed(), chain, response };
         if let Some(first) = state.applied.get_mut(&log_id.index) {
             let known = *first;
+            // Keep the first response that any server has returned, for later comparisons.
             first.response = known.response.or(response);
             state.check(Invariant::StateMachineSafety, known.is_same_as(&applied), || {
                 format!(

@@ -312,8 +312,8 @@ impl Checker {
         let prefix_of = |log_id| prefix_of(&state.prefixes, log_id);
         let mut actual = Disk::from_recovered(id, recovered, entries, prefix_of);
         let model = state.disks.entry(id).or_default();
-        let expected = model.replay_until(&actual, prefix_of);
-        let matches = expected.same_as(&actual);
+        let replayed_model = model.replay_until(&actual, prefix_of);
+        let matches = replayed_model.same_as(&actual);
         let has_unsynced_survived = matches && !model.same_as(&actual);
 
         // The recovered log becomes the new model, and inherits the list of recent writes.
@@ -342,7 +342,7 @@ impl Checker {
         }
 
         // Any other difference is a violation. Its cause selects the invariant.
-        let has_lost_vote = (actual.term, actual.vote) < (expected.term, expected.vote);
+        let has_lost_vote = (actual.term, actual.vote) < (replayed_model.term, replayed_model.vote);
         let invariant = if is_corrupt {
             Invariant::DamageFound
         } else if has_lost_vote {

@@ -109,13 +109,14 @@ impl Checker {
         state.leadership.contacts.remove(&(to, peer));
     }
 
-    /// Records that a write of a log begins (`None`), or has ended with or without an fsync.
-    pub(crate) fn time_write(&self, id: NodeId, has_synced: Option<bool>) {
-        let mut state = self.lock();
-        match has_synced {
-            None => state.begin_timed_write(id),
-            Some(has_synced) => state.end_timed_write(id, has_synced),
-        }
+    /// Begins to measure the duration of a write to the log of server `id`.
+    pub(crate) fn start_write_timer(&self, id: NodeId) {
+        self.lock().begin_timed_write(id);
+    }
+
+    /// Records that the measured write has ended, with or without an fsync.
+    pub(crate) fn stop_write_timer(&self, id: NodeId, has_synced: bool) {
+        self.lock().end_timed_write(id, has_synced);
     }
 
     /// Records that an operator requests a transfer, or a change that may begin with one.
@@ -274,10 +275,10 @@ impl State {
     /// reason. `now` is the time of the server's own clock.
     pub(super) fn check_role(&mut self, status: &Status, now: Instant) {
         let id = status.id;
-        let began = self.sim.elapsed();
+        let elapsed = self.sim.elapsed();
         // A term begins with its first vote request. A slow disk can delay that request, so the
         // first status with the term counts, too.
-        self.leadership.campaigns.entry(status.term).or_insert(began);
+        self.leadership.campaigns.entry(status.term).or_insert(elapsed);
 
         if self.leadership.paused.contains(&id) {
             return;
@@ -309,19 +310,19 @@ impl State {
         // and each membership.
         let term = status.term;
         let membership_index = status.membership.index();
-        let new = Leader {
+        let new_leader = Leader {
             term,
             leads_since: self.sim.elapsed(),
             membership_index,
             grace_period_from: now,
         };
         let leader = match tracked {
-            Some(leader) if leader.term != term => new,
+            Some(leader) if leader.term != term => new_leader,
             Some(leader) if leader.membership_index != membership_index => {
-                Leader { leads_since: leader.leads_since, ..new }
+                Leader { leads_since: leader.leads_since, ..new_leader }
             }
             Some(leader) => leader,
-            None => new,
+            None => new_leader,
         };
         self.leadership.leaders.insert(id, leader);
         self.check_quorum_contact(status, leader, now);
@@ -373,8 +374,8 @@ impl State {
     /// leadership transfer adds one election timeout, because it restarts the leader's timer.
     fn check_quorum_contact(&mut self, status: &Status, leader: Leader, now: Instant) {
         let recent_from = self.sim.elapsed().saturating_sub(10 * self.election_timeout);
-        let transfers = self.leadership.transfers.iter().rev().take_while(|at| **at >= recent_from);
-        let mut transfers = transfers.count();
+        let newest_first = self.leadership.transfers.iter().rev();
+        let mut transfers = newest_first.take_while(|at| **at >= recent_from).count();
         if self.leadership.starts_transfers {
             // Allow for a transfer that the leader has begun without an operator's request.
             transfers += 1;

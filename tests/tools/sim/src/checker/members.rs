@@ -317,8 +317,20 @@ impl State {
             self.sometimes("a joint configuration was left");
         }
 
-        // Count the kinds of changes for the coverage report. The target is the membership that an
-        // operator has requested, and that the leader reaches step by step.
+        self.record_step_coverage(before, membership, &old, &new);
+    }
+
+    /// Counts the kind of a membership change for the coverage report. `old` and `new` are the
+    /// voters before and after it.
+    fn record_step_coverage(
+        &mut self,
+        before: &Membership,
+        membership: &Membership,
+        old: &BTreeSet<NodeId>,
+        new: &BTreeSet<NodeId>,
+    ) {
+        // The target is the membership that an operator has requested, and that the leader reaches
+        // step by step.
         let has_leaving_members =
             |members: &Membership| members.target().members().count() < members.members().count();
         if has_leaving_members(before) && !has_leaving_members(membership) {

@@ -19,36 +19,37 @@ impl Checker {
     /// the other voters can elect a leader, which then has all committed entries. The lost servers
     /// return with new ids, so no vote is repeated.
     pub(crate) fn keeps_quorum_without(&self, lost: &[NodeId]) -> bool {
-        let has_change = self.has_uncommitted_change();
+        // No membership change may be in progress.
+        let has_uncommitted_change = self.has_uncommitted_change();
         let state = self.lock();
-        let Some(members) = state.memberships.values().next_back() else { return false };
-        if has_change || members.is_joint() {
+        let Some((_, newest)) = state.memberships.last_key_value() else { return false };
+        if has_uncommitted_change || newest.is_joint() {
             return false;
         }
 
-        // All surviving voters must know the present set of voters, which must not be about to
-        // shrink. A voter that knows an older set might wait for the vote of a lost server.
-        let voters_changed_at = state.first_index_with_voters_of(members);
-        let knows_voters =
-            |id| state.disks.get(&id).is_some_and(|disk| disk.commit >= voters_changed_at);
-        let planned_members = members.target();
-        let stays = |voter: &Member| planned_members.voters().any(|planned| planned.id == voter.id);
-        let is_settled =
-            |voter: &Member| stays(voter) && (lost.contains(&voter.id) || knows_voters(voter.id));
-        if !members.voters().all(is_settled) {
-            return false;
+        let voters_changed_at = state.first_index_with_voters_of(newest);
+        let target = newest.target();
+        for voter in newest.voters() {
+            // The target is the membership that the leader works towards. It must keep the voter.
+            if !target.voters().any(|planned| planned.id == voter.id) {
+                return false;
+            }
+
+            // A survivor that knows only an older set of voters might wait for a lost server.
+            let knows_voters =
+                state.disks.get(&voter.id).is_some_and(|disk| disk.commit >= voters_changed_at);
+            if !lost.contains(&voter.id) && !knows_voters {
+                return false;
+            }
         }
 
         // The survivors must be a majority, even if the leader still promotes the lost learners
         // that are waiting to become voters (staging).
         let is_lost = |member: &&Member| lost.contains(&member.id);
-        let voters = members.voters().count();
-        let survivors = voters - members.voters().filter(is_lost).count();
-        let lost_future_voters = members
-            .members()
-            .filter(is_lost)
-            .filter(|member| members.is_staging(member.id))
-            .count();
+        let voters = newest.voters().count();
+        let survivors = voters - newest.voters().filter(is_lost).count();
+        let lost_future_voters =
+            newest.members().filter(is_lost).filter(|member| newest.is_staging(member.id)).count();
         2 * survivors > voters + lost_future_voters
     }
 }

@@ -8,7 +8,7 @@ use kontiki_sim::{Cause, Options, Plan, Report, Sometimes, run};
 use crate::Failed;
 use crate::seeds::Overrides;
 
-/// Checks that the coverage counters (situations) count what they claim.
+/// Checks that each situation of the coverage report (a `Sometimes`) counts what it claims.
 ///
 /// Each situation names a cause, a feature or fault without which it cannot occur. This runs
 /// `count` seeds with each cause switched off in turn, and fails if the situation still occurs.
@@ -26,11 +26,12 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
         // Every fourth seed is forced to use simulated files, connections and HTTP.
         let overrides =
             if seed.is_multiple_of(4) { Overrides::BYTES } else { Overrides::default() };
-        let mut runs = Runs::default();
+        // Causes that the seed lacks anyway can yield equal options, which run only once.
+        let mut cache = ReportCache::default();
         for (cause, names) in &by_cause {
             let mut options = overrides.case(seed).options;
             cause.switch_off(&mut options);
-            let report = runs.report(options);
+            let report = cache.report(options);
 
             if let Some(violation) = &report.violation {
                 println!("seed {seed}, without {cause:?}: {violation}");
@@ -47,16 +48,16 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
     println!("{count} seeds, {} causes, {situations} situations checked", by_cause.len());
     match (violations, unexpected) {
         (0, 0) => Ok(()),
-        (0, _) => Err(Failed::Unseen(format!("{unexpected} situations lacked their cause"))),
+        (0, _) => Err(Failed::Coverage(format!("{unexpected} situations lacked their cause"))),
         _ => Err(Failed::Violation(format!("{violations} runs violated an invariant"))),
     }
 }
 
 /// The runs of one seed. A seed lacks about half of the causes anyway, and these share one run.
 #[derive(Default)]
-struct Runs(Vec<(Options, Report)>);
+struct ReportCache(Vec<(Options, Report)>);
 
-impl Runs {
+impl ReportCache {
     fn report(&mut self, options: Options) -> &Report {
         let known = self.0.iter().position(|(known, _)| *known == options);
         let index = known.unwrap_or(self.0.len());

@@ -137,7 +137,7 @@ enum Failed {
     /// The tool cannot continue. The exit code is 2.
     Tool(String),
     /// An expected situation did not occur, or an unexpected one did. The exit code is 3.
-    Unseen(String),
+    Coverage(String),
 }
 
 impl Failed {
@@ -145,7 +145,7 @@ impl Failed {
         ExitCode::from(match self {
             Self::Violation(_) => 1,
             Self::Tool(_) => 2,
-            Self::Unseen(_) => 3,
+            Self::Coverage(_) => 3,
         })
     }
 }
@@ -164,7 +164,7 @@ impl From<&str> for Failed {
 
 impl fmt::Display for Failed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Violation(reason) | Self::Tool(reason) | Self::Unseen(reason)) = self;
+        let (Self::Violation(reason) | Self::Tool(reason) | Self::Coverage(reason)) = self;
         f.write_str(reason)
     }
 }

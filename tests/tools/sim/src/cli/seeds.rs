@@ -291,12 +291,12 @@ impl Seeds {
         if needs_all_pairs
             && let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| **runs == 0)
         {
-            return Err(Failed::Unseen(format!("no run has {pair}")));
+            return Err(Failed::Coverage(format!("no run has {pair}")));
         }
 
         let required = missing.iter().filter(|situation| !situation.is_rare()).count();
         if required > 0 {
-            return Err(Failed::Unseen(format!("{required} situations did not occur")));
+            return Err(Failed::Coverage(format!("{required} situations did not occur")));
         }
         Ok(())
     }
@@ -360,7 +360,7 @@ impl Totals {
         if rare.is_empty() {
             Ok(())
         } else {
-            Err(Failed::Unseen(format!("too few runs with {}", rare.join(", "))))
+            Err(Failed::Coverage(format!("too few runs with {}", rare.join(", "))))
         }
     }
 

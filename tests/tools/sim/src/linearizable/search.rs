@@ -124,13 +124,13 @@ impl Search {
 
             *budget -= 1;
             let action = match self.events.at(self.cursor) {
-                Event::Call(step) => self.take(step),
+                Event::Call(step) => self.try_step(step),
                 // No candidate is left: later calls cannot precede an operation that has returned.
                 Event::End | Event::Return => Action::Backtrack,
             };
             match action {
                 Action::Backtrack => {
-                    let has_alternative = self.back();
+                    let has_alternative = self.backtrack();
                     if !has_alternative {
                         return Progress::NotLinearizable;
                     }
@@ -146,7 +146,7 @@ impl Search {
     ///
     /// Returns `Take` if it was executed, `Skip` if another operation should be tried in its place,
     /// and `Backtrack` if no other operation can succeed here either.
-    fn take(&mut self, index: usize) -> Action {
+    fn try_step(&mut self, index: usize) -> Action {
         let step = self.steps[index];
         let is_response_correct = match step.need {
             Need::Any => true,
@@ -181,7 +181,9 @@ impl Search {
         // Undo the removal if it is a dead end, or leads to a state that was visited before.
         let executed_hash = self.executed_hash ^ spread(index as u64);
         let fingerprint = fingerprint(executed_hash, visible_after);
-        if loses_needed_value || is_useless || !self.visited.insert(fingerprint) {
+        let is_dead_end = loses_needed_value || is_useless;
+        let is_new_state = !is_dead_end && self.visited.insert(fingerprint);
+        if !is_new_state {
             update_uses(&mut self.remaining_uses, &step, |number| *number += 1);
             return if forced { Action::Backtrack } else { Action::Skip };
         }
@@ -198,7 +200,7 @@ impl Search {
 
     /// Returns to the last step that could be executed later instead. Returns `false` if there is
     /// none.
-    fn back(&mut self) -> bool {
+    fn backtrack(&mut self) -> bool {
         while let Some(frame) = self.path.pop() {
             let step = &self.steps[frame.step];
             self.events.put_back(frame.step);
