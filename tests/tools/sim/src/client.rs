@@ -51,7 +51,7 @@ pub(crate) struct Client {
 impl Cluster {
     /// Starts a client that writes to and reads from a server which has just started, formed a
     /// cluster, or joined one.
-    pub(crate) fn call_after_start(self: &Arc<Self>, n: u64, raft: &Raft) {
+    pub(crate) fn spawn_early_client(self: &Arc<Self>, n: u64, raft: &Raft) {
         if self.options.groups > 0 {
             // The clients use the groups.
             return;

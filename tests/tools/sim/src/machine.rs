@@ -179,12 +179,12 @@ impl WatchedMachine {
         // a durable state that lags behind the applied one.
         let stored_count = self.commands_to_store(commands.len());
         let later_commands = commands.split_off(stored_count);
-        let (heads, later_heads) = heads.split_at(stored_count);
+        let (first_heads, later_heads) = heads.split_at(stored_count);
 
         let mut responses = Vec::new();
-        if let Some(last) = heads.last() {
+        if let Some(last) = first_heads.last() {
             responses = self.apply_inner(commands, method).await?;
-            self.report_applied(heads, &responses);
+            self.report_applied(first_heads, &responses);
             self.store(last.log_id, Some(self.watch.id.get()));
         }
         if let Some(last) = later_heads.last() {

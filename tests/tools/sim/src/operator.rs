@@ -35,7 +35,7 @@ impl Cluster {
     /// Requests a membership change from a random server, once.
     pub(crate) async fn change(&self, change: Change) -> Result<(), MembershipError> {
         while self.holds_changes.load(Ordering::Relaxed) {
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
         self.request_change(change).await
     }
@@ -145,7 +145,7 @@ impl Cluster {
         }
 
         // The checker receives new memberships with a short delay.
-        self.rest().await;
+        self.wait_election_timeout().await;
         if !self.checker.is_true_since(known_index, justifies_result) {
             let what =
                 format!("the result belongs to a membership before {known_index}: {result:?}");
@@ -233,21 +233,25 @@ impl Cluster {
     /// Lets server `n` join the cluster, and retries until it succeeds. Returns `false` if its id
     /// can no longer join, because the cluster has removed it or the server has lost its data.
     pub(crate) async fn admit(self: &Arc<Self>, n: u64) -> bool {
-        let addresses: Vec<String> =
-            self.options.servers().filter(|&other| other != n).map(|n| self.address(n)).collect();
-        let id = self.chosen_id(n).await;
+        let addresses: Vec<String> = self
+            .options
+            .servers()
+            .filter(|&other| other != n)
+            .map(|other| self.address(other))
+            .collect();
+        let id = self.wait_for_id(n).await;
 
         // A server that loses its data gets another id.
         while self.id(n) == id {
             let Some(raft) = self.raft(n) else {
-                self.rest().await;
+                self.wait_election_timeout().await;
                 continue;
             };
             match self.request_join(&raft, id, &addresses).await {
                 Ok(()) => {
                     self.checker.sometimes("a server joined");
                     self.checker.join_reported(id);
-                    self.call_after_start(n, &raft);
+                    self.spawn_early_client(n, &raft);
                     return true;
                 }
                 Err(JoinError::AlreadyInitialized) => return true,
@@ -256,11 +260,13 @@ impl Cluster {
                     return false;
                 }
                 Err(JoinError::Rejected { source, .. }) => self.resolve_rejection(n, source).await,
+                // Retry after any other error.
                 Err(_) => {}
             }
 
+            // Do not hold the handle during the wait, in which the server may restart.
             drop(raft);
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
         false
     }
@@ -315,7 +321,7 @@ impl Cluster {
     }
 
     /// Returns the id of a server, and waits for its start if the library chooses the id.
-    async fn chosen_id(&self, n: u64) -> NodeId {
+    async fn wait_for_id(&self, n: u64) -> NodeId {
         let process = self.sim.process(0);
         let is_starting = || self.raft(n).is_none() && self.state(n) != State::Absent;
         while self.options.has_list && is_starting() {
@@ -327,7 +333,7 @@ impl Cluster {
     /// Checks that a server whose id was rejected has been removed.
     async fn check_was_removed(&self, id: NodeId) {
         // The checker receives new memberships with a short delay.
-        self.rest().await;
+        self.wait_election_timeout().await;
         if !self.checker.was_member(id) || self.checker.membership().member(id).is_some() {
             let what = format!("{id} was never removed, but its id was rejected");
             self.checker.violated(Invariant::Progress, what);
@@ -363,14 +369,14 @@ impl Cluster {
         };
 
         while self.change(Change::SetAutopilot(config.clone())).await.is_err() {
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
     }
 
     /// Makes these servers the only members. Those in `missing` join after the request.
     pub(crate) async fn set_target(self: &Arc<Self>, voters: &[u64], missing: &[u64]) {
         for n in voters {
-            self.chosen_id(*n).await;
+            self.wait_for_id(*n).await;
         }
         let members = voters.iter().map(|n| self.member(*n)).collect();
         self.change_if_safe(Change::SetTarget(members)).await;
@@ -389,7 +395,7 @@ impl Cluster {
         while let Err(MembershipError::Unconfirmed | MembershipError::Unknown) =
             self.change(change.clone()).await
         {
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
         self.risky_changes.fetch_sub(1, Ordering::Relaxed);
     }
@@ -419,7 +425,7 @@ impl Cluster {
         loop {
             match self.change(Change::Update(member.clone())).await {
                 Ok(()) | Err(MembershipError::NotFound { .. }) => break,
-                Err(_) => self.rest().await,
+                Err(_) => self.wait_election_timeout().await,
             }
         }
         self.checker.sometimes("a server moved to another address");
@@ -446,7 +452,7 @@ impl Cluster {
             };
             match self.change(change).await {
                 Ok(()) | Err(MembershipError::NotFound { .. }) => return,
-                Err(_) => self.rest().await,
+                Err(_) => self.wait_election_timeout().await,
             }
         }
     }
@@ -505,7 +511,7 @@ impl Cluster {
     pub(crate) async fn exercise(self: Arc<Self>, n: u64) {
         let mut client = self.new_client();
         while !self.can_do_everything(&mut client, n).await {
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
     }
 
@@ -552,7 +558,7 @@ impl Cluster {
     }
 
     /// Waits for one election timeout.
-    pub(crate) async fn rest(&self) {
+    pub(crate) async fn wait_election_timeout(&self) {
         let process = self.sim.process(0);
         process.timer(process.now() + self.options.election_timeout()).await;
     }

@@ -451,7 +451,7 @@ impl Options {
         config.heartbeat_interval = config.tick * heartbeat_ticks;
         config.election_timeout = self.election_timeout();
         config.request_timeout = 5 * self.election_timeout();
-        config.check_witness_every = witness::CHECK * self.election_timeout();
+        config.check_witness_every = witness::TIMEOUTS_PER_CHECK * self.election_timeout();
 
         if self.compare_states {
             config.compare_states_every = 20 * self.election_timeout();

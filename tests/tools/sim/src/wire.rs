@@ -623,7 +623,7 @@ impl Transport for WatchedTransport {
         let Some(message) = message else { return Ok(()) };
 
         let disturbance = if is_heartbeat(&message) { None } else { self.links.next_disturbance() };
-        let Some(Disturbance { effect, time, .. }) = disturbance else {
+        let Some(Disturbance { effect, time: isolation_time, .. }) = disturbance else {
             return self.report_and_send(peer, message, None);
         };
 
@@ -636,11 +636,13 @@ impl Transport for WatchedTransport {
         if effect == Effect::CrashReceiver && to != 0 {
             self.sim.kill(to);
         }
+
+        // This call injects a loss or a delay. The remaining effects follow the message.
         let sent = self.report_and_send(peer, message, Some(effect));
         match effect {
             Effect::CrashSender => self.sim.kill(from),
-            Effect::IsolateReceiver => self.links.isolate(to, time),
-            Effect::IsolateSender => self.links.isolate(from, time),
+            Effect::IsolateReceiver => self.links.isolate(to, isolation_time),
+            Effect::IsolateSender => self.links.isolate(from, isolation_time),
             _ => {}
         }
         sent

@@ -108,8 +108,9 @@ impl Cluster {
         // A companion adds values to commands before they are proposed. If the state machine has
         // none of its own, some runs use the simulator's.
         let user_companion = inner.companion();
-        let has_companion = user_companion.is_none() && self.options.has_companion(watch.release);
-        let companion = has_companion.then(|| WatchedCompanion::new(&watch));
+        let uses_simulated_companion =
+            user_companion.is_none() && self.options.has_companion(watch.release);
+        let companion = uses_simulated_companion.then(|| WatchedCompanion::new(&watch));
 
         WatchedMachine {
             inner,

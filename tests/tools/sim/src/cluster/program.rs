@@ -54,7 +54,7 @@ impl Cluster {
             self.watch_removals(n, &raft);
         }
         // A client writes and reads at once, while the node may not know a leader yet.
-        self.call_after_start(n, &raft);
+        self.spawn_early_client(n, &raft);
 
         // Report each status to the checker, until the node stops, or learns that it was removed as
         // a failed server and must join again.
@@ -299,8 +299,8 @@ impl Cluster {
             }
 
             // Only a full disk or an injected I/O error excuses a failure.
-            let is_full = matches!(&error, RecoveryError::Storage(error) if is_full(error));
-            if !is_full && !is_injected(&error) {
+            let is_disk_full = matches!(&error, RecoveryError::Storage(error) if is_full(error));
+            if !is_disk_full && !is_injected(&error) {
                 let what = format!("server {n} cannot join again: {}", Chain(&error));
                 self.checker.violated(Invariant::NoPanic, what);
             }

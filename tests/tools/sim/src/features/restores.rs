@@ -44,12 +44,12 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
         let down_ms = rng.u64(..=at_ms.min(10 * options.election_ms()));
         let overlap_ms = options.election_ms();
         let behind = rng.u64(1..=options.voters);
-        let server = rng.u64(1..=options.voters);
+        let failing = rng.u64(1..=options.voters);
         let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + overlap_ms };
         faults.push(Timed { at_ms: at_ms - down_ms, fault: crash });
         faults.push(Timed {
             at_ms: at_ms + rng.u64(..overlap_ms),
-            fault: Fault::FailForGood { server },
+            fault: Fault::FailForGood { server: failing },
         });
     }
     faults

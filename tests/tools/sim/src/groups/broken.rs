@@ -60,7 +60,7 @@ impl Cluster {
         // Create the groups on server `n`, next to the healthy replica.
         let peer_count = if defect == Defect::SnapshotsHang { 0 } else { 2 };
         let peers = self.options.servers().filter(|server| *server != n).take(peer_count);
-        let servers: Vec<_> = [n].into_iter().chain(peers).map(|n| self.id(n)).collect();
+        let servers: Vec<_> = [n].into_iter().chain(peers).map(|server| self.id(server)).collect();
         let numbers = (FIRST_NUMBER..FIRST_NUMBER + count).map(GroupId);
         let mut broken = Vec::new();
         for number in numbers.clone() {
@@ -78,6 +78,7 @@ impl Cluster {
         let are_asleep = || self.groups.hosts().iter().all(|(_, host)| sleeps(host));
         self.wait("the groups do not sleep", are_asleep).await?;
 
+        // Switch the defect on, and check its effects.
         self.groups.lock().defect = Some(defect);
         let result = match defect {
             Defect::Fails => self.fail_state_machine(&host, &broken[0]).await,
@@ -85,6 +86,7 @@ impl Cluster {
             Defect::SnapshotsHang => self.hang_snapshots(&broken, n, healthy).await,
         };
 
+        // Remove the defective groups, even if the check has failed.
         for number in numbers {
             while let Err(error) = host.remove(number).await
                 && !matches!(error, GroupError::NotFound { .. })

@@ -136,7 +136,7 @@ impl Cluster {
         while let Some(Err(GroupError::Propose(_) | GroupError::Read(_))) =
             self.place_group(group, &servers).await
         {
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
     }
 

@@ -138,8 +138,9 @@ impl Cluster {
 
         // A replacement must tolerate a failure only if the cluster could spare each voter before
         // it, so `may_stop` must then succeed for all voters.
-        let also_checked = if replacement.is_some() { self.running_voters() } else { Vec::new() };
-        for server in also_checked.into_iter().chain([n]) {
+        let voters_to_check =
+            if replacement.is_some() { self.running_voters() } else { Vec::new() };
+        for server in voters_to_check.into_iter().chain([n]) {
             if !self.may_stop(server).await {
                 return false;
             }

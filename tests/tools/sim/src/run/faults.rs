@@ -309,9 +309,11 @@ impl Run {
                 }
                 self.cut_links(links_between(&[n], &servers), now + ms);
             }
+            // `moment` is a step of the protocol, such as a vote, at which the isolation begins.
             Fault::IsolateAfter { server, moment, ms } => {
                 self.cluster.links.isolate_at(server, moment, Duration::from_millis(ms));
             }
+            // The effect strikes the `count`th message from now on.
             Fault::AtMessage { count, effect, ms } => {
                 let time = Duration::from_millis(ms);
                 self.cluster.links.disturb_message(Disturbance { count, effect, time });

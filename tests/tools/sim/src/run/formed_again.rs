@@ -76,6 +76,7 @@ impl Cluster {
 
         // The other servers start with empty stores. They bootstrap with a new token, which
         // distinguishes the new cluster from the old one.
+        let new_token = "again";
         let mut nodes = Vec::new();
         for n in (1..=self.options.voters).filter(|&n| n != old) {
             let log = Box::new(MemoryLogStore::new());
@@ -87,7 +88,7 @@ impl Cluster {
             }
             let members = (1..=self.options.voters).map(|n| self.member(n)).collect();
             // A failure shows below, where no proposal would succeed.
-            let _ = raft.bootstrap(members, "again").await;
+            let _ = raft.bootstrap(members, new_token).await;
             nodes.push(raft);
         }
         self.propose_in_turns(&nodes).await;

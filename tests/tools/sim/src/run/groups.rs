@@ -166,7 +166,7 @@ impl Run {
         self.wait_for_groups();
 
         cluster.kill(n);
-        // `heal` starts it again.
+        // This start is never due, but `heal` below executes all scheduled starts.
         self.schedule_at(u64::MAX, Action::Start(n));
         self.check_that_all_serve(cluster.time_to_serve());
 
@@ -245,8 +245,8 @@ impl Run {
         // began to run late and kept it awake, so let them expire, and wait once more.
         let had_leases = groups.iter().any(|group| group.checker.longest_lease().is_some());
         self.end_leases(&groups);
-        let may_sleep = have_slept || had_leases;
-        if !may_sleep || !self.until(within, are_asleep) {
+        let is_awake_without_reason = !have_slept && !had_leases;
+        if is_awake_without_reason || !self.until(within, are_asleep) {
             let groups = self.cluster.describe_groups();
             return self.violated(Invariant::GroupsSleep, &format!("a group is awake\n{groups}"));
         }

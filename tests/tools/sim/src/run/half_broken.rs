@@ -68,9 +68,12 @@ impl Run {
 
         // `FollowersApart` leaves only the links to the leader's server. Skip it if a group has no
         // voter there, because that group would have no link at all.
-        let hub = cluster.leader().unwrap_or_default();
-        let has_hub = |cluster: &Arc<Cluster>| cluster.running_voters().contains(&hub);
-        if fault.defect == Defect::FollowersApart && !self.client_groups().iter().all(has_hub) {
+        let leader_server = cluster.leader().unwrap_or_default();
+        let has_voter_there =
+            |cluster: &Arc<Cluster>| cluster.running_voters().contains(&leader_server);
+        if fault.defect == Defect::FollowersApart
+            && !self.client_groups().iter().all(has_voter_there)
+        {
             return;
         }
 
@@ -107,6 +110,7 @@ impl Run {
             self.check_commits(fault, &format!("the permitted stop of {n} stops all commits"));
             cluster.start(n);
         } else if must_commit && fault.is_idle {
+            // No server was stopped. Make up for the check that an idle cluster has skipped above.
             self.check_commits(fault, "the cluster commits nothing");
         }
     }

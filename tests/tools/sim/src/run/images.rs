@@ -164,12 +164,11 @@ impl Run {
 
         // Continue only if both lead in the same term, and the real leader knows the other server.
         let lead_in_same_term = || {
-            let statuses = [stale_leader.status(), real_leader.status()];
-            statuses[0].term == statuses[1].term
-                && statuses
-                    .iter()
-                    .all(|status| status.role == RaftRole::Leader && status.stop_reason.is_none())
-                && cluster.state(n) == State::Up
+            let stale = stale_leader.status();
+            let real = real_leader.status();
+            let both_lead = stale.role == RaftRole::Leader && real.role == RaftRole::Leader;
+            let both_run = stale.stop_reason.is_none() && real.stop_reason.is_none();
+            stale.term == real.term && both_lead && both_run && cluster.state(n) == State::Up
         };
         if !lead_in_same_term()
             || real_leader.status().membership.member(stale_leader.id()).is_none()

@@ -22,13 +22,16 @@ impl Run {
         let options = self.cluster.options.clone();
         let mut rng = stream(options.seed, Stream::Minority);
 
-        // Skip half of the runs, and those in which even a healthy majority may be too slow. If
-        // each command of a burst needs an append of its own, reordering causes many
-        // retransmissions. With slow lookups of host names, the majority may not be connected yet.
+        // If each command of a burst needs an append of its own, reordering causes many
+        // retransmissions.
         let has_large_bursts =
             options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
-        let is_overloaded = options.is_overloaded || has_large_bursts;
-        if is_overloaded || options.lookup_ms >= 1_000 || rng.bool() {
+        // With slow lookups of host names, the majority may not be connected yet.
+        let has_slow_lookups = options.lookup_ms >= 1_000;
+
+        // Skip the runs in which even a healthy majority may be too slow, and half of the others.
+        let may_be_slow = options.is_overloaded || has_large_bursts || has_slow_lookups;
+        if may_be_slow || rng.bool() {
             return;
         }
         let voters = self.settled_voters();
@@ -162,7 +165,7 @@ impl Cluster {
             {
                 break;
             }
-            self.rest().await;
+            self.wait_election_timeout().await;
         }
 
         self.checker.removal_reported(self.id(removed));

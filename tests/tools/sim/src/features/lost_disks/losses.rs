@@ -208,6 +208,7 @@ impl Run {
 
         // Restart the servers with empty directories.
         cluster.checker.count(|counts| counts.disk_faults += 1);
+        // Half of the time, a database is on another disk than the data directory.
         let is_separate =
             cluster.options.database && cluster.sim.process(0).random().is_multiple_of(2);
         let database = if is_separate { DatabaseDisk::Separate } else { DatabaseDisk::Same };
@@ -220,6 +221,8 @@ impl Run {
         for &n in servers {
             self.schedule_at(self.now_ms() + off_ms, Action::Start(n));
         }
+
+        // Run for the whole time until the mount, and inject `aim` if its step is reached.
         self.until_disturbed(aim, Duration::from_millis(off_ms + mount_ms), |_| false);
 
         // Mount each disk as soon as this is safe.

@@ -136,13 +136,13 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
         let step = rng.choice(steps).copied();
 
         // Half of the disturbances are a crash of the returning server.
-        let others: &[_] = match limit {
+        let alternatives_to_crash: &[_] = match limit {
             LossLimit::OnlyHidden => &[Disturbance::HideOthers],
             // Runs with groups omit the first one, which corrupts a snapshot.
             LossLimit::Minority if options.groups > 0 => &OTHER_DISTURBANCES[1..],
             LossLimit::Minority => &OTHER_DISTURBANCES,
         };
-        let disturbance = match rng.choice(others) {
+        let disturbance = match rng.choice(alternatives_to_crash) {
             Some(other) if rng.bool() => *other,
             _ => Disturbance::Crash,
         };

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use kontiki::{Change, WitnessStatus};
 
 use super::store::MAX_DELAY_TIMEOUTS;
-use super::{CHECK, VERSION, WitnessFault, is_changing};
+use super::{TIMEOUTS_PER_CHECK, VERSION, WitnessFault, is_changing};
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
 use crate::random::{Stream, stream};
@@ -89,7 +89,9 @@ impl Run {
         let timeout = cluster.options.election_timeout();
         self.until((MAX_DELAY_TIMEOUTS + 2) * timeout, |run| run.cluster.objects().is_idle());
 
-        let end = cluster.sim.elapsed() + 10 * CHECK * timeout + cluster.options.max_start_time();
+        let end = cluster.sim.elapsed()
+            + 10 * TIMEOUTS_PER_CHECK * timeout
+            + cluster.options.max_start_time();
         while cluster.sim.elapsed() < end && cluster.may_have_witness() && !self.is_over() {
             if !cluster.checker.membership().has_witness() {
                 // A removal may take effect after its caller has given up.
@@ -176,9 +178,9 @@ impl Run {
         self.commits();
         self.expect_ready_pair("after some commands");
 
-        // Watch the store for a little longer than the `CHECK` timeouts between two rewrites.
+        // Watch the store for a little longer than the interval between two rewrites.
         let servers = cluster.running_members();
-        let period = (CHECK + 2) * cluster.options.election_timeout();
+        let period = (TIMEOUTS_PER_CHECK + 2) * cluster.options.election_timeout();
         let operations_before = cluster.objects().operations_of(&servers);
         // A restarted server reads the record more often until it is connected to a leader.
         let has_leader =
@@ -223,7 +225,8 @@ impl Run {
             run.cluster.checker.membership().has_witness()
                 || run.cluster.objects().record().is_none_or(|record| record.server == 0)
         };
-        let within = 4 * CHECK * self.cluster.options.election_timeout() + 2 * READ_INTERVAL;
+        let within =
+            4 * TIMEOUTS_PER_CHECK * self.cluster.options.election_timeout() + 2 * READ_INTERVAL;
         if !self.until(within + self.cluster.options.max_start_time(), is_final) {
             self.violated(Invariant::RecordKept, "a removed witness has no final record");
         }
@@ -263,7 +266,7 @@ impl Run {
         } else {
             cluster.objects().cut.extend(cluster.options.servers());
         }
-        self.run_for(2 * CHECK * timeout);
+        self.run_for(2 * TIMEOUTS_PER_CHECK * timeout);
     }
 
     /// The server that has worked alone fails, and the other one returns first.

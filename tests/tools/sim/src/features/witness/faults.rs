@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kontiki::Change;
 
-use super::{CHECK, WitnessFault};
+use super::{TIMEOUTS_PER_CHECK, WitnessFault};
 use crate::plan::{Fault, Target};
 use crate::run::{Action, Run};
 
@@ -98,7 +98,7 @@ impl Run {
 
         cluster.checker.sometimes("an old copy replaced the object");
         cluster.objects().restore_newest(old.clone());
-        let within = 2 * CHECK * timeout + cluster.options.max_start_time();
+        let within = 2 * TIMEOUTS_PER_CHECK * timeout + cluster.options.max_start_time();
         self.until(within, |run| run.cluster.objects().content() != old);
         cluster.objects().is_restored = false;
         cluster.check_record();
@@ -111,7 +111,7 @@ impl Run {
         let Some((leader, follower)) = self.wait_for_pair() else { return };
         let timeout = cluster.options.election_timeout();
         let is_ready = |run: &Self| run.cluster.has_ready_witness(n);
-        if ![leader, follower].contains(&n) || !self.until(CHECK * timeout, is_ready) {
+        if ![leader, follower].contains(&n) || !self.until(TIMEOUTS_PER_CHECK * timeout, is_ready) {
             return;
         }
 

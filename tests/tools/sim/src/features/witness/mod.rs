@@ -112,6 +112,6 @@ pub(crate) fn is_changing(membership: &Membership) -> bool {
 }
 
 /// The election timeouts between two regular checks of the witness.
-pub(crate) const CHECK: u32 = 12;
+pub(crate) const TIMEOUTS_PER_CHECK: u32 = 12;
 /// The version of kontiki's data that has witnesses.
 pub(crate) const VERSION: u32 = 6;

@@ -173,7 +173,8 @@ impl Objects {
     ) -> Result<bool, &'static str> {
         let is_stale_read = false;
         let old = self.read(name, is_stale_read);
-        if old.as_ref().map(|(_, tag)| tag.as_str()) != tag && !self.ignores_conditions {
+        let stored_tag = old.as_ref().map(|(_, tag)| tag.as_str());
+        if stored_tag != tag && !self.ignores_conditions {
             return Ok(false);
         }
 
@@ -183,7 +184,7 @@ impl Objects {
         versions.push(Some(new.clone()));
 
         // The rules below apply only to contents that are the record of a witness.
-        let Some(new) = Record::decode(new) else { return Ok(true) };
+        let Some(new_record) = Record::decode(new) else { return Ok(true) };
         if self.ignores_conditions {
             return Err("a store without conditions is used");
         }
@@ -198,9 +199,14 @@ impl Objects {
             None => self.created.push(name.to_owned()),
             Some(_) if name.contains('@') => return Err("a copy below a mount point is used"),
             Some(_) if repeats_content => return Err("a content has returned"),
-            Some(old) if old.term > new.term => return Err("a later term was replaced"),
+            Some(old_record) if old_record.term > new_record.term => {
+                return Err("a later term was replaced");
+            }
             // A valid update shows that this witness is in use. Track the newest such witness.
-            Some(_) => self.newest = self.newest.max(self.created.iter().position(|n| n == name)),
+            Some(_) => {
+                let creation_index = self.created.iter().position(|created| created == name);
+                self.newest = self.newest.max(creation_index);
+            }
         }
         Ok(true)
     }
@@ -312,7 +318,8 @@ impl Connection {
             // A duplicate of the request arrives much later.
             store.timer(store.now() + 50 * delay).await;
             if mishap == Mishap::Repeated && cluster.objects().epoch == epoch {
-                work(&cluster, false);
+                let is_misleading = false;
+                work(&cluster, is_misleading);
             }
         }));
         response.await.map_err(|_| io::ErrorKind::ConnectionReset.into())
