@@ -136,11 +136,12 @@ impl ComparisonHistory {
         let has_difference = !new.different.is_empty();
         let is_repeated = last.as_ref().is_some_and(|last| last.comparison == *new);
 
-        // This server stays outvoted until a quorum agrees with it.
-        let was_outvoted = last.as_ref().is_some_and(|last| last.is_outvoted);
+        // Once outvoted, this server counts as diverged until a quorum agrees with it.
+        let was_diverged = last.as_ref().is_some_and(|last| last.is_outvoted);
         let agrees = |id| id == peers.raft().id() || new.equal.contains(&id);
-        let is_outvoted = new.is_outvoted || (was_outvoted && !peers.is_quorum(agrees));
+        let is_diverged = new.is_outvoted || (was_diverged && !peers.is_quorum(agrees));
 
+        // Remember the latest comparison with a difference, to report that difference only once.
         let old_divergence = last.and_then(|last| last.divergence);
         let is_already_reported = old_divergence.as_ref().is_some_and(|old| old.covers(new));
         let divergence = if has_difference {
@@ -151,8 +152,9 @@ impl ComparisonHistory {
             old_divergence.filter(|old| old.different.iter().any(|id| new.missing.contains(id)))
         };
 
-        comparisons.insert(kind, LastResults { comparison: new.clone(), divergence, is_outvoted });
-        if is_outvoted != was_outvoted {
+        let results = LastResults { comparison: new.clone(), divergence, is_outvoted: is_diverged };
+        comparisons.insert(kind, results);
+        if is_diverged != was_diverged {
             peers.set_diverged(comparisons.values().any(|last| last.is_outvoted));
         }
         drop(comparisons);

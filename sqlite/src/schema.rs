@@ -61,18 +61,13 @@ impl Schema {
             }
         }
 
-        // Find the shadow tables, in which the virtual tables store their data.
+        // Find the shadow tables, in which the virtual tables store their data. SQLite may also
+        // report a table of the application as one, because of its name.
         let mut shadows =
             if virtual_definitions.is_empty() { Vec::new() } else { shadow_tables(connection)? };
-        let reported_shadows = shadows.len();
-        // SQLite goes by the name, `<virtual table>_<suffix>`. But a table that the definition
-        // mentions, as in `fts5 (body, content = docs_content)`, belongs to the application.
-        shadows.retain(|name| {
-            let definition =
-                name.rsplit_once('_').and_then(|(owner, _)| virtual_definitions.get(owner));
-            definition.is_none_or(|sql| !sql.contains(&name.to_lowercase()))
-        });
-        let has_false_shadow_table = shadows.len() < reported_shadows;
+        let reported_count = shadows.len();
+        shadows.retain(|name| !is_false_shadow_table(name, &virtual_definitions));
+        let has_false_shadow_table = shadows.len() < reported_count;
 
         // Describe each table. Skip full-text indexes, whose rows depend on how each server has
         // batched commands into transactions.
@@ -244,6 +239,16 @@ fn shadow_tables(connection: &Connection) -> Result<Vec<String>> {
         Ok(())
     })?;
     Ok(shadows)
+}
+
+/// Returns whether the table `name`, which SQLite reports as a shadow table, belongs to the
+/// application. `virtual_definitions` has the lowercase `CREATE` statements of the virtual tables.
+///
+/// SQLite goes only by the name, `<virtual table>_<suffix>`. But a table that the definition
+/// mentions, as in `fts5 (body, content = docs_content)`, is the application's.
+fn is_false_shadow_table(name: &str, virtual_definitions: &BTreeMap<String, String>) -> bool {
+    let Some((owner, _suffix)) = name.rsplit_once('_') else { return false };
+    virtual_definitions.get(owner).is_some_and(|sql| sql.contains(&name.to_lowercase()))
 }
 
 /// Reads a text column, and replaces invalid UTF-8. SQLite does not check the encoding, so an old

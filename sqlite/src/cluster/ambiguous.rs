@@ -29,11 +29,11 @@ pub(crate) async fn resolve(
     error: Rejection,
 ) -> Result<Resolution, String> {
     let reason = error.reason.clone();
-    let unconfirmed_error =
-        |_| format!("{reason}; the other servers have not confirmed this error");
-    let runtime = server.runtime().map_err(unconfirmed_error)?;
+    let unconfirmed_error = || format!("{reason}; the other servers have not confirmed this error");
+    let runtime = server.runtime().map_err(|_| unconfirmed_error())?;
 
-    // Peers that are blocked at the same command query this error code.
+    // Show the error code to peers that query this command. Committing its rejection clears the
+    // code.
     server.progress().blocked_command = Some(BlockedCommand { index, code: error.code });
 
     let began = runtime.now();
@@ -42,21 +42,25 @@ pub(crate) async fn resolve(
     loop {
         // At startup, the node applies commands before the peers are available, so keep polling.
         if let Ok(peers) = server.peers() {
-            let outcomes =
-                queries::send(&peers, Query::Outcome(index)).await.map_err(unconfirmed_error)?;
-            let has_timed_out = runtime.now() >= began + LAGGING_PEER_TIMEOUT;
+            let outcomes = queries::send(&peers, Query::Outcome(index))
+                .await
+                .map_err(|_| unconfirmed_error())?;
+
+            // Peers that have not reached the command get a grace period to contradict the error.
+            let is_grace_period_over = runtime.now() >= began + LAGGING_PEER_TIMEOUT;
 
             // If the error is about a SQL function that the cluster uses but this server lacks, a
             // quorum is not enough: a member that is down may have the function, and would later
             // apply the command.
             let needs_all = server.progress().missing_functions().is_named_in(&reason);
-            let has_quorum = is_error_shared(&peers, &outcomes, error.code, needs_all);
+            let is_shared = is_error_shared(&peers, &outcomes, error.code, needs_all);
 
-            match evaluate_outcomes(&outcomes, has_quorum, has_timed_out) {
+            match evaluate_outcomes(&outcomes, is_shared, is_grace_period_over) {
                 Verdict::Confirmed => return Ok(Resolution::Reject(error)),
                 // The command has exceeded its limit of SQLite VM steps here, but a peer has
                 // finished it within the limit. So this server must finish it, too.
                 Verdict::Contradicted(_) if error.code == STEP_LIMIT_EXCEEDED => {
+                    // Withdraw the error, so that peers no longer count it.
                     server.progress().blocked_command = None;
                     return Ok(Resolution::IgnoreStepLimit);
                 }
@@ -73,16 +77,16 @@ pub(crate) async fn resolve(
                     ));
                 }
                 Verdict::Inconclusive => {
-                    if has_timed_out && !has_warned {
+                    if is_grace_period_over && !has_warned {
                         has_warned = true;
                         peers.report(waiting_message(index, &reason, needs_all));
                     }
                 }
             }
         } else if !server.expects_peers() {
-            // The application wraps the state machine, and does not forward the call that connects
-            // it to the peers. They never become available, so the wait would not end.
-            return Err(unconfirmed_error(crate::Error::NotStarted));
+            // The application's wrapper does not forward `StateMachine::companion`, so the peers
+            // never become available.
+            return Err(unconfirmed_error());
         }
 
         runtime.timer(runtime.now() + backoff).await;

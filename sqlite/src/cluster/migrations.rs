@@ -190,7 +190,7 @@ async fn propose_due(
     // Migration n is due once application version n is active, which shows that all members have
     // it. Otherwise, a server with an older release would get a schema that it does not expect.
     let active_version = peers.version().application;
-    let due = || match due_attempt(server, requested) {
+    let next_due = || match due_attempt(server, requested) {
         Ok(Some(attempt)) if attempt.number <= active_version => Some(attempt),
         _ => None,
     };
@@ -198,12 +198,12 @@ async fn propose_due(
     // Compare the migration scripts and SQL functions of the members' releases, and store what they
     // share in the replicated history. A cluster with an older data format keeps no history.
     let mut releases = None;
-    if keeps_history(peers) && (due().is_some() || releases::is_history_outdated(server)) {
+    if keeps_history(peers) && (next_due().is_some() || releases::is_history_outdated(server)) {
         let script_count = active_version.max(server.progress().schema_version);
         releases = Some(Releases::compare(server, peers, script_count).await?);
     }
 
-    while let Some(Attempt { number, failed_attempts }) = due() {
+    while let Some(Attempt { number, failed_attempts }) = next_due() {
         // The data format may have been upgraded since the check above. Leave the migration to the
         // next call, which compares the releases first.
         if releases.is_none() && keeps_history(peers) {
@@ -224,7 +224,7 @@ async fn propose_due(
                 tracing::info!(number, "a migration has run")
             }
             // The migration has failed, or the proposal was a duplicate. The state machine has
-            // recorded any failure, and the next call of `due` sees it.
+            // recorded any failure, and `next_due` sees it.
             Ok(_) | Err(Error::Constraint { .. } | Error::Rejected(_)) => {}
             // The script never reaches the log, so only this process can remember the failure.
             Err(Error::Propose(ProposeError::TooLarge { .. })) => {

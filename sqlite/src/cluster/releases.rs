@@ -101,24 +101,30 @@ impl Releases {
         }
 
         let recorded = server.progress().history.functions.clone();
-        // A function becomes usable when all responding members have it. It stays usable until a
-        // quorum lacks it, so that one faulty release cannot make the cluster reject commands.
+        let usable = self.usable_functions(peers, recorded.as_ref());
+        if self.is_quorum && recorded.as_ref() != Some(&usable) {
+            agreement.functions = Some(usable);
+        }
+        agreement
+    }
+
+    /// Returns the SQL functions that commands may use from now on. `recorded` has those that were
+    /// usable so far.
+    ///
+    /// A function becomes usable when all responding members have it. It stays usable until a
+    /// quorum lacks it, so that one faulty release cannot make the cluster reject commands.
+    fn usable_functions(&self, peers: &Peers, recorded: Option<&FunctionSet>) -> FunctionSet {
         let is_usable = |function: &&Function| {
             let lacks = |id| {
                 self.by_member.get(&id).is_some_and(|release| !release.functions.has(function))
             };
             let is_everywhere = !self.by_member.keys().copied().any(lacks);
-            let was_usable = recorded.as_ref().is_none_or(|recorded| recorded.has(function));
+            let was_usable = recorded.is_none_or(|recorded| recorded.has(function));
             is_everywhere || (was_usable && !peers.is_quorum(lacks))
         };
-        let candidates = self.by_member.values().map(|release| &release.functions).chain(&recorded);
-        let usable =
-            FunctionSet(candidates.flat_map(|set| &set.0).filter(is_usable).cloned().collect());
 
-        if self.is_quorum && recorded.as_ref() != Some(&usable) {
-            agreement.functions = Some(usable);
-        }
-        agreement
+        let candidates = self.by_member.values().map(|release| &release.functions).chain(recorded);
+        FunctionSet(candidates.flat_map(|set| &set.0).filter(is_usable).cloned().collect())
     }
 
     fn member_with_other_scripts(&self) -> Option<NodeId> {

@@ -120,7 +120,8 @@ impl PinnedSnapshot {
             let mut checker =
                 Some(thread::Builder::new().name(name).spawn_scoped(scope, check_integrity)?);
 
-            // Before each block, fail if the check has failed.
+            // The closure runs before each block, and returns the result of the check as soon as
+            // there is one. Before the last block, it waits for that result.
             let written = self.write_pages(to, |is_last_block| {
                 match checker.take_if(|thread| is_last_block || thread.is_finished()) {
                     Some(thread) => {

@@ -64,11 +64,12 @@ impl DatabaseFiles {
     pub(crate) fn open(options: Options) -> Result<Self, Error> {
         let path = options.path.clone();
         let failed = |source: BoxError| Error::Open { path: path.clone(), source };
-        let (resolved, file) = open_lock_file(&path).map_err(|error| failed(error.into()))?;
+        let (resolved, lock_file) = open_lock_file(&path).map_err(|error| failed(error.into()))?;
 
         // Two servers with the same path would apply each command twice. The lock has its own file,
         // because a restore replaces the database file.
-        let has_lock = FileExt::try_lock_exclusive(&file).map_err(|error| failed(error.into()))?;
+        let has_lock =
+            FileExt::try_lock_exclusive(&lock_file).map_err(|error| failed(error.into()))?;
         if !has_lock {
             return Err(Error::InUse { path });
         }
@@ -81,7 +82,7 @@ impl DatabaseFiles {
             retired: Mutex::default(),
             machine_generation: AtomicU64::default(),
             next_truncation_bytes: AtomicU64::default(),
-            _lock: LockFile(file),
+            _lock: LockFile(lock_file),
         };
 
         let open = || {

@@ -59,18 +59,19 @@ impl DatabaseFiles {
     /// exclusive lock, a copy into the old file, or that rename after all reads were cancelled.
     fn install_file(&self, new: &Path, writer: &mut Option<Writer>) -> Result<(), BoxError> {
         // The rename is fastest, but needs all connections to be closed, also in other processes.
+        // New reads wait until `pause` is dropped.
         if let Some(pause) = self.readers.pause(wal::READER_DRAIN_TIMEOUT) {
             pause.close_connections();
-            *writer = None;
+            close_writer(writer);
             if let Some(file_lock) = RetiredFileLock::lock(self.path()) {
                 return self.rename(new, file_lock, &pause, writer);
             }
             // Another connection uses the file, so reopen the writer for the next method.
-            self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
+            self.reopen_writer_or_fail_reads(writer, &pause)?;
         }
 
-        // An imported file was supplied by the user, and may be the only copy of its data. The
-        // rename keeps it under another name, but copying in place would overwrite it.
+        // If the user has supplied (imported) the old file, it may be the only copy of its data. Do
+        // not overwrite it or take it from its readers, as the remaining methods would.
         if self.server.progress().is_imported() {
             return Err("the database has content that is not from this cluster, and is open \
                         elsewhere; close it there, or give this server an empty database"
@@ -85,7 +86,7 @@ impl DatabaseFiles {
                 Err(error) if integrity::is_corruption(&error) => {}
                 Err(error) => return Err(error.into()),
                 Ok(()) => {
-                    *writer = None;
+                    close_writer(writer);
                     return self.open_writer(writer);
                 }
             }
@@ -116,7 +117,7 @@ impl DatabaseFiles {
         if !wal::checkpoint_and_truncate(old)? {
             return Err("another program reads the database; end its transaction".into());
         }
-        *writer = None;
+        close_writer(writer);
 
         // Lock other processes out of the old file. SQLite finds the WAL by name, so a process that
         // kept the old file open would use the WAL of the new file, and corrupt it.
@@ -135,46 +136,63 @@ impl DatabaseFiles {
     }
 
     /// Renames `new` over the database, and reopens the writer. All connections must be closed.
-    /// `old` locks other processes out of the old file.
+    /// `old_file_lock` locks other processes out of the old file.
     fn rename(
         &self,
         new: &Path,
-        mut old: RetiredFileLock,
+        mut old_file_lock: RetiredFileLock,
         pause: &ReadPause<'_>,
         writer: &mut Option<Writer>,
     ) -> Result<(), BoxError> {
-        // An imported file was supplied by the user, and is kept under another name.
+        // If the user has supplied (imported) the old file, it is kept under another name.
         let is_imported = self.server.progress().is_imported();
 
         // Keep our handle of the old file open, because closing it would release the POSIX lock.
-        old.handles.extend(lock(&self.file).take());
+        old_file_lock.handles.extend(lock(&self.file).take());
 
         // Only Unix needs the lock during the rename. Windows refuses to replace an open file.
-        let old = if cfg!(unix) {
-            Some(old)
+        let old_file_lock = if cfg!(unix) {
+            Some(old_file_lock)
         } else {
-            drop(old);
+            drop(old_file_lock);
             None
         };
 
         // After a failure, the path may name the old file, the new file or none, so reads must
         // fail.
-        self.rename_durably(new, is_imported).inspect_err(|_| pause.fail_future_reads())?;
-        self.open_writer(writer).inspect_err(|_| pause.fail_future_reads())?;
+        if let Err(error) = self.rename_durably(new, is_imported) {
+            pause.fail_future_reads();
+            return Err(error);
+        }
+        self.reopen_writer_or_fail_reads(writer, pause)?;
 
-        // Keep the old file locked, and only free its space: a process that opened it just before
-        // the rename would corrupt the WAL of the new file. Release an imported file for the user.
+        // Unlock an imported file for the user. Any other old file stays locked: a process that
+        // opened it just before the rename would corrupt the WAL of the new file.
         let retired = if is_imported {
-            drop(old);
+            drop(old_file_lock);
             None
         } else {
-            old
+            old_file_lock
         };
         if let Some(retired) = &retired {
+            // The file stays open, so only a truncation frees its disk space.
             retired.shrink();
         }
         *lock(&self.retired) = retired;
         Ok(())
+    }
+
+    /// Reopens the writer. If that fails, all reads after the `pause` fail, too.
+    fn reopen_writer_or_fail_reads(
+        &self,
+        writer: &mut Option<Writer>,
+        pause: &ReadPause<'_>,
+    ) -> Result<(), BoxError> {
+        let result = self.open_writer(writer);
+        if result.is_err() {
+            pause.fail_future_reads();
+        }
+        result
     }
 
     fn rename_durably(&self, new: &Path, is_imported: bool) -> Result<(), BoxError> {
@@ -218,4 +236,9 @@ impl DatabaseFiles {
         to.pragma_update(None, "synchronous", "full")?;
         self.server.retry_while_locked(|| connect::copy_pages(&from, &mut to, || Ok(())))
     }
+}
+
+/// Closes the connection that applies commands.
+fn close_writer(writer: &mut Option<Writer>) {
+    *writer = None;
 }

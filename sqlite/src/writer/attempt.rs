@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki::{BoxError, Bytes, Command, LogId};
-use rusqlite::{Connection, StatementStatus, Transaction, ffi};
+use rusqlite::{Connection, Statement, StatementStatus, Transaction, ffi};
 
 use super::changes::RowQueries;
 use super::failure::{
@@ -148,10 +148,10 @@ impl<'a> Attempt<'a> {
     ) -> Result<AttemptOutcome, BoxError> {
         // With deferred foreign keys, commit after each command. Only the commit checks them, so
         // the next command could repair a violation on just those servers that batch both commands.
-        // The schema cache is kept current only for envelopes, the newer of two command formats.
         self.must_commit = if self.context.has_envelopes {
             self.schema_cache.has_deferred_keys
         } else {
+            // The schema cache is not kept current for legacy commands, which have no envelope.
             commands.len() > 1 && has_deferred_keys(connection)?
         };
 
@@ -164,14 +164,7 @@ impl<'a> Attempt<'a> {
             // A command must not see the `last_insert_rowid()` and `changes()` of the previous one.
             counter_reset.execute([])?;
 
-            // The previous command may have changed a flag of the connection, which makes SQLite
-            // prepare all statements again. If that has happened to `counter_reset`, forget the
-            // cached flag, so that the flags are set again for this command.
-            let count = counter_reset.get_status(StatementStatus::RePrepare);
-            if self.foreign_keys_flag.is_some() && reprepare_count != Some(count) {
-                reprepare_count = Some(count);
-                self.foreign_keys_flag = None;
-            }
+            self.detect_changed_flags(&counter_reset, &mut reprepare_count);
 
             let executed = if self.context.has_envelopes {
                 self.execute_envelope(&transaction, command, &mut row_queries)
@@ -190,6 +183,7 @@ impl<'a> Attempt<'a> {
                 Err(failure) => return Ok(self.failed_at(responses.len(), failure)),
             }
 
+            // Executing the command may have set either flag.
             if self.must_commit || self.has_changed_connection {
                 break;
             }
@@ -197,6 +191,19 @@ impl<'a> Attempt<'a> {
         drop((row_queries, counter_reset));
 
         self.commit(connection, transaction, commands, responses)
+    }
+
+    /// Makes the next command set the connection's flags again, if the previous one may have
+    /// changed them.
+    ///
+    /// Such a change makes SQLite prepare all statements again, which it counts. `probe` is a
+    /// statement that runs before each command, and `last_count` is its count at the last check.
+    fn detect_changed_flags(&mut self, probe: &Statement<'_>, last_count: &mut Option<i32>) {
+        let count = probe.get_status(StatementStatus::RePrepare);
+        if self.foreign_keys_flag.is_some() && *last_count != Some(count) {
+            *last_count = Some(count);
+            self.foreign_keys_flag = None;
+        }
     }
 
     /// Commits the executed commands, which are those with a response, together with the applied
@@ -208,23 +215,15 @@ impl<'a> Attempt<'a> {
         commands: &[Command],
         responses: Vec<Bytes>,
     ) -> Result<AttemptOutcome, BoxError> {
+        // A transaction executes at least one command.
         let last = responses.len() - 1;
+
+        // Storing the position also reads the state of the schema, for the summary below.
         let SchemaUpdate { schema_version, has_tables } =
             self.store_position(connection, &commands[last])?;
 
         if let Err(error) = transaction.commit() {
-            // A constraint error at the commit is a deferred foreign key of the last command. Other
-            // errors may come from any command, because full-text indexes are flushed for the whole
-            // batch, so a batch is split and retried. The commit has no rules or effects of its
-            // own.
-            let has_several_commands = last > 0;
-            let failure = match classify(error.into(), &Rules::Legacy, &Effects::default())? {
-                Failure::Rejected(rejection) if is_constraint_violation(rejection.code) => {
-                    Failure::Rejected(rejection)
-                }
-                _ if has_several_commands => Failure::Retry(Retry::AloneInTransaction),
-                failure => failure,
-            };
+            let failure = classify_commit_error(error, responses.len())?;
             return Ok(self.failed_at(last, failure));
         }
 
@@ -303,6 +302,8 @@ impl<'a> Attempt<'a> {
 
         let SandboxRun { result, rules, effects, max_steps } =
             self.run_in_sandbox(db, command.log_id, &envelope, &before)?;
+
+        // If the sandbox has interrupted the command, `result` does not count.
         if let Some(failure) = self.interruption(&effects, max_steps) {
             return Ok(Err(failure));
         }
@@ -356,6 +357,7 @@ impl<'a> Attempt<'a> {
         let is_migration = before.migration.is_some();
         let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
         let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
+
         // Statements of earlier commands may still be cached. But a retry in its own transaction
         // begins with empty caches, and a migration bypasses the cache.
         let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
@@ -366,6 +368,7 @@ impl<'a> Attempt<'a> {
         // limit. Otherwise, one server could accept a command that another one interrupts.
         let max_steps =
             if self.mode.has_own_transaction { inputs.max_steps } else { inputs.max_steps / 2 };
+        // A `max_steps` of 0 means no limit.
         let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
 
         self.set_flags(db, has_foreign_keys)?;
@@ -526,20 +529,17 @@ impl<'a> Attempt<'a> {
         let schema = new_schema.as_ref().unwrap_or(&self.schema_cache.schema);
 
         if !schema.virtual_tables.is_empty() {
-            // A savepoint makes full-text indexes flush their pending changes. Otherwise, what the
-            // next command sees would depend on whether this server has committed in between.
-            for sql in ["SAVEPOINT _kontiki", "RELEASE _kontiki"] {
-                db.prepare_cached(sql)?.execute([])?;
-            }
+            flush_full_text_indexes(db)?;
         }
 
         if let Some(old_violations) = &before.violations {
+            // Since version 8 of the format, old violations in a renamed table do not count as new.
             let follows_renames = before.is_version_8;
             old_violations.check(db, follows_renames)?;
         }
 
-        // Take the keys of the changed rows out of their mutex, because the queries below may call
-        // SQL functions that lock it.
+        // Take the keys of the changed rows out of their mutex until they are hashed, because the
+        // queries below may call SQL functions that lock it.
         let mut rows = std::mem::take(&mut self.sandbox.execution().rows);
         if effects.reads_current_time
             && let Some(call) = rows.find_forbidden_now(db, schema, has_new_schema)?
@@ -559,16 +559,19 @@ impl<'a> Attempt<'a> {
         };
         self.sandbox.execution().rows = rows;
 
-        // Extend the running hash.
+        let index = command.log_id.index;
+        let outcome = [index, change_count, rows_hash, schema_hash].map(u64::to_le_bytes);
+        self.extend_running_hash(index, outcome.as_flattened());
+        Ok(())
+    }
+
+    /// Adds the `outcome` of the command at `index` to the running hash.
+    fn extend_running_hash(&mut self, index: u64, outcome: &[u8]) {
         let previous_hash = match self.hashes.last() {
             Some(previous) => previous.hash,
             None => self.server.progress().hash(),
         };
-        let outcome =
-            [command.log_id.index, change_count, rows_hash, schema_hash].map(u64::to_le_bytes);
-        let hash = chain(previous_hash, outcome.as_flattened());
-        self.hashes.push(IndexedHash { index: command.log_id.index, hash });
-        Ok(())
+        self.hashes.push(IndexedHash { index, hash: chain(previous_hash, outcome) });
     }
 }
 
@@ -610,6 +613,33 @@ fn check_result(
         }
         failure => Ok(Err(failure)),
     }
+}
+
+/// Makes full-text indexes write their pending changes, which they do at each savepoint. Otherwise,
+/// what the next command sees would depend on whether this server has committed in between.
+fn flush_full_text_indexes(db: &Connection) -> rusqlite::Result<()> {
+    for sql in ["SAVEPOINT _kontiki", "RELEASE _kontiki"] {
+        db.prepare_cached(sql)?.execute([])?;
+    }
+    Ok(())
+}
+
+/// Turns the failed commit of `command_count` commands into a failure of the last one.
+fn classify_commit_error(error: rusqlite::Error, command_count: usize) -> Result<Failure, Error> {
+    // No command is running, so pass the rules and effects that enable no special cases.
+    let failure = classify(error.into(), &Rules::Legacy, &Effects::default())?;
+
+    Ok(match failure {
+        // A deferred foreign key is violated. A command that can cause this ends its transaction,
+        // so it is the last one.
+        Failure::Rejected(rejection) if is_constraint_violation(rejection.code) => {
+            Failure::Rejected(rejection)
+        }
+        // Other errors may come from any command, because the commit flushes full-text indexes for
+        // the whole batch. Split off the last command, until the failing one is alone.
+        _ if command_count > 1 => Failure::Retry(Retry::AloneInTransaction),
+        failure => failure,
+    })
 }
 
 fn is_constraint_violation(code: i32) -> bool {

@@ -232,19 +232,10 @@ pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) 
     // SQLite forbids triggers on shadow tables, such as the configuration table of FTS5.
     let is_watched = |(_, table): &(&String, &Table)| !table.has_rowid && !table.is_shadow;
     for (number, (name, table)) in schema.tables.iter().filter(is_watched).enumerate() {
-        // Builds the call that reports the key of the `old` or the `new` row.
-        let report = |row: &&str| {
-            let key = table.key.iter().map(|column| format!(", {row}.{column}"));
-            format!(
-                "{ROW_CHANGED_FUNCTION}('{}'{})",
-                name.replace('\'', "''"),
-                key.collect::<String>()
-            )
-        };
-
         let events = [("DELETE", &["old"][..]), ("INSERT", &["new"]), ("UPDATE", &["old", "new"])];
         for (event, rows) in events {
-            let calls = rows.iter().map(report).collect::<Vec<_>>().join(", ");
+            let calls: Vec<_> = rows.iter().map(|row| row_changed_call(name, table, row)).collect();
+            let calls = calls.join(", ");
             connection.execute_batch(&format!(
                 "CREATE TEMP TRIGGER _kontiki_{event}_{number} AFTER {event} ON {}
                  BEGIN SELECT {calls}; END",
@@ -253,6 +244,15 @@ pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) 
         }
     }
     Ok(())
+}
+
+/// Returns the SQL call that reports the key of a trigger's `row`, which is `old` or `new`. Its
+/// arguments are, for example, `('users', old."id")`.
+fn row_changed_call(table_name: &str, table: &Table, row: &str) -> String {
+    let escaped_name = table_name.replace('\'', "''");
+    // The names of the key columns are already quoted.
+    let key: String = table.key.iter().map(|column| format!(", {row}.{column}")).collect();
+    format!("{ROW_CHANGED_FUNCTION}('{escaped_name}'{key})")
 }
 
 pub(super) const ROW_CHANGED_FUNCTION: &str = "_kontiki_changed";

@@ -162,14 +162,17 @@ impl DeterministicFunctions {
             replace_now(name, &mut arguments, time_arguments, now);
         }
 
-        // Refuse the local time zone. Refuse the clock if there is no proposer's time (`inputs`),
-        // which is the case between commands, and for commands in the legacy format.
+        // Always refuse the local time zone. A command with the proposer's `inputs` gets a more
+        // specific message.
         let uses_zone =
             arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"]));
         if uses_zone && self.sandbox.execution().inputs().is_some() {
             let reason = "'localtime' and 'utc' depend on the time zone of each server";
             return Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()));
         }
+
+        // Also refuse the clock if there is no proposer's time: between commands, and for commands
+        // in the legacy format.
         if uses_zone || (uses_clock && now.is_none()) {
             return Err(nondeterministic_error(&format!(
                 "{name} with the current time or the time zone"

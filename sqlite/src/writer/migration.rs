@@ -63,6 +63,7 @@ impl<'a> Migration<'a> {
                     self.execute(db, statement.range.clone())?;
                     set_foreign_keys(true)?;
                 }
+                // Any other statement runs later, with `preceding` or the rest of the script.
                 _ => continue,
             }
             executed_bytes = statement.range.end;

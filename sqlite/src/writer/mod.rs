@@ -168,15 +168,16 @@ impl Writer {
 
         // A failed command rolls back its whole transaction. So its failure is kept here until the
         // commands before it have been executed again and committed.
-        let mut failed: Option<FailedCommand> = None;
+        let mut postponed: Option<FailedCommand> = None;
         while done < commands.len() {
-            let due_failure = failed.take_if(|failed| failed.offset == done);
-            let Some(FailedCommand { failure, .. }) = due_failure else {
-                // Execute as many commands as possible in one transaction.
+            let due = postponed.take_if(|command| command.offset == done);
+            let Some(FailedCommand { failure, .. }) = due else {
+                // The next command has no failure to handle. Execute as many commands as possible
+                // in one transaction.
                 let end = if mode.has_own_transaction {
                     done + 1
-                } else if let Some(failed) = &failed {
-                    failed.offset
+                } else if let Some(postponed) = &postponed {
+                    postponed.offset
                 } else {
                     commands.len()
                 };
@@ -188,7 +189,7 @@ impl Writer {
                         responses.extend(committed);
                     }
                     AttemptOutcome::Failed { offset, failure } => {
-                        failed = Some(FailedCommand { offset: done + offset, failure });
+                        postponed = Some(FailedCommand { offset: done + offset, failure });
                     }
                 }
                 continue;
@@ -252,16 +253,16 @@ impl Writer {
         }
 
         // Take the cached schema out, so that an error or a panic forces a reset of the connection.
-        let mut cached =
+        let mut reusable =
             self.schema_cache.take().filter(|cache| cache.has_envelopes == context.has_envelopes);
         // A retry in its own transaction needs a freshly reset connection.
         if context.has_envelopes && mode.has_own_transaction {
-            cached = None;
+            reusable = None;
         }
 
         // Begin the transaction. Start over if another process has changed the schema.
         let (schema_cache, transaction) = loop {
-            let cache = match cached.take() {
+            let cache = match reusable.take() {
                 Some(cache) => cache,
                 None => {
                     self.has_prepared_ddl = false;
@@ -282,10 +283,10 @@ impl Writer {
         let outcome = attempt.run(&self.connection, transaction, commands)?;
         self.has_prepared_ddl = attempt.has_prepared_ddl;
 
-        // A reset cannot undo all that a migration leaves, or change which SQL functions are usable
-        // (recorded in the history). Both need a new connection. Migrations in a format before
-        // version 8 keep the connection, as they do in older releases.
+        // Decide whether the next attempt needs a new connection. A reset cannot undo all that a
+        // migration leaves, or change the usable SQL functions, which the history records.
         self.has_migrated |= attempt.has_migrated;
+        // A migration in a format before version 8 keeps the connection, as in older releases.
         if attempt.is_version_8_migration || attempt.history.is_some() {
             self.must_reopen = self.has_migrated
                 || *self.server.progress().usable_functions() != self.usable_functions;
@@ -299,6 +300,7 @@ impl Writer {
             self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
         }
 
+        // Put the cache back, unless the next attempt must reset the connection.
         let needs_reset = attempt.has_changed_connection && context.has_envelopes;
         if !needs_reset {
             self.schema_cache = Some(schema_cache);
