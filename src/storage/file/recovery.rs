@@ -30,7 +30,7 @@ pub(super) struct OpenedLog {
 struct LogScan {
     metadata: Metadata,
     index: Index,
-    segments: SegmentUse,
+    usage: SegmentUse,
     /// The segments before `last`.
     closed: Vec<CurrentSegment>,
     /// The last segment that was read, and the end of its records.
@@ -44,19 +44,24 @@ pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
 ) -> Result<OpenedLog, StorageError> {
-    // Check the whole log before the repair, so that corrupt segments stay as they are. The
-    // watermark file names a record that was fsynced, so the log must not end before that record.
+    // Check the whole log before the repair, so that corrupt segments stay as they are.
     let listed = list_files(&*files).await?;
     let log = LogScan::read(&*files, &listed).await?;
+
+    // The watermark file names a record that was fsynced, so the log must not end before it.
     scan::check_watermark(&*files, log.next_record()).await?;
+
+    // Each record (one write, with any number of entries) has a sequence number. A new log begins
+    // at a random one, so that clients cannot forge records.
     let next_sequence = match &log.last {
         Some(last) => last.end.sequence,
         None => record::first_sequence(files.random()),
     };
     log.check_entries()?;
 
-    // Remove what a crash has left unfinished, and make the rest durable.
-    let LogScan { metadata, index, segments, closed, last, unfinished } = log;
+    // Remove the `unfinished` segment and any torn write. The repaired `last` segment becomes the
+    // `current` one, to which the writer appends.
+    let LogScan { metadata, index, usage, closed, last, unfinished } = log;
     let Repaired { current, dropped_bytes, leftover_files } =
         scan::repair(&*files, &listed, last, unfinished).await?;
 
@@ -67,10 +72,12 @@ pub(super) async fn open(
             .await?;
     writer.leftover_files = leftover_files;
     for segment in closed {
-        writer.add_closed(segment.number, segment.len, Some(segment.offset));
+        let records_end = segment.offset;
+        writer.add_closed(segment.number, segment.len, Some(records_end));
     }
     if current.is_none() {
-        writer.create(&record::encode(&metadata.batch())).await?;
+        let first_record = record::encode(&metadata.batch());
+        writer.create(&first_record).await?;
     }
 
     // Summarize the log for the starting node. The summary includes all membership changes, which
@@ -79,7 +86,7 @@ pub(super) async fn open(
     recovered.changes = read_each(&reader, change_indexes).await?;
     recovered.dropped_bytes = dropped_bytes;
 
-    Ok(OpenedLog { reader, metadata, recovered, writer, segments })
+    Ok(OpenedLog { reader, metadata, recovered, writer, segments: usage })
 }
 
 /// Completes an interrupted renaming of segments, and returns the names and lengths of all files.
@@ -133,11 +140,11 @@ impl LogScan {
         // Only the last segment stays open.
         if let Some(previous) = self.last.take() {
             files.close(previous.segment.file);
-            self.segments.close_current(previous.segment);
+            self.usage.close_current(previous.segment);
             self.closed.push(previous.segment);
         }
 
-        let is_oldest = self.segments.older.is_empty();
+        let is_oldest = self.usage.older.is_empty();
         let mut end = segment.replay(start, |record| {
             self.apply(&record, segment.number)?;
             // The entries before the oldest segment were in deleted files, so mark them as missing.
@@ -184,7 +191,7 @@ impl LogScan {
 
         self.metadata.apply(&batch);
         self.index.apply(&batch, record.payload_at(), segment);
-        self.segments.apply(&batch);
+        self.usage.apply(&batch);
         Ok(())
     }
 

@@ -213,13 +213,15 @@ impl SegmentScan {
         let dropped_bytes = record::incomplete_len(&self.bytes, self.number, end).unwrap_or(0);
 
         // The exception is a lookalike: a recycled file may still contain old commands, and a
-        // client that can guess sequence numbers can make a command look like a record. `later` is
-        // taken as real if a torn record precedes it, or if only records and zeros follow it.
+        // client that can guess sequence numbers can make a command look like a record.
         let rest = self.bytes.get(end.offset..).unwrap_or_default();
         let rest_may_have_lookalikes =
             record::is_guessable(end.sequence) && !segment::is_zeros(rest);
+
+        // `later` is real if a torn record precedes it, or if only records and zeros follow it.
+        let has_torn_record = dropped_bytes > 0;
         let later_may_be_lookalike = rest_may_have_lookalikes
-            && dropped_bytes == 0
+            && !has_torn_record
             && later.is_some_and(|record| !self.ends_with_records(record));
 
         // The file may end within the padding of the last record.

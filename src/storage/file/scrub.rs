@@ -120,7 +120,7 @@ impl Scrubber {
         };
         window.advance(segment::HEADER_LEN as u64);
 
-        let mut expected = start.sequence;
+        let mut expected_sequence = start.sequence;
         while window.at < end {
             // Load the header of the record to learn its length, and then the whole record.
             if window.load(record::RECORD_HEAD as u64).await? == Load::Cancelled {
@@ -132,11 +132,11 @@ impl Scrubber {
             }
 
             let sequence = record::read(&window.bytes, number, 0).map(|(sequence, _)| sequence);
-            if sequence != Some(expected) {
+            if sequence != Some(expected_sequence) {
                 return Err(corrupt(number, window.at, "a record fails its checksum"));
             }
             window.advance(len);
-            expected += 1;
+            expected_sequence += 1;
         }
 
         // A start reads the whole file, so the bytes after the records must be readable, too.

@@ -50,18 +50,19 @@ pub(super) async fn open(
     let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
     let lengths = segment_lengths(&listed);
 
-    // Check the whole log before anything is changed. The last segment has the state of all groups,
-    // and so tells which older segments are needed. The watermark file names a record that was
-    // fsynced, so the log must not end before that record.
-    let mut log = SharedLogScan::default();
-    log.read_last(&*files, &lengths).await?;
-    let next_record = NextRecord::after(log.last.as_ref());
+    // Check the whole log before anything is changed. The last segment comes first: it has the
+    // state of all groups, and so tells which older segments are needed.
+    let mut scanned = SharedLogScan::default();
+    scanned.read_last(&*files, &lengths).await?;
+    let next_record = NextRecord::after(scanned.last.as_ref());
+    // The watermark file names a record that was fsynced, so the log must not end before it.
     scan::check_watermark(&*files, next_record).await?;
-    log.read_older(&*files, &lengths).await?;
+    scanned.read_older(&*files, &lengths).await?;
 
-    // Remove what a crash has left unfinished, and make the rest durable.
+    // Remove the `unfinished` segment and any torn write. The repaired `last` segment becomes the
+    // `current` one, to which the writer appends.
     let SharedLogScan { logs, end_sequences, end_offsets, last, first_record_bytes, unfinished } =
-        log;
+        scanned;
     let Repaired { current, leftover_files, .. } =
         scan::repair(&*files, &listed, last, unfinished).await?;
 
@@ -73,10 +74,10 @@ pub(super) async fn open(
     writer.leftover_files = leftover_files;
     writer.first_record_bytes = first_record_bytes;
 
-    // Register all older segments, so that each is released when no group has entries in it. The
-    // end of a segment without needed entries may be unknown, and is not used.
+    // Register all older segments, so that each is released when no group has entries in it.
     let mut usage = usage_of(&logs);
     for (&number, &len) in lengths.range(..writer.current.number) {
+        // Only a segment without needed entries can have an unknown end, so the 0 is never used.
         let end_sequence = end_sequences.get(&number).copied().unwrap_or(0);
         usage.close(number, len, end_sequence);
         writer.add_closed(number, len, end_offsets.get(&number).copied());

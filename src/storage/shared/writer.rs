@@ -213,6 +213,7 @@ impl SharedWriter {
             }
 
             // After the minimum, stop as soon as a request is waiting or the log is closed.
+            // `receive` keeps the requests in `self.pending`.
             if visited_logs >= min_logs {
                 let is_interrupted = self.receive().now_or_never().is_some();
                 if is_interrupted {

@@ -45,7 +45,8 @@ impl SegmentWriter {
             // ends early, truncate that segment after its last record.
             if let Some(spare) = self.rename_spare().await {
                 if needs_unused_end || ends_early {
-                    self.shorten_current(0).await;
+                    let unused_bytes_to_keep = 0;
+                    self.shorten_current(unused_bytes_to_keep).await;
                 }
                 return Ok(Some(spare));
             }
@@ -80,22 +81,23 @@ impl SegmentWriter {
             self.has_large_batches = true;
         }
 
-        // When space is tight, retry to remove the unused files of the previous process. Only
-        // writes remove files, so tell the node whether a write could free any.
+        // When space is tight, retry to remove the unused files of the previous process.
         if !self.leftover_files.is_empty() && self.tight_space().is_some() {
             self.remove_leftovers().await;
         }
-        self.maintenance
-            .set_may_remove_files(self.release_failed || !self.leftover_files.is_empty());
 
-        // Begin when the current segment is half full, and fill the spare at least twice as fast as
-        // the log grows, so that it is ready in time. Begin earlier if the last attempt found the
-        // disk full, or if the segment has less room than is reserved for votes and compactions.
+        // Only writes remove files, so tell the node whether another write could free any.
+        let has_files_to_remove = self.release_failed || !self.leftover_files.is_empty();
+        self.maintenance.set_may_remove_files(has_files_to_remove);
+
+        // The spare is due when the current segment is half full or has less room than is reserved
+        // for votes and compactions, or if the last attempt found the disk full.
         let lacks_reserve = self.free_bytes() < self.space().reserve();
         let is_half_full = self.current.offset > self.current.len / 2;
         let is_due = is_half_full || lacks_reserve || self.hit_disk_full;
         let is_ready = self.spare.as_ref().is_some_and(SpareSegment::is_ready);
         if is_due && !is_ready {
+            // Fill the spare at least twice as fast as the log grows, so that it is ready in time.
             let request = SpareRequest {
                 max_fill_bytes: (2 * written_bytes).max(FILL_BYTES_PER_WRITE),
                 batch_bytes: written_bytes,

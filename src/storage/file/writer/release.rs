@@ -43,7 +43,8 @@ impl SegmentWriter {
             }
         }
 
-        // This flag favors recycling over removal. It applies until the queue is empty.
+        // After large write batches, files are recycled instead of removed. That preference ends
+        // when the queue is empty.
         if self.unused.is_empty() {
             self.has_large_batches = false;
         }
