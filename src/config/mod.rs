@@ -664,7 +664,7 @@ impl Config {
             return invalid("max_pending_requests", "must not be zero");
         }
 
-        if !(1..=1 << 30).contains(&self.max_command_bytes) {
+        if !(1..=(1 << 30)).contains(&self.max_command_bytes) {
             return invalid("max_command_bytes", "must be 1 byte to 1 GiB");
         }
         if self.max_pending_bytes < self.max_command_bytes {

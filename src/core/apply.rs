@@ -27,36 +27,41 @@ impl Core {
     /// Returns the next committed entries for the state machine, as many as one job may have, or
     /// `None` if it has nothing to apply now. The previous job must be complete.
     pub(crate) fn take_apply(&mut self) -> Option<ApplyJob> {
-        let first_index = self.applying + 1;
+        let previous_index = self.applying;
+        let first_index = previous_index + 1;
         let last_applicable = self.engine.applicable();
         if first_index > last_applicable || self.is_installing() {
             return None;
         }
 
         // Take the entries that are still in memory.
-        let pending = usize::try_from(last_applicable - self.applying).unwrap_or(usize::MAX);
-        let end = first_index + self.limits.max_apply_entries.cap(pending) as u64;
-        let mut entries = self.engine.log().entries_to_apply(first_index..end);
+        let backlog = usize::try_from(last_applicable - previous_index).unwrap_or(usize::MAX);
+        let max_end = first_index + self.limits.max_apply_entries.cap(backlog) as u64;
+        let mut entries = self.engine.log().entries_to_apply(first_index..max_end);
 
         // If earlier entries are only on disk, this job reads and applies just those. The entries
         // in memory wait for a later job.
-        let first_cached = entries.first().map_or(end, |entry| entry.log_id().index);
-        let mut missing = first_index..first_cached;
-        if !missing.is_empty() {
+        let first_cached = entries.first().map_or(max_end, |entry| entry.log_id().index);
+        let mut on_disk = first_index..first_cached;
+        if !on_disk.is_empty() {
             entries.clear();
-            missing = self.limit_read(missing);
+            on_disk = self.limit_read(on_disk);
         }
+
+        let last_index = match entries.last() {
+            Some(entry) => entry.log_id().index,
+            None => on_disk.end - 1,
+        };
+        let last_term = self.engine.log().term_of(last_index).unwrap_or_default();
 
         // An entry can contain several commands. The state machine numbers each command, so `first`
         // and `last` are such numbers (positions) instead of log indexes.
-        let last_index = entries.last().map_or(missing.end - 1, |entry| entry.log_id().index);
-        let last_term = self.engine.log().term_of(last_index).unwrap_or_default();
         let job = ApplyJob {
-            missing: EntryIndex(missing.start)..EntryIndex(missing.end),
+            missing: EntryIndex(on_disk.start)..EntryIndex(on_disk.end),
             entries,
             memberships: self.reported_memberships(first_index..=last_index),
             positions: self.positions,
-            first: self.positions.of(EntryIndex(self.applying)) + 1,
+            first: self.positions.of(EntryIndex(previous_index)) + 1,
             last: self.positions.of_id(LogId { term: last_term, index: last_index }),
         };
         self.applying = last_index;

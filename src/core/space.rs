@@ -33,12 +33,13 @@ impl Core {
         };
         let first_new = append.entries.iter().position(is_new)?;
 
-        let last_needed_entry = self.positions.entry(keep_up_to).0;
+        let last_needed_index = self.positions.entry(keep_up_to).0;
         let mut remaining_bytes = max_bytes;
         for (offset, entry) in append.entries.iter().enumerate().skip(first_new) {
             let bytes = disk_bytes(&entry.data);
-            let is_needed = entry.log_id.index <= last_needed_entry;
-            if bytes > remaining_bytes && !is_needed && has_application_data(entry) {
+            let is_needed = entry.log_id.index <= last_needed_index;
+            let fits = bytes <= remaining_bytes;
+            if !fits && !is_needed && has_application_data(entry) {
                 append.entries.truncate(offset);
                 return Some(bytes);
             }

@@ -159,12 +159,14 @@ impl Raft {
         }
 
         // Let the state machine check the upload before it replaces the old state.
-        let (responder, response) = Responder::local();
+        let (responder, local_check) = Responder::local();
         let overloaded = |limit| ProposeError::Overloaded { limit };
         self.send(Call::CheckUpload(responder), overloaded)?;
-        // The other servers load the state at the same time.
+
+        // This entry lets the other servers load the state while the local check runs.
         self.propose_long(&InternalEntry::Check { upload }).await?;
-        let Ok(verdict) = self.keep_alive(upload, response).await? else {
+
+        let Ok(verdict) = self.keep_alive(upload, local_check).await? else {
             return Err(ProposeError::Stopped(self.stop_reason()).into());
         };
         if let Err(reason) = verdict {

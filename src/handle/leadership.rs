@@ -82,7 +82,7 @@ impl Raft {
 
             // Run the task until the leadership of this term is lost.
             let term = node.term;
-            let lost = async {
+            let leadership_lost = async {
                 loop {
                     let node = watch.next_state().await;
                     if !node.can_serve || node.term != term {
@@ -96,7 +96,7 @@ impl Raft {
                 pending().await
             };
             // The first future is polled first, so the task never continues after the loss.
-            (node, _) = select(pin!(lost), pin!(work)).await.factor_first();
+            (node, _) = select(pin!(leadership_lost), pin!(work)).await.factor_first();
         }
     }
 }

@@ -90,47 +90,47 @@ impl Raft {
         // The watch and the deadline are created only if the call has to wait.
         let mut waiting = None;
         loop {
-            let position = self.shared().status.position();
-            if position.has_stopped {
+            let progress = self.shared().status.position();
+            if progress.has_stopped {
                 return Err(self.stop_reason().into());
             }
 
-            // Find the first index whose state is fresh enough.
-            let required = match freshness {
+            // Find the index to wait for. `progress.applied` means that the state is fresh enough.
+            let required_index = match freshness {
                 Freshness::AtIndex(index) => index,
                 Freshness::MaxAge(max_age)
                     if self.handle.last_read.is_recent(self.runtime().now(), max_age) =>
                 {
-                    position.applied
+                    progress.applied
                 }
                 Freshness::Current | Freshness::MaxAge(_) => {
                     return self.ensure_linearizable().await;
                 }
-                Freshness::MaxLag(max_lag) if position.has_leader && position.lag <= max_lag => {
-                    position.applied
+                Freshness::MaxLag(max_lag) if progress.has_leader && progress.lag <= max_lag => {
+                    progress.applied
                 }
                 // The lag counts commands, and each command raises the applied index by at least
                 // one. So wait for the excess lag, and then check again.
-                Freshness::MaxLag(max_lag) if position.has_leader => {
+                Freshness::MaxLag(max_lag) if progress.has_leader => {
                     self.with_state(|node| node.applied + node.lag.saturating_sub(max_lag))
                 }
                 // Without a leader, no index is sufficient, so wait for a change of the status.
                 Freshness::MaxLag(_) => u64::MAX,
             };
-            if position.applied >= required {
-                return Ok(position.applied);
+            if progress.applied >= required_index {
+                return Ok(progress.applied);
             }
 
             // Wait until the state machine reaches that index, or the status changes.
             self.shared().check_member()?;
             let Some((watch, deadline)) = &mut waiting else {
-                // Read the position again after creating the watch, so that no change is missed.
+                // Read the progress again after creating the watch, so that no change is missed.
                 waiting = Some((self.watch(), self.deadline()));
                 continue;
             };
-            let change = self.until(*deadline, watch.changed_or_applied(required)).await;
+            let change = self.until(*deadline, watch.changed_or_applied(required_index)).await;
             if change.is_none() {
-                let error = if position.has_leader {
+                let error = if progress.has_leader {
                     ReadError::TimedOut
                 } else {
                     NoLeader::default().into()

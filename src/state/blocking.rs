@@ -227,20 +227,20 @@ impl<M: BlockingStateMachine> Adapter<M> {
         }
 
         let machine = Arc::clone(&self.machine);
-        let (sender, result) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let work = runtime.spawn_blocking(Box::new(move || {
             let _entered = applying::enter(applying);
             // `move` releases the machine before the result is sent. Otherwise, its database could
             // still be open when a shutdown returns.
-            let call = move || call(&mut *lock(&machine)?);
-            let outcome = catch_unwind(AssertUnwindSafe(call));
+            let locked_call = move || call(&mut *lock(&machine)?);
+            let outcome = catch_unwind(AssertUnwindSafe(locked_call));
             // The node may have stopped waiting.
             let _ = sender.send(outcome);
         }));
         // The work continues after its future is dropped.
         drop(work);
 
-        match result.await {
+        match receiver.await {
             Ok(Ok(result)) => result,
             Ok(Err(panic)) => resume_unwind(panic),
             Err(oneshot::Canceled) => Err("the runtime has shut down".into()),

@@ -196,7 +196,7 @@ impl Notifier {
     /// completes. Each round wakes the callers that were waiting when it began.
     async fn run(mut self, end: impl Future<Output = End>) {
         let mut end = pin!(end);
-        let mut woken = 0;
+        let mut woken_since_pause = 0;
         loop {
             let event = poll_fn(|cx| match end.as_mut().poll(cx) {
                 Poll::Ready(reason) => Poll::Ready(NotifierEvent::Ended(reason)),
@@ -222,9 +222,9 @@ impl Notifier {
             // tasks.
             while let Some((_, caller)) = self.round.pop_first() {
                 caller.wake();
-                woken += 1;
-                if woken == MAX_WOKEN {
-                    woken = 0;
+                woken_since_pause += 1;
+                if woken_since_pause == MAX_WOKEN {
+                    woken_since_pause = 0;
                     self.runtime.timer(self.runtime.now() + PAUSE).await;
                 }
             }

@@ -109,7 +109,7 @@ impl<S: State> Machine<S> {
         // At least one command is always applied, so a single command needs no time limit.
         let total = commands.len();
         let time_limit = match self.runtime.as_deref() {
-            Some(clock) if total > 1 => Some((clock, clock.now() + MAX_LOCK_TIME)),
+            Some(runtime) if total > 1 => Some((runtime, runtime.now() + MAX_LOCK_TIME)),
             _ => None,
         };
 
@@ -130,8 +130,8 @@ impl<S: State> Machine<S> {
                 let is_check_due =
                     applied.is_power_of_two() || applied.is_multiple_of(COMMANDS_PER_CLOCK_READ);
                 if is_check_due
-                    && let Some((clock, deadline)) = time_limit
-                    && clock.now() >= deadline
+                    && let Some((runtime, deadline)) = time_limit
+                    && runtime.now() >= deadline
                 {
                     break;
                 }

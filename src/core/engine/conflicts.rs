@@ -24,15 +24,19 @@ impl Engine {
             return Inspection::Valid;
         }
 
-        // An append names the entry before its first one, and a snapshot names its last entry.
+        // Besides its entries, the message names one entry of the leader's log: the last entry of
+        // a snapshot, or the predecessor of the appended entries.
         let first_id = match &message.snapshot {
             Some(meta) => {
-                // A snapshot counts commands. Its membership tells how to convert that to entries.
+                // `meta.log_id` numbers commands, of which an entry can hold several. Converting it
+                // needs the snapshot's membership, whose encoding `inspect` has validated.
                 let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
                 membership.positions().entry_id(meta.log_id)
             }
             None => message.log_id,
         };
+
+        // Compare these entries with the committed part of the local log.
         let conflict = std::iter::once(first_id)
             .chain(message.entries.iter().map(|entry| entry.log_id))
             .take_while(|id| id.index <= self.raw.raft.raft_log.committed)
@@ -46,6 +50,7 @@ impl Engine {
             return Inspection::UncommittedConflict(conflict.index);
         }
 
+        // This server still has its committed entry, so other servers have lost data.
         let evidence = format!(
             "the leader of term {} has committed another entry {} than this server",
             message.term, conflict.index
@@ -67,7 +72,7 @@ impl Engine {
 
     /// Adds a term to the response to an append, so that the leader can detect a conflict: the term
     /// of the acknowledged entry, or in a rejection the term of the last committed entry.
-    pub(super) fn add_term(&self, message: &mut RaftMessage) {
+    pub(super) fn add_entry_term(&self, message: &mut RaftMessage) {
         if message.kind != RaftKind::AppendResponse {
             return;
         }

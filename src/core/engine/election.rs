@@ -182,16 +182,18 @@ impl Engine {
             return;
         }
 
-        // For lease reads, a server promises its leader not to vote for a while, not even for
-        // itself. A new cluster, which begins in term 1, has had no leader, and therefore no lease.
+        // A new cluster begins in term 1, in which it has no leader.
         let raft = &self.raw.raft;
         let is_new_cluster = raft.term == 1;
-        let may_elect_itself =
-            self.is_only_voter() && (is_new_cluster || !self.promises.is_bound());
+
+        // For lease reads, a server promises its leader not to vote for a while, even for itself.
+        let may_break_lease = !is_new_cluster && self.promises.is_bound();
+        let may_elect_itself = self.is_only_voter() && !may_break_lease;
 
         let uptime = self.health.now() - Tick::START;
         let is_due = match head_start {
             HeadStart::AtOnce => may_elect_itself,
+            // The preferred leader also campaigns among other voters, for one election timeout.
             HeadStart::Preferred => {
                 may_elect_itself || (is_new_cluster && uptime < self.clock.election_ticks())
             }

@@ -188,14 +188,14 @@ impl Engine {
     /// this server repeats its own announcement and pre-vote at once.
     fn record_announcement(&mut self, from: RaftId, announcement: Announcement) {
         let now = self.health.now();
-        let has_just_joined =
+        let is_new_to_election =
             announcement.is_first || self.failover.announcement_of(from).is_none();
 
         // The sender repeats its announcement in each heartbeat interval, which renews this record.
         let expires_at = now + 2 * self.turn_ticks();
         self.failover.others.retain(|voter| voter.id != from);
         self.failover.others.push(OtherVoter { id: from, announcement, expires_at });
-        if !has_just_joined {
+        if !is_new_to_election {
             return;
         }
 

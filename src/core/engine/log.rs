@@ -403,7 +403,8 @@ impl raft::Storage for LogCache {
 
         // The bookkeeping needs only terms and membership changes, which are always in memory.
         let max_bytes = max_size.into();
-        if !context.can_async() {
+        let is_for_bookkeeping = !context.can_async();
+        if is_for_bookkeeping {
             return Ok(match max_bytes {
                 // raft-rs sets a limit only when it collects newly committed entries.
                 Some(_) => self.committed(low..high),
@@ -413,6 +414,7 @@ impl raft::Storage for LogCache {
             });
         }
 
+        // A follower needs the entries with their commands, which may still be in memory.
         let max_bytes = max_bytes.unwrap_or(u64::MAX);
         if let Some(entries) = self.payloads(low..high, max_bytes) {
             return Ok(entries);

@@ -8,7 +8,7 @@ use super::{Engine, convert};
 use crate::common::id::RaftId;
 use crate::core::output::{ConfirmedRound, Outgoing};
 use crate::core::promises::read_round;
-use crate::transport::RaftKind;
+use crate::transport::{RaftKind, RaftMessage};
 
 /// When a message may leave this server.
 #[derive(Clone, Copy)]
@@ -111,10 +111,15 @@ impl Engine {
     }
 
     /// Converts a message of the engine, and queues it for its receiver.
-    pub(super) fn plan_message(&mut self, raw: &mut eraftpb::Message, time: SendTime) {
-        let to = RaftId(raw.to);
+    ///
+    /// `time` applies to the queue of ordinary messages, which snapshots and the witness bypass.
+    pub(super) fn plan_message(&mut self, engine_message: &mut eraftpb::Message, time: SendTime) {
+        let to = RaftId(engine_message.to);
         let snapshot = self.raw.store().snapshot_meta();
-        let Some(mut message) = convert::message_from_engine(raw, snapshot) else { return };
+        let Some(mut message) = convert::message_from_engine(engine_message, snapshot) else {
+            // This kind of message is local to the node, or is sent as a request instead.
+            return;
+        };
 
         // The witness, a tiebreaker for two servers, is only an object in shared storage. A local
         // proxy responds in its name.
@@ -123,12 +128,14 @@ impl Engine {
             return;
         }
 
-        // Snapshots travel as streams, and appends are subject to flow control.
+        // The driver sends a snapshot as a stream.
         if message.kind == RaftKind::Snapshot {
-            let index = raw.get_snapshot().get_metadata().index;
+            let index = engine_message.get_snapshot().get_metadata().index;
             self.plan_snapshot(to, index, message.snapshot);
             return;
         }
+
+        // Appends are subject to flow control.
         if message.kind == RaftKind::Append {
             let is_admitted = self.admit_append(to, &message);
             if !is_admitted {
@@ -136,18 +143,22 @@ impl Engine {
             }
         }
 
-        // Adjust the responses of a follower. They must not confirm a membership change that it
-        // could forget in a restart. They also get the term of an entry, with which the leader
-        // detects diverged logs, and for lease reads the promise to elect no other leader.
-        self.limit_confirmation(&mut message);
-        self.add_term(&mut message);
-        self.promises.add_promise(&mut message);
-
+        self.amend_if_response(&mut message);
         let outgoing = Outgoing { to, message };
         match time {
             SendTime::AfterWrite => self.writes.then_send(outgoing),
             SendTime::Now => self.output.messages.push(outgoing),
         }
+    }
+
+    /// Amends a response to an append or a heartbeat. Other messages stay unchanged.
+    fn amend_if_response(&mut self, message: &mut RaftMessage) {
+        // A follower must not confirm a membership change that it could forget in a restart.
+        self.limit_confirmation(message);
+        // The leader detects diverged logs by the term of an entry.
+        self.add_entry_term(message);
+        // Lease reads rely on the follower's promise not to vote for a while.
+        self.promises.add_promise(message);
     }
 
     /// Reports the ReadIndex rounds that a quorum has confirmed.

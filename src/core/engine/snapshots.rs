@@ -73,9 +73,11 @@ impl Engine {
         let Installation { ready, meta } = self.snapshots.installation.take()?;
         self.barriers.mark_durable(ready_number);
 
+        // `guarded` skips the closure if the engine has stopped, and catches panics of raft-rs.
         let mut installed_index = None;
         self.guarded(|engine| {
-            // A snapshot counts commands. Its membership tells how to convert that to entries.
+            // `meta.log_id` numbers commands, of which an entry can hold several. Converting it
+            // needs the snapshot's membership, which is encoded in `meta.system`.
             let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
             let last_entry = membership.positions().entry_id(meta.log_id);
 

@@ -157,14 +157,15 @@ impl HealthModel {
             return DiskVerdict::Adequate;
         }
         if was_outpaced {
+            // Only a new verdict needs the further evidence below.
             return DiskVerdict::Outpaced;
         }
 
         // An idle disk may only seem fast, because it was last measured before all disks became
         // slow. So the faster disks must have written within half the duration of the slow write.
-        let since = self.now.saturating_sub(disk_ticks / 2);
+        let recent_since = self.now.saturating_sub(disk_ticks / 2);
         let has_written_recently = |peer: &Record| match self.reported_disk_ticks(peer) {
-            Some(_) => peer.evidence.has_stored(since),
+            Some(_) => peer.evidence.has_stored(recent_since),
             // A peer that sends no health reports does not test its disk either. It counts if it
             // has stored an entry that the slow member lacks.
             None => peer.replication.matched > member.replication.matched,
@@ -172,7 +173,7 @@ impl HealthModel {
         if self.has_quorum(voters, |peer| is_faster(peer) && has_written_recently(peer)) {
             DiskVerdict::Outpaced
         } else {
-            DiskVerdict::Suspect { needs_evidence_since: since }
+            DiskVerdict::Suspect { needs_evidence_since: recent_since }
         }
     }
 

@@ -128,6 +128,7 @@ impl HealthModel {
             health.responds = true;
         }
 
+        // A time of `None` (never) is less than `Some(since)`.
         let has_passed_probe = ignores_probes || evidence.answered_at >= Some(since);
         let has_round_trip = record.responded_at >= Some(since);
         let has_responded = is_assumed_to_respond || (has_passed_probe && has_round_trip);
@@ -135,7 +136,7 @@ impl HealthModel {
         // Old releases cannot test their disks, so the probe must be enough.
         let has_stored = evidence.has_stored(since) || (is_old && has_passed_probe);
 
-        // A member that ignores probes does not report what it has applied. It counts as current.
+        // A member that ignores probes reports no applied position. `u64::MAX` passes any check.
         let (report, _) = record.report.unwrap_or_default();
         let applied = if ignores_probes { u64::MAX } else { report.applied };
 

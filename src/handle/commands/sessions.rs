@@ -129,13 +129,16 @@ impl Raft {
                 },
             };
 
-            // Propose the commands. Later calls reuse the numbers of those that had no effect,
-            // because a number that is never applied would eventually end the session.
+            // Propose the commands, with retries.
             let entries = session.encode(&numbers, remaining);
             let attempts = self.retry(kind, &entries, deadline, first_results).await;
+
+            // Let later calls reuse the numbers of the commands that had no effect, because a
+            // number that is never applied would eventually end the session.
             session.release_numbers(&numbers[attempts.count_proposed()..]);
             results.extend(attempts.outcomes());
 
+            // The results are final unless the first command that failed found its session expired.
             let applied = count_applied(&results);
             let has_expired = results.get(applied) == Some(&Err(ProposeError::SessionExpired));
             if !has_expired {
@@ -177,7 +180,7 @@ impl Raft {
     ) -> AtomicBatchAttempts {
         let mut attempts = AtomicBatchAttempts { results: Results::new(), may_be_applied: false };
         let mut backoff = self.handle.tick;
-        let mut immediate_retry_term = None;
+        let mut last_immediate_retry_term = None;
         loop {
             // The node enforces the deadline instead of a timer here, because only the node knows
             // whether entries that time out may still be applied.
@@ -200,9 +203,10 @@ impl Raft {
             // These errors usually mean that there is a new leader. Once in each term, they are
             // retried without a pause.
             let term = self.with_state(|node| node.term);
-            let has_new_leader = matches!(error, ProposeError::Superseded | ProposeError::Unknown)
-                && immediate_retry_term != Some(term);
-            let pause = if has_new_leader { Duration::ZERO } else { backoff };
+            let retries_at_once = matches!(error, ProposeError::Superseded | ProposeError::Unknown)
+                && last_immediate_retry_term != Some(term);
+            let pause = if retries_at_once { Duration::ZERO } else { backoff };
+
             let retry_at = self.runtime().now() + pause;
             let may_retry = attempts.may_retry_after(error) && retry_at < deadline;
             if !may_retry || self.node_state().stop_reason.is_some() {
@@ -212,8 +216,8 @@ impl Raft {
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
             attempts.results.truncate(applied);
-            if has_new_leader {
-                immediate_retry_term = Some(term);
+            if retries_at_once {
+                last_immediate_retry_term = Some(term);
             } else {
                 // Back off, because the leader may be overloaded.
                 self.runtime().timer(retry_at).await;

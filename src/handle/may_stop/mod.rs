@@ -114,8 +114,8 @@ impl Raft {
         }
 
         // The local membership may be outdated, so repeat the check with the leader's.
-        let members = match self.confirmed_membership(&node).await {
-            Ok(members) => members,
+        let confirmed = match self.confirmed_membership(&node).await {
+            Ok(confirmed) => confirmed,
             // A learner may stop without a leader, because it does not help to elect one.
             Err(MayStopError::NoLeader)
                 if is_this_server && !has_vote(&node.membership, server) =>
@@ -124,62 +124,61 @@ impl Raft {
             }
             Err(error) => return Err(error),
         };
-        self.check_redundancy_in(server, &members)?;
-        if !has_vote(&members, server) {
+        self.check_redundancy_in(server, &confirmed)?;
+        if !has_vote(&confirmed, server) {
             return Ok(());
         }
 
         // Test the remaining voters, and the witness (the tiebreaker of two servers) if there is
         // one.
-        let before = self.node_state();
-        let leader = before.leader.ok_or(MayStopError::NoLeader)?;
-        self.check_voters(server, &members, leader).await?;
-        if let Some(witness) = members.witness() {
-            let object = ObjectId { cluster: before.cluster, witness };
-            self.check_witness(server, &members, object, before.term).await?;
+        let before_tests = self.node_state();
+        let leader = before_tests.leader.ok_or(MayStopError::NoLeader)?;
+        self.check_voters(server, &confirmed, leader).await?;
+        if let Some(witness) = confirmed.witness() {
+            let object = ObjectId { cluster: before_tests.cluster, witness };
+            self.check_witness(server, &confirmed, object, before_tests.term).await?;
         }
 
         // The results are valid only if the leader and the voters have stayed the same.
-        let after = self.node_state();
-        if after.term != before.term || after.leader != before.leader {
+        let after_tests = self.node_state();
+        if after_tests.term != before_tests.term || after_tests.leader != before_tests.leader {
             return Err(MayStopError::NoLeader);
         }
-        let voters_changed =
-            after.membership.index() > members.index() && !after.membership.has_voters_of(&members);
+        let voters_changed = after_tests.membership.index() > confirmed.index()
+            && !after_tests.membership.has_voters_of(&confirmed);
         if voters_changed { Err(MayStopError::ChangeInProgress) } else { Ok(()) }
     }
 
     /// Checks that there would be a quorum without `server` if all other voters worked.
-    ///
-    /// Pending changes count, too: `staging` learners become voters when they have caught up,
-    /// unless they are kept as standbys, and `target()` is the membership after all pending
-    /// changes.
     fn check_redundancy_in(
         &self,
         server: NodeId,
         members: &Membership,
     ) -> Result<(), MayStopError> {
-        let has_quorum_without_server =
-            |members: &Membership| members.has_majority(|id| id != server.to_raft());
-        let awaits_promotion = |id: &NodeId| members.is_staging(*id) && !members.is_standby(*id);
-        if has_quorum_without_server(members) {
-            // If `server` is a learner, the leader could promote it while it shuts down, and then
-            // need it for the quorum.
-            let will_be_needed =
-                awaits_promotion(&server) && !has_quorum_without_server(&members.target());
-            return if will_be_needed { Err(MayStopError::ChangeInProgress) } else { Ok(()) };
+        if !has_quorum_without(members, server) {
+            return Err(self.explain_missing_redundancy(server, members));
         }
 
-        // There is no quorum without the server. Report whether that will change.
-        let is_changing =
-            members.staging.iter().any(awaits_promotion) || !members.leaving.is_empty();
-        if members.is_joint() || (is_changing && has_quorum_without_server(&members.target())) {
+        // If `server` is a learner, the leader could promote it while it shuts down, and then need
+        // it for the quorum.
+        if awaits_promotion(members, server) && !has_quorum_without(&members.target(), server) {
             return Err(MayStopError::ChangeInProgress);
+        }
+        Ok(())
+    }
+
+    /// Returns the most specific error for `members` that have no quorum without `server`.
+    fn explain_missing_redundancy(&self, server: NodeId, members: &Membership) -> MayStopError {
+        // Pending changes may solve the problem. `target()` is the membership after all of them.
+        let has_promotions = members.staging.iter().any(|id| awaits_promotion(members, *id));
+        let is_changing = has_promotions || !members.leaving.is_empty();
+        if members.is_joint() || (is_changing && has_quorum_without(&members.target(), server)) {
+            return MayStopError::ChangeInProgress;
         }
 
         // A voter was removed because it had lost its disk, and is not replaced yet.
         if let Some(lost_voter) = members.vacant_place() {
-            return Err(MayStopError::VacantPlace { server: lost_voter.to_owned() });
+            return MayStopError::VacantPlace { server: lost_voter.to_owned() };
         }
 
         // One of two voters may stop once the leader has added their witness as a tiebreaker. This
@@ -193,10 +192,10 @@ impl Raft {
                 Some(WitnessStatus::Ready) | None => WitnessStatus::NotAdded,
                 Some(status) => status,
             };
-            return Err(MayStopError::WitnessNotReady(status));
+            return MayStopError::WitnessNotReady(status);
         }
 
-        Err(MayStopError::NoRedundancy { voters: members.voters().count() })
+        MayStopError::NoRedundancy { voters: members.voters().count() }
     }
 
     /// Returns the membership of the leader, which a quorum has confirmed.
@@ -231,6 +230,16 @@ impl Raft {
     pub(crate) fn election_timeout(&self) -> Duration {
         self.shared().with_config(|config| config.election_timeout)
     }
+}
+
+/// Returns whether the voters other than `server` form a quorum.
+fn has_quorum_without(members: &Membership, server: NodeId) -> bool {
+    members.has_majority(|id| id != server.to_raft())
+}
+
+/// Returns whether `server` is a learner that becomes a voter when it has caught up.
+fn awaits_promotion(members: &Membership, server: NodeId) -> bool {
+    members.is_staging(server) && !members.is_standby(server)
 }
 
 /// Returns whether `server` is a voter, or an outgoing voter of a joint configuration.

@@ -17,14 +17,14 @@ impl Raft {
         object: ObjectId,
         term: u64,
     ) -> Result<(), MayStopError> {
-        let stopping = members.voters().find(|voter| voter.id == server);
-        let remaining = members.voters().find(|voter| voter.id != server);
+        let stopping_voter = members.voters().find(|voter| voter.id == server);
+        let remaining_voter = members.voters().find(|voter| voter.id != server);
         let node = self.node_state();
         let this_server_stops = server == self.id();
 
         if !members.is_voter(node.id) {
             let reason = "a learner cannot test that, so ask a voter".to_owned();
-            return Err(unusable(remaining, reason));
+            return Err(unusable(remaining_voter, reason));
         }
         if !this_server_stops && node.can_serve && node.witness == Some(WitnessStatus::Alone) {
             // This leader already commits without the other server.
@@ -34,10 +34,10 @@ impl Raft {
 
         // Test the store from this server, and from the other one if that one remains.
         let store = self.witness_store()?;
-        let this_server = if this_server_stops { stopping } else { remaining };
-        store.verify(object, term).await.map_err(|reason| unusable(this_server, reason))?;
+        let local_voter = if this_server_stops { stopping_voter } else { remaining_voter };
+        store.verify(object, term).await.map_err(|reason| unusable(local_voter, reason))?;
         if this_server_stops {
-            self.test_other_server().await.map_err(|reason| unusable(remaining, reason))?;
+            self.test_other_server().await.map_err(|reason| unusable(remaining_voter, reason))?;
         }
 
         // The leader may have begun to commit alone during the tests.

@@ -291,12 +291,13 @@ impl Observations {
         }
 
         // A quorum of the current voters is still a quorum after the removal of a failed voter.
-        // With a witness (a tiebreaker), the leader needs no other voter for its quorum, but there
-        // must always be exactly two voters.
+        // With a witness (a tiebreaker), the leader needs no other voter for its quorum.
         let voters = membership.voters().count();
         let usable_voters = membership.voters().filter(|voter| self.is_usable(voter.id)).count();
         let has_quorum = membership.has_witness() || usable_voters > voters / 2;
         let may_change_voters = has_quorum && membership.vacant.is_none();
+
+        // `min_quorum` is the fewest voters to keep. A witness needs exactly two.
         let has_spare_voter = voters as u64 > config.min_quorum.max(1) && !membership.has_witness();
 
         for failed in membership.members().filter(|member| self.is_dead(membership, member)) {

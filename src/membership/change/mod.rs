@@ -322,9 +322,9 @@ impl Membership {
             steps.push(after.insert(unchanged)?);
         }
 
-        // Drop pending promotions and removals that are obsolete now, and check that a witness
-        // (tiebreaker) would still have exactly two voters beside it.
+        // Drop pending promotions and removals that are obsolete now.
         after.prune_target();
+        // A witness (tiebreaker) must still have exactly two voters beside it.
         after.check_pair()?;
 
         // `vacant` names a voter that was removed after it lost its disk, until the voters change.
@@ -423,9 +423,11 @@ impl Membership {
             return false;
         }
 
-        // raft-rs identifies a server by a prefix of its id. That prefix must neither be shared,
-        // nor pass from one server to another. A witness (tiebreaker) has a role, but is no member.
+        // A witness (tiebreaker) has a role, but is no member.
         let witnesses = if after.has_witness() { 1 } else { 0 };
+
+        // raft-rs identifies a server by a prefix of its id. That prefix must neither be shared,
+        // nor pass from one server to another.
         let shares_raft_id = roles.len() != after.members.len() + witnesses;
         let reuses_raft_id = after.members().any(|member| {
             self.by_raft_id(member.id.to_raft()).is_some_and(|known| known.id != member.id)
@@ -434,12 +436,13 @@ impl Membership {
             return false;
         }
 
-        // A voter must remain, the id of a voting witness must stay recorded even if it loses its
-        // vote, and the version must not decrease.
-        let has_voter = after.voters().next().is_some();
-        let keeps_witness_slot =
+        // The id of a voting witness must stay recorded, even if the witness loses its vote.
+        let keeps_witness_id =
             self.voting_witness().is_none_or(|id| after.newest_witness() == Some(id));
-        has_voter && keeps_witness_slot && after.version.includes(self.version)
+
+        let has_voter = after.voters().next().is_some();
+        let is_downgrade = !after.version.includes(self.version);
+        keeps_witness_id && has_voter && !is_downgrade
     }
 
     /// Returns the roles as the Raft engine sees them: a witness is a voter.
