@@ -239,32 +239,35 @@ impl HostBuilder {
         let location = self.location.ok_or_else(|| missing("data_dir"))?;
 
         // Prepare the stores, settings and limits that all groups share.
-        let (stores, server) = location.open(&self.runtime, &self.mount, self.store_config).await?;
+        let (stores, server_env) =
+            location.open(&self.runtime, &self.mount, self.store_config).await?;
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
         let limits = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
-        if let Some(directory) = &server.data_dir {
+        if let Some(directory) = &server_env.data_dir {
             limits.data_dir.get_or_init(|| Arc::clone(directory));
         }
 
-        // Start the node of the catalog. When the node binds the transport, it fills `link_slot`
-        // with the link through which all groups share that transport. The node also needs the
-        // host, which does not exist yet, so `host_slot` is filled below.
+        // All groups send through one link, which wraps the transport. The node of the catalog
+        // creates that link when it starts, and puts it into `link_slot`.
         let (log, snapshots) = stores.open(LogKey::CATALOG).await?;
         let link_slot = Arc::new(OnceLock::new());
-        let host_slot = Arc::new(OnceLock::new());
         let shared_transport = SharedTransport {
             transport,
             limits: Arc::clone(&limits),
             election_timeout: config.election_timeout,
             link: Arc::clone(&link_slot),
         };
+
+        // Start that node. It needs the host, which does not exist yet, so `host_slot` is filled
+        // below.
+        let host_slot = Arc::new(OnceLock::new());
         let catalog = self
             .catalog
             .log_store(log)
             .snapshot_store(snapshots)
             .transport(shared_transport)
-            .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server })
+            .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server_env })
             .configure(halve_heartbeat_rate)
             .start()
             .await?;

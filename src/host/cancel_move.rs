@@ -53,7 +53,8 @@ impl SharedHost {
         plan: &GroupPlan,
         membership: &Membership,
     ) -> bool {
-        // A leaving replica stays if it still votes, and its server is still in the cluster.
+        // Split the old replicas. Those that still vote, on a server that is still in the cluster,
+        // become the planned `replicas` again. The others keep `leaving`.
         let servers = self.member_ids();
         let (replicas, mut leaving): (Vec<_>, Vec<_>) =
             plan.leaving.iter().copied().partition(|replica| {
@@ -75,8 +76,7 @@ impl SharedHost {
         let size = plan.size.max(replicas.len());
         let reversed = GroupPlan { replicas, leaving, size, ..plan.clone() };
 
-        // The id of the upload must not be zero, which stands for `None` in the entry that aborts
-        // it.
+        // `| 1` avoids the id 0, which the entry that aborts an upload would decode as `None`.
         let upload_id = self.runtime.random() | 1;
         let is_done = self.replace_plan(upload_id, group, plan, reversed).await.is_ok();
         if !is_done {
@@ -103,17 +103,19 @@ impl SharedHost {
         // Begin the upload before reading the catalog, so that any later command aborts the upload.
         let raft = self.catalog.raft();
         let begin = InternalEntry::Begin { upload };
-        let position = raft.propose_internal(&begin).await?.log_id.index;
+        let begin_index = raft.propose_internal(&begin).await?.log_id.index;
 
-        // Change a copy. A leader that reports a completed move names the `placed_at` of its plan,
-        // so with a new value, the catalog ignores late reports about the old plan.
+        // Compare the plan in a copy of the catalog.
         let mut catalog = self.catalog.read_stale(Catalog::clone);
         let current = catalog.groups.get(&group.0).map(Arc::as_ref);
         if current != Some(expected) {
             return Err("the group has changed".into());
         }
-        catalog.groups.insert(group.0, Arc::new(GroupPlan { placed_at: position, ..new }));
-        catalog.revision = position;
+
+        // Swap the plan. Leaders name a plan by its `placed_at` when they report a completed move,
+        // so a new value makes the catalog ignore late reports about the old plan.
+        catalog.groups.insert(group.0, Arc::new(GroupPlan { placed_at: begin_index, ..new }));
+        catalog.revision = begin_index;
 
         // Encode the copy as a snapshot, which begins with the table of client sessions. That table
         // is empty, because the commands of the catalog are idempotent.
@@ -124,7 +126,8 @@ impl SharedHost {
         snapshot.write_to(&mut bytes).await?;
 
         // Replicate the snapshot in parts, and let all servers switch to it.
-        for chunk in bytes.chunks(self.config.max_command_bytes.div_ceil(2)) {
+        let max_part_bytes = self.config.max_command_bytes.div_ceil(2);
+        for chunk in bytes.chunks(max_part_bytes) {
             let part = InternalEntry::Part { upload, data: chunk.to_vec().into() };
             raft.propose_internal(&part).await?;
         }

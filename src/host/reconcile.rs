@@ -340,13 +340,13 @@ impl SharedHost {
     /// Plans and proposes changes of the catalog (the replicated list of groups) that replace the
     /// replicas of removed servers, and balance the leaders of the groups.
     ///
-    /// `catalog` contains all commands up to the log index `applied`. `idle_inputs` caches the last
-    /// inputs for which nothing remained to be done.
+    /// `catalog` contains all commands up to the log index `applied`. `last_idle_inputs` are the
+    /// inputs of the last plan that found nothing to do.
     fn plan(
         self: &Arc<Self>,
         catalog: &Catalog,
         applied: u64,
-        idle_inputs: &mut Option<PlanInputs>,
+        last_idle_inputs: &mut Option<PlanInputs>,
     ) {
         let (is_leader, membership_index) =
             self.catalog.raft().with_state(|node| (node.can_serve, node.membership.index()));
@@ -355,7 +355,7 @@ impl SharedHost {
         let inputs = PlanInputs { revision: catalog.revision, membership_index, failed };
 
         // Only the leader plans, only after a change, and only one plan at a time.
-        let is_unchanged = idle_inputs.as_ref() == Some(&inputs);
+        let is_unchanged = last_idle_inputs.as_ref() == Some(&inputs);
         if !is_leader || is_unchanged || self.is_executing_plan.load(Ordering::Acquire) {
             return;
         }
@@ -363,16 +363,15 @@ impl SharedHost {
         let new_id = &mut || self.new_id();
         let commands = placement::plan(catalog, &servers, &inputs.failed, MAX_PLANNED, new_id);
         if commands.is_empty() {
-            *idle_inputs = Some(inputs);
+            *last_idle_inputs = Some(inputs);
             self.outdated_plans.store(0, Ordering::Relaxed);
             return;
         }
         self.is_executing_plan.store(true, Ordering::Release);
 
-        // Normally, the commands are appended only if the log has not grown since `applied`,
-        // because they could undo a newer placement. In a busy catalog, every plan may be dropped
-        // that way. Leader balancing can wait, but repairs are eventually proposed without the
-        // condition.
+        // A plan could undo a newer placement, so it is normally dropped if the log has grown since
+        // `applied`. `outdated_plans` counts these drops in a row. After too many, force a plan
+        // that repairs a group, so that a busy catalog cannot starve repairs.
         let is_repair_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
             && commands.iter().any(|command| !catalog.only_changes_leader(command));
         let execution = if is_repair_overdue {

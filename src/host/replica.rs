@@ -31,19 +31,19 @@ impl SharedHost {
     /// `attempts` is the number of earlier failures, which determines the backoff.
     pub(super) async fn run_replica(
         self: Arc<Self>,
-        number: GroupId,
-        group: Arc<GroupPlan>,
+        group: GroupId,
+        plan: Arc<GroupPlan>,
         replica: catalog::PlannedReplica,
         attempts: u32,
     ) {
         // Box the future of `open`. Its memory would otherwise be a part of this task, which lives
         // as long as the replica.
-        let outcome = Box::pin(caught(self.open(number, &group, &replica))).await;
+        let outcome = Box::pin(caught(self.open(group, &plan, &replica))).await;
         let opened = outcome.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
         let running = match opened {
             Ok(running) => running,
             Err(reason) => {
-                tracing::warn!(group = %number, %reason, "a replica cannot be opened");
+                tracing::warn!(%group, %reason, "a replica cannot be opened");
                 self.record_failure(replica.id, reason, attempts);
                 return;
             }
@@ -53,7 +53,7 @@ impl SharedHost {
         let raft = running.raft.clone();
         let opened_at = self.runtime.now();
         self.set_state(replica.id, HostState::Running(running));
-        let reason = self.watch_replica(number, &raft).await;
+        let reason = self.watch_replica(group, &raft).await;
 
         // It is no failure if the host has stopped the node, to shut down or to delete the replica.
         if self.is_stopping() || !self.is_marked_running(replica.id) {
@@ -64,7 +64,7 @@ impl SharedHost {
         // Wake them.
         if let Some(link) = self.link() {
             let node = raft.node_state();
-            let local = Local { cluster: node.cluster, group: number, node: replica.id };
+            let local = Local { cluster: node.cluster, group, node: replica.id };
             link.replica_stopped(local, node.membership.all_members());
         }
 
@@ -111,51 +111,51 @@ impl SharedHost {
         self.work.set();
     }
 
-    /// Starts this server's replica of the Raft group `number`, and bootstraps the group if it is
+    /// Starts this server's replica of the Raft group `group`, and bootstraps the group if it is
     /// new. An error is the text for the status of the replica.
     async fn open(
         &self,
-        number: GroupId,
-        group: &GroupPlan,
+        group: GroupId,
+        plan: &GroupPlan,
         replica: &catalog::PlannedReplica,
     ) -> Result<Running, String> {
         // The application registers a kind for each type of state machine.
-        let Some(kind) = self.kinds.get(&group.kind) else {
-            return Err(format!("this program has no kind {:?}", group.kind));
+        let Some(kind) = self.kinds.get(&plan.kind) else {
+            return Err(format!("this program has no kind {:?}", plan.kind));
         };
 
         // Open the stores and the state machine.
-        let stores = self.open_stores(number, group, replica.id).await;
+        let stores = self.open_stores(group, plan, replica.id).await;
         let (log, snapshots) = stores.map_err(|error| Chain(&error).to_string())?;
-        let opened = (kind.open)(number, replica.id);
+        let application = (kind.open)(group, replica.id);
 
         // Start the node, with the transport and the limits that all groups share. `wrap` is a hook
         // that by default returns the parts unchanged.
-        let priority = priority(group, replica.id);
+        let priority = priority(plan, replica.id);
         let config = self.replica_config(kind, replica.id, priority);
         let link = self.link().ok_or("the host has stopped")?;
         let parts = (kind.wrap)(Parts {
             config,
-            group: number,
+            group,
             runtime: Arc::clone(&self.runtime),
             transport: link.for_group(),
             log,
             snapshots,
-            state_machine: opened.state_machine,
+            state_machine: application.state_machine,
         });
         let started = Raft::start_in_host(parts, Arc::clone(&self.limits)).await;
         let raft = started.map_err(|error| Chain(&error).to_string())?;
 
-        if let Err(error) = bootstrap_if_new(&raft, group).await {
+        if let Err(error) = bootstrap_if_new(&raft, plan).await {
             // Release the stores for the next attempt.
             let _ = raft.shutdown().await;
             return Err(Chain(&error).to_string());
         }
 
         // Run the `on_start` callbacks of the application.
-        let handle = (opened.into_handle)(raft.clone());
-        kind.started(number, &*handle);
-        Ok(Running { raft, state: opened.state, priority })
+        let handle = (application.into_handle)(raft.clone());
+        kind.started(group, &*handle);
+        Ok(Running { raft, state: application.state, priority })
     }
 
     /// Opens the log and the snapshots of a replica.

@@ -217,18 +217,20 @@ fn next_membership_step(node: &NodeState, plan: &GroupPlan, lost: &[NodeId]) -> 
         return None;
     }
 
-    // When the members are as planned, it only remains to tell the catalog, which then marks the
-    // group as settled. `staging` has the learners that wait for their promotion.
+    // A change is in progress during joint consensus, and while members wait for their promotion
+    // (`staging`) or for their removal or demotion (`leaving`).
     let membership = &node.membership;
     let is_changing =
         membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty();
+
+    // Once the members are as planned, report that to the catalog, which sets `is_settled`.
     if matches_plan(membership, plan) && !is_changing {
         return (!plan.is_settled).then_some(NextStep::Report);
     }
 
-    // A new replica on a lost server never catches up, so the group would never settle. But that
-    // server is replaced only after the group has settled. Break this deadlock by dropping such
-    // replicas from the plan, if a majority of the plan remains.
+    // Give up the new replicas (not yet voters) on lost servers, if a majority of the plan remains.
+    // Waiting would be a deadlock: such a replica never catches up, and its server is replaced only
+    // after the group has settled.
     let mut viable = plan.replicas.clone();
     viable.retain(|replica| !lost.contains(&replica.server) || membership.is_voter(replica.id));
     let has_lost_some = viable.len() < plan.replicas.len();

@@ -288,14 +288,14 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
 impl SharedServer {
     /// Spawns a task for a new connection, or rejects the connection if there is no room.
     fn admit(self: &Arc<Self>, handshake: Handshake, from: &str) {
-        let client = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
+        let client_host = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
 
         // Find room for the connection, which may evict another one.
         let mut state = lock(&self.state);
         state.accepted += 1;
         let number = state.accepted;
-        let Some(admitted) = state.connections.open(number, client, clock.clone()) else {
+        let Some(admitted) = state.connections.open(number, client_host, clock.clone()) else {
             drop(state);
             // Respond with status 429 if the stream is usable at once. If its handshake, such as
             // TLS, would have to wait, close it without a response.
@@ -305,9 +305,9 @@ impl SharedServer {
             return;
         };
         state.running += 1;
-        let evicted = state.take_evicted(Some(admitted));
+        let evicted_waker = state.take_evicted(Some(admitted));
         drop(state);
-        if let Some(waker) = evicted {
+        if let Some(waker) = evicted_waker {
             waker.wake();
         }
 
@@ -347,9 +347,9 @@ impl SharedServer {
 
     /// Serves the requests of a connection until it ends or is evicted, and then closes it.
     ///
-    /// A connection above the normal limits begins in the reserve (`is_reserved`), a small pool for
-    /// important requests, such as those of other servers. It is admitted only provisionally,
-    /// because its first request has yet to show whether it belongs there.
+    /// A connection above the normal limits (`is_reserved`) uses a small pool for important
+    /// requests, the reserve. It is provisional until its first request arrives, and is rejected if
+    /// that takes too long.
     async fn serve(self: &Arc<Self>, stream: BoxStream, accepted: Accepted) {
         let Accepted { number, from, clock, is_reserved } = accepted;
         let has_unread_body = Arc::new(AtomicBool::new(false));
@@ -370,7 +370,8 @@ impl SharedServer {
             first_request_timer = Some(self.runtime.timer(deadline));
         }
 
-        // Each poll checks for an eviction or a shutdown, then drives hyper, then the timer.
+        // Drive hyper, unless the connection was evicted (`Close`). When the server shuts down
+        // (`Finish`), let hyper complete the current request.
         let mut is_shutting_down = false;
         let ending = poll_fn(|cx| {
             match self.next_action(number, cx) {
@@ -383,18 +384,22 @@ impl SharedServer {
             }
 
             let served = Pin::new(&mut connection).poll(cx);
+
+            // The first request cancels the timer. If the timer fires first, abort the connection.
             if !is_provisional.load(Ordering::Relaxed) {
                 first_request_timer = None;
             }
             if served.is_pending()
                 && let Some(timer) = &mut first_request_timer
             {
-                return timer.as_mut().poll(cx).map(|()| Ending::Aborted);
+                ready!(timer.as_mut().poll(cx));
+                return Poll::Ready(Ending::Aborted);
             }
             served.map(Ending::Finished)
         })
         .await;
 
+        // Take the stream back from hyper, and close it.
         let mut stream = connection.into_parts().io.into_stream();
         match ending {
             Ending::Aborted if is_provisional.load(Ordering::Relaxed) => {
@@ -465,9 +470,9 @@ impl SharedServer {
         let purpose = self.purpose(&request);
         let mut state = lock(&self.state);
         let admitted = state.connections.begin(number, purpose);
-        let evicted = state.take_evicted(admitted);
+        let evicted_waker = state.take_evicted(admitted);
         drop(state);
-        if let Some(waker) = evicted {
+        if let Some(waker) = evicted_waker {
             waker.wake();
         }
 

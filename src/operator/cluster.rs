@@ -163,7 +163,7 @@ impl OperatorApi {
     /// `commit` is the commit index of this server. `contacts` has the progress of all members as
     /// the leader has reported it, or no progress if the leader did not respond.
     fn server_states(&self, status: &Status, contacts: &PeerContacts, commit: u64) -> Vec<Value> {
-        let peers = self.raft.transport_stats().peers;
+        let transport_peers = self.raft.transport_stats().peers;
 
         // Lag is normally measured against `commit`. But the commit index of a follower never
         // exceeds its own log, so a follower that catches up would report no lag for itself. While
@@ -188,7 +188,8 @@ impl OperatorApi {
                 None if member.id == status.id => Some(status.last.index),
                 None => None,
             };
-            // Without the leader, this server does not know what the cluster has committed.
+            // The lag is known only with information from the leader, because this server alone
+            // cannot tell what the cluster has committed.
             let knows_commit = progress.is_some() || is_leader;
             server["MatchedIndex"] = matched.into();
             server["MissingEntries"] = match matched {
@@ -201,7 +202,7 @@ impl OperatorApi {
             // Report the health of the member. `responds` is `None` if that is unknown. The last
             // round-trip time is omitted only if the member is known to be silent.
             let responds = contacts.responds(member.id);
-            let round_trip = match peers.iter().find(|peer| peer.id == Some(member.id)) {
+            let round_trip = match transport_peers.iter().find(|peer| peer.id == Some(member.id)) {
                 Some(peer) if responds != Some(false) => peer.round_trip,
                 _ => None,
             };

@@ -88,32 +88,34 @@ async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
         return Err(RecoveryError::Kept);
     }
 
-    // Complete a move that a crash has interrupted. If no log is left afterwards, this call
-    // succeeds only if an earlier call has moved the log.
+    // Complete a move that a crash has interrupted.
     directory.finish_moves().await?;
-    let former = former_cluster(directory).await?;
-    let nothing_to_move = if former.is_some() { Ok(()) } else { Err(RecoveryError::Uninitialized) };
+
+    // Having no log to move is a success only if an earlier call has moved it.
+    let old_cluster = former_cluster(directory).await?;
+    let nothing_to_move =
+        if old_cluster.is_some() { Ok(()) } else { Err(RecoveryError::Uninitialized) };
     if !directory.has(LOG).await? {
         return nothing_to_move;
     }
 
-    let current = LogSummary::read(directory.files(LOG)?).await?;
+    let current_log = LogSummary::read(directory.files(LOG)?).await?;
     let _locks = directory.lock_stores().await?;
-    let Some(current) = current else {
+    let Some(current_log) = current_log else {
         // The log belongs to no cluster. Change nothing: the snapshots may be the only data left.
         return nothing_to_move;
     };
 
     // Decide what happens to the old data of an earlier call.
-    let is_same_cluster = former.is_some_and(|former| former.id == current.cluster.id);
-    if is_same_cluster && !current.is_host {
-        if !current.has_caught_up {
-            // The server was removed again before it caught up. Its new log may lack commands of
-            // which the old data is the last copy, so keep the old data.
+    let is_same_cluster = old_cluster.is_some_and(|cluster| cluster.id == current_log.cluster.id);
+    if is_same_cluster && !current_log.is_host {
+        if !current_log.has_caught_up {
+            // The server was removed again before it caught up. The old data may be the last copy
+            // of some commands, so keep it, and discard the current stores instead.
             directory.discard_stores().await?;
             return Ok(());
         }
-        // The new log has caught up, so it supersedes the old data.
+        // The current log has caught up, so it supersedes the old data.
         directory.delete_old_data().await?;
     } else if directory.has(REPLACED).await? {
         // Nothing proves that the old data is superseded, so keep it under another name. It is from

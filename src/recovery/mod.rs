@@ -196,8 +196,9 @@ impl StoppedServer {
         };
 
         // A recovery treats the whole log as committed, so it uses the last membership.
+        let end_of_log = u64::MAX;
         let membership =
-            membership_at(&recovered, u64::MAX).map_err(RecoveryError::Inconsistent)?;
+            membership_at(&recovered, end_of_log).map_err(RecoveryError::Inconsistent)?;
         let skipped = Skipped::new(membership.positions());
 
         // The last membership may have removed the witness without being committed. The other
@@ -399,10 +400,10 @@ impl StoppedServer {
         let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
         let mut entries = self.empty_entries(term);
 
-        // Remove all other members. These entries follow the bump, because the state machine sees
-        // their positions, too.
-        let bump_end = self.recovered.last.index + entries.len() as u64;
-        let changes = removals(self.membership, id, bump_end, term)
+        // Remove all other members. The state machine sees the positions of these membership
+        // changes, so they must follow the empty entries.
+        let last_bumped_index = self.recovered.last.index + entries.len() as u64;
+        let changes = removals(self.membership, id, last_bumped_index, term)
             .map_err(|_| RecoveryError::NotMember { id })?;
         entries.extend(changes);
 
@@ -436,18 +437,18 @@ impl StoppedServer {
     }
 }
 
-/// Returns the membership changes with which a disaster recovery makes the server `id` the only
-/// member, as log entries of `term` after the index `last`.
+/// Returns the membership changes with which a disaster recovery makes `survivor` the only member,
+/// as log entries of `term` after `last_index`.
 ///
 /// Appending ordinary changes, instead of overwriting the membership, needs neither the state
 /// machine nor a special case in Raft. It also keeps the removed ids from rejoining.
 fn removals(
     membership: Membership,
-    id: NodeId,
-    last: u64,
+    survivor: NodeId,
+    last_index: u64,
     term: u64,
 ) -> Result<Vec<Entry>, MembershipError> {
-    let mut changes = PlannedChanges { membership, term, last_index: last, entries: Vec::new() };
+    let mut changes = PlannedChanges { membership, term, last_index, entries: Vec::new() };
 
     // Finish a change that is in progress. An empty change (`None`) leaves joint consensus.
     if changes.membership.is_joint() {
@@ -464,22 +465,22 @@ fn removals(
         changes.append(record);
     }
 
-    // This server must be a voter before the other voters can leave.
-    if changes.membership.member(id).is_some_and(|member| member.role == Role::Learner) {
-        let record = changes.membership.plan(&Change::Promote(id))?;
+    // The survivor must be a voter before the other voters can leave.
+    if changes.membership.member(survivor).is_some_and(|member| member.role == Role::Learner) {
+        let record = changes.membership.plan(&Change::Promote(survivor))?;
         changes.append(record);
     }
 
     let members: Vec<NodeId> = changes.membership.members().map(|member| member.id).collect();
     for member in members {
-        if member != id {
+        if member != survivor {
             let record = changes.membership.plan(&Change::Remove(member))?;
             changes.append(record);
         }
     }
 
-    if changes.membership.member(id).is_none() {
-        return Err(MembershipError::NotFound { id });
+    if changes.membership.member(survivor).is_none() {
+        return Err(MembershipError::NotFound { id: survivor });
     }
     Ok(changes.entries)
 }

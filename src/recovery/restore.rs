@@ -120,7 +120,7 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     log_id.term = log_id.term.saturating_add(bump.terms);
     log_id.index = log_id.index.saturating_add(bump.positions);
 
-    // The server gets a new id. It sets its address and its name when it starts.
+    // The server gets a new id, and a placeholder for its address until it starts.
     let node = NodeId::from_random(runtime.random() | RANDOM_ID_BIT, runtime.random());
     let membership = Membership::first([Member::voter(node, "restored")]);
     let encoded_membership = Membership { index: log_id.index, version, ..membership }.encode();

@@ -130,11 +130,11 @@ impl StoppedServer {
         // `at` is the position of a single command, and one log entry can hold several commands.
         // Map the position to its entry, read that entry, and find the command in it.
         let positions = self.positions();
-        let EntryIndex(index) = positions.entry(at.index);
+        let EntryIndex(entry_index) = positions.entry(at.index);
         let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
         let reader = log.store().reader();
         let max_bytes = 0; // A read returns at least one entry.
-        let entries = reader.read(index..index + 1, max_bytes).await?;
+        let entries = reader.read(entry_index..entry_index + 1, max_bytes).await?;
         let contents = match entries.first() {
             Some(entry) => contents(entry, positions),
             None => Vec::new(),
@@ -151,8 +151,9 @@ impl StoppedServer {
 
         // Report later commands with the same content, because they may fail, too. The restore of a
         // backup has no content to compare.
-        let rest = index..self.recovered.last.index + 1;
-        let suffix = LogSuffix { reader, rest, skipped: Skipped::new(positions) };
+        let rest = entry_index..self.recovered.last.index + 1;
+        let skip_nothing = Skipped::new(positions);
+        let suffix = LogSuffix { reader, rest, skipped: skip_nothing };
         let repetitions = match kind {
             SkippedKind::Restoration => Vec::new(),
             _ => repetitions(suffix, at, kind, &data).await?,
@@ -160,7 +161,7 @@ impl StoppedServer {
 
         // Only note the command here. `recover` changes the log.
         self.skipped.insert(at.index, kind);
-        let is_committed = index <= self.recovered.hard_state.commit();
+        let is_committed = entry_index <= self.recovered.hard_state.commit();
         Ok(SkippedCommand { log_id: at, kind, data, is_committed, repetitions })
     }
 

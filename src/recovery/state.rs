@@ -22,8 +22,9 @@ impl StoppedServer {
         &mut self,
         machine: &mut dyn StateMachine,
     ) -> Result<(), RecoveryError> {
-        let applied = self.restore_snapshot(machine).await?;
-        if applied.index < self.base().index {
+        // The log is compacted up to its base, so the snapshot must reach at least that far.
+        let snapshot_end = self.restore_snapshot(machine).await?;
+        if snapshot_end.index < self.base().index {
             let reason = format!("there is no snapshot of {}, after which it begins", self.base());
             return Err(RecoveryError::Inconsistent(reason));
         }
@@ -32,7 +33,7 @@ impl StoppedServer {
         // commands, so `positions` maps between the numbers of commands and of entries.
         let positions = self.positions();
         let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let EntryIndex(first) = positions.entry(applied.index).next();
+        let EntryIndex(first) = positions.entry(snapshot_end.index).next();
         let rest = first..self.recovered.last.index + 1;
         let skip_nothing = Skipped::new(positions);
         let mut suffix = LogSuffix { reader: log.store().reader(), rest, skipped: skip_nothing };

@@ -104,10 +104,8 @@ impl OsFiles {
 
     /// Runs `work` on the thread of `worker`, and waits for its result.
     ///
-    /// `work` gets the directory and the table of its open files. Besides the result, it returns a
-    /// best-effort write (see [`Files::run_then_write`]), which normally runs after the caller has
-    /// received the result. With `waits_for_last_write`, it runs first: the write keeps its file
-    /// open, so on Windows the caller could not move the directory.
+    /// `work` gets the directory and the table of its open files. It returns the result, and a
+    /// closure with a last, best-effort write (see [`Files::run_then_write`]).
     async fn on_then<T: Send + 'static, F: FnOnce() + 'static>(
         &self,
         worker: &mpsc::Sender<Job>,
@@ -126,7 +124,12 @@ impl OsFiles {
             drop(table);
 
             // The caller may have been dropped. The operation was executed anyway.
-            let respond = move || drop(sender.send(result));
+            let respond = move || {
+                let _ = sender.send(result);
+            };
+
+            // Normally, the caller does not wait for the last write. On Windows it must: the write
+            // keeps its file open, so the caller could not move the directory.
             if waits_for_last_write {
                 last_write();
                 respond();

@@ -64,7 +64,8 @@ impl Router {
             return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
         }
 
-        // The readiness probe fails as soon as a shutdown begins.
+        // The readiness probe fails as soon as a shutdown begins. Until then, the operator handler
+        // below responds to it.
         if path == "/ready" {
             self.admit_unless_shutting_down(&request)?;
         }

@@ -122,25 +122,27 @@ impl TlsListener {
     fn begin(&mut self, stream: BoxStream, from: String) -> io::Result<Option<String>> {
         // Other servers must present a certificate, whose name is checked against `cluster_tls`
         // after the handshake. HTTPS clients need none.
-        let loaded = self.tls.load()?;
+        let configs = self.tls.load()?;
         let (config, cluster_tls) = if self.needs_certificate {
-            (loaded.accept_servers, Some(self.tls.clone()))
+            (configs.accept_servers, Some(self.tls.clone()))
         } else {
-            (loaded.accept_clients, None)
+            (configs.accept_clients, None)
         };
+
+        // The wrapped listener may have a handshake of its own, which precedes TLS.
         let inner_handshake = self.listener.handshake(stream);
-        let accepting = async move {
+        let tls_handshake = async move {
             let stream = inner_handshake.await?;
             TlsAcceptor::from(config).accept(stream).await
         };
 
         let is_full = self.handshakes.len() >= MAX_HANDSHAKES;
-        let evicted = if is_full { self.make_room() } else { None };
+        let evicted_address = if is_full { self.make_room() } else { None };
 
         let host = from.rsplit_once(':').map_or(&*from, |(host, _)| host).to_owned();
         let address = from.clone();
         let connection = Box::pin(async move {
-            let accepted = accepting.await;
+            let accepted = tls_handshake.await;
             let stream =
                 accepted.and_then(|stream| TlsStream::boxed(stream.into(), cluster_tls.as_ref()));
             // A failed handshake must not look like a failure of the listener, so return a stream
@@ -149,7 +151,7 @@ impl TlsListener {
             (stream, from)
         });
         self.handshakes.push_back(Handshake { host, from: address, connection });
-        Ok(evicted)
+        Ok(evicted_address)
     }
 }
 

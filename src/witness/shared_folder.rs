@@ -58,7 +58,7 @@ impl SharedFolder {
             let result = work(&object);
             drop(thread_token);
             // The caller may have been dropped.
-            drop(sender.send(result));
+            let _ = sender.send(result);
         };
 
         // The count includes the thread that is about to start.
@@ -141,7 +141,7 @@ impl Object {
 
         // The hard link is the compare-and-swap: it fails if another client was faster.
         let linked = written.and_then(|()| self.link(&draft, number));
-        // If the draft cannot be removed now, a later replacement removes it.
+        // Remove the draft before returning any error. If that fails, a later call removes it.
         let _ = fs::remove_file(&draft);
         match linked {
             Ok(()) => {}
@@ -149,7 +149,8 @@ impl Object {
             Err(error) => return Err(error),
         }
 
-        // Local disks need the first fsync to make the new name durable, and SMB the second one.
+        // Make the new name durable. Local disks need an fsync of the directory, and SMB needs one
+        // of the file.
         self.sync_directory()?;
         self.sync_file(number)?;
 

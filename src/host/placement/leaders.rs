@@ -64,26 +64,28 @@ impl<'a> Leaders<'a> {
     fn new(catalog: &'a Catalog, servers: &[NodeId]) -> Self {
         // Number the servers in the order of their ids.
         let ids: BTreeSet<u64> = servers.iter().map(|server| server.raft_id()).collect_tree();
-        let indexes: BTreeMap<u64, usize> = ids.into_iter().zip(0..).collect_tree();
+        let server_indexes: BTreeMap<u64, usize> = ids.into_iter().zip(0..).collect_tree();
 
         let mut groups = Vec::new();
-        let mut movable_by_leader = vec![BTreeSet::new(); indexes.len()];
-        let mut leader_counts = vec![0; indexes.len()];
+        let mut movable_by_leader = vec![BTreeSet::new(); server_indexes.len()];
+        let mut leader_counts = vec![0; server_indexes.len()];
         for (number, group) in &catalog.groups {
             // The first replica is the preferred leader. A server that was removed from the cluster
             // has no index, and cuts this list short.
             let group_servers: Vec<usize> = group
                 .replicas
                 .iter()
-                .map_while(|replica| indexes.get(&replica.server.raft_id()).copied())
+                .map_while(|replica| server_indexes.get(&replica.server.raft_id()).copied())
                 .collect();
             let Some(&leader) = group_servers.first() else { continue };
             leader_counts[leader] += 1;
 
             // A group can get another leader only if its members are as planned (settled), and none
             // of its servers was removed.
-            if group.is_settled && group_servers.len() == group.replicas.len() {
-                movable_by_leader[leader].insert(groups.len());
+            let has_all_servers = group_servers.len() == group.replicas.len();
+            if group.is_settled && has_all_servers {
+                let group_index = groups.len();
+                movable_by_leader[leader].insert(group_index);
                 groups.push(Movable { number: *number, group, servers: group_servers, leader });
             }
         }

@@ -73,8 +73,8 @@ pub(crate) fn plan(
         return Vec::new();
     }
 
-    // Repairs come first: stop waiting for removed servers to delete their discarded replicas, and
-    // then replace missing replicas.
+    // A removed server can never confirm that it has deleted its discarded replicas, so let the
+    // catalog forget them.
     let mut load = Load::new(servers, existing_roles(catalog), catalog.revision);
     let mut commands = Vec::new();
     if max > 0
@@ -82,6 +82,8 @@ pub(crate) fn plan(
     {
         commands.push(command);
     }
+
+    // Repair the groups that lack replicas.
     for (number, group) in &catalog.groups {
         if commands.len() == max {
             break;
@@ -125,8 +127,8 @@ fn repair(
         return None;
     }
 
-    // If all servers of the group were removed, leave the group there: no other server has its
-    // data.
+    // New replicas need a member to copy the data from. `members()` also includes the replicas that
+    // are leaving the group.
     let has_data = group.members().any(|replica| load.has_server(replica.server));
     if !has_data {
         return None;

@@ -173,7 +173,7 @@ impl OperatorApi {
         cas: Option<&str>,
         body: Body,
     ) -> Result<ApiReply, ApiError> {
-        let (mut config, dead_server_timeout) = parse_settings(body).await?;
+        let (mut config, requested_timeout) = parse_settings(body).await?;
         let expected_index = cas.map(parse_u64).transpose().map_err(|reason| {
             ApiError::bad_request(format!("Error parsing cas value: {reason}"))
         })?;
@@ -189,7 +189,7 @@ impl OperatorApi {
             // `dead_server_timeout` is an extension of the API of HashiCorp Nomad. Nomad's tools do
             // not send it, so a request without it keeps the current value.
             let current_timeout = membership.autopilot().dead_server_timeout;
-            config.dead_server_timeout = dead_server_timeout.unwrap_or(current_timeout);
+            config.dead_server_timeout = requested_timeout.unwrap_or(current_timeout);
 
             let change = Change::SetAutopilot(config.clone());
             let changing = self.raft.change_membership_from(membership.index(), change);

@@ -160,6 +160,7 @@ impl Connector {
         let runtime = &*self.runtime;
         let net = &*self.net;
 
+        // The candidates are the resolved addresses, in the order in which to try them.
         let lookup_failed = |source| ConnectError::Lookup { address: address.to_owned(), source };
         let resolved = self.resolve(address).await.map_err(lookup_failed)?;
         let candidates =
@@ -167,14 +168,14 @@ impl Connector {
 
         // Race the candidates. If there are several, the error of the race names each of them.
         let connected = Race::new(runtime, net, &candidates, limit).run().await;
-        let (winner, stream) = connected.map_err(|source| {
+        let (winner_index, stream) = connected.map_err(|source| {
             let address = match candidates.as_slice() {
                 [only] => describe(address, only),
                 _ => address.to_owned(),
             };
             ConnectError::Connect { address, source }
         })?;
-        let used = &candidates[winner];
+        let winner = &candidates[winner_index];
 
         // The handshake of the sockets, such as TLS, comes before the handshake of the caller.
         let handshakes = async {
@@ -186,12 +187,16 @@ impl Connector {
         // Choose the address that the next connection tries first: the same one after a success.
         // After a failed handshake, choose its successor in the result of the lookup, so that each
         // address gets its turn.
-        let position = resolved.iter().position(|candidate| candidate == used).unwrap_or_default();
-        let next = if result.is_ok() { position } else { (position + 1) % resolved.len() };
-        self.prefer(address, &resolved, next);
+        let position =
+            resolved.iter().position(|candidate| candidate == winner).unwrap_or_default();
+        let preferred_position =
+            if result.is_ok() { position } else { (position + 1) % resolved.len() };
+        self.prefer(address, &resolved, preferred_position);
 
-        result
-            .map_err(|source| ConnectError::Handshake { address: describe(address, used), source })
+        result.map_err(|source| ConnectError::Handshake {
+            address: describe(address, winner),
+            source,
+        })
     }
 
     /// Looks up the addresses of a name. If the lookup is slow and an earlier result is cached,

@@ -146,6 +146,7 @@ impl Future for SimTimer {
                 Some(scheduled_for) => state.timers.remove(&(scheduled_for, this.number)),
                 None => None,
             };
+            // Dropping a waker can run arbitrary code, so release the lock first.
             drop(state);
             drop(old_waker);
             return Poll::Ready(());

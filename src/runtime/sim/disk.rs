@@ -470,18 +470,18 @@ impl SimFiles {
     /// If `ops` succeed, the task then executes `afterwards`. The caller does not wait for those
     /// operations, but the next call does.
     async fn start(&self, ops: Vec<FileOp>, afterwards: Vec<FileOp>) -> io::Result<()> {
+        // The calls form a chain: each waits until the previous one drops its `end_sender`.
         let (end_sender, end_receiver) = oneshot::channel::<()>();
-        let previous = self.directory.with(|disk| Ok(disk.last_run.replace(end_receiver)))?;
+        let previous_end = self.directory.with(|disk| Ok(disk.last_run.replace(end_receiver)))?;
 
-        let (result_sender, result) = oneshot::channel();
+        let (result_sender, result_receiver) = oneshot::channel();
         let directory = self.directory.clone();
 
         // Keep the directory locked until `ops` are done, even if `self` is dropped.
         let held_lock = lock(&self.held_lock).clone();
         self.directory.process.spawn(Box::pin(async move {
-            if let Some(previous) = previous {
-                // The previous run drops its sender when it is done.
-                let _ = previous.await;
+            if let Some(previous_end) = previous_end {
+                let _ = previous_end.await;
             }
 
             let result = directory.run(ops).await;
@@ -497,7 +497,7 @@ impl SimFiles {
         }));
 
         // The task is dropped if the process is killed.
-        result.await.unwrap_or_else(|_| Err(killed()))
+        result_receiver.await.unwrap_or_else(|_| Err(killed()))
     }
 
     /// Changes the disk even if its process has ended, because damage can also occur then.
