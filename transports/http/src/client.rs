@@ -44,7 +44,8 @@ impl HttpNet {
         };
 
         // Both ends prove that they know the secret, and derive the key of the session from it.
-        let response = server.post(self.settings.secret.open(nonce)).await?;
+        let open_request = self.settings.secret.open(nonce);
+        let response = server.post(open_request).await?;
         let id = self.settings.secret.check_opened(nonce, response)?;
         let key = self.settings.secret.session_key(nonce, id);
 

@@ -188,13 +188,14 @@ impl AsyncRead for ServerStream {
             return Poll::Ready(Ok(0));
         }
 
-        // The handler of the current request delays its response until all input has been read, so
-        // wake it now. Then wait for the next request, or until the session expires.
+        // Wait for the next request. The session timeout runs from the first poll without input.
         if !state.is_waiting {
             state.is_waiting = true;
             expiry.as_mut().reset(runtime.now() + SESSION_TIMEOUT);
         }
         state.reader = Some(cx.waker().clone());
+
+        // The handler of the current request delays its response until all input has been read.
         let handler = state.request_handler.take();
         drop(state);
         wake(handler);

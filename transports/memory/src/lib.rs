@@ -194,7 +194,7 @@ struct Removal {
 impl Route {
     /// Informs the sender if it was removed, and returns the destination. Must be called after the
     /// lock of the network was released.
-    fn report_removal(self) -> Arc<dyn Inbox> {
+    fn notify_if_removed(self) -> Arc<dyn Inbox> {
         if let Some(Removal { sender, reported_by, removed }) = self.removal {
             sender.removed(reported_by, removed);
         }
@@ -230,16 +230,16 @@ impl State {
 
         // Find the inbox of the sender for the notice. Another server may have taken over its
         // address, and must not be told that it was removed.
-        let sender = self
+        let sender_inbox = self
             .inboxes
             .get(&(from.to_owned(), message.group()))
             .filter(|sender| sender.local().node == message.from());
 
         // The sender trusts a notice only from a receiver that it has addressed by its id. As on a
         // real network, any other receiver could be an unknown host.
-        let removal = match (removed, sender, peer.id) {
-            (Some(removed), Some(sender), Some(reported_by)) => {
-                Some(Removal { sender: Arc::clone(sender), reported_by, removed })
+        let removal = match (removed, sender_inbox, peer.id) {
+            (Some(removed), Some(sender_inbox), Some(reported_by)) => {
+                Some(Removal { sender: Arc::clone(sender_inbox), reported_by, removed })
             }
             _ => None,
         };
@@ -309,7 +309,7 @@ impl Transport for MemoryTransport {
 
         // Call the inboxes without the lock of the network. If the cluster has removed the sender,
         // it is notified first.
-        let inbox = route.report_removal();
+        let inbox = route.notify_if_removed();
         let message = if uses_wire_format { encode_and_decode(message) } else { message };
         if let Some(duplicate_delay) = duplicate_delay {
             self.network.deliver_later(duplicate_delay, Arc::clone(&inbox), message.clone());
@@ -322,13 +322,14 @@ impl Transport for MemoryTransport {
         Ok(())
     }
 
+    /// Passes a message with a large body to the inbox of `peer`, and waits for the result.
     async fn send_stream(
         &self,
         peer: &Peer,
         head: Message,
         body: ByteReader,
     ) -> Result<(), TransportError> {
-        let (route, delay, running_stream, registration) = {
+        let (route, delay, running_stream, abort_registration) = {
             let mut state = self.network.lock();
             let route = state.route(&self.address, peer, &head);
             let route = route.map_err(|reason| TransportError::Unreachable { reason })?;
@@ -339,20 +340,21 @@ impl Transport for MemoryTransport {
                 return Err(unreachable("the stream was lost"));
             }
 
-            // Register the stream, so that detaching either end aborts it.
-            let ends = [&self.address, &peer.address].map(|name| (name.clone(), head.group()));
-            let (handle, registration) = AbortHandle::new_pair();
-            let (number, ended) = state.streams.begin(ends, handle);
+            // Register the stream, so that detaching either endpoint aborts it.
+            let endpoints = [&self.address, &peer.address].map(|name| (name.clone(), head.group()));
+            let (abort_handle, abort_registration) = AbortHandle::new_pair();
+            let (number, ended) = state.streams.begin(endpoints, abort_handle);
             let running_stream =
                 RunningStream { network: self.network.clone(), number, _ended: ended };
 
             let delay = state.delay();
-            (route, delay, running_stream, registration)
+            (route, delay, running_stream, abort_registration)
         };
 
-        // Notify the sender if the cluster has removed it. The receiver then reads the body within
-        // this task, after the delay of the network.
-        let inbox = route.report_removal();
+        // Notify the sender if the cluster has removed it, and get the inbox of the receiver.
+        let inbox = route.notify_if_removed();
+
+        // The receiver reads the body within this task, after the delay of the network.
         let runtime = Arc::clone(&self.network.shared.runtime);
         let receiving = async move {
             if !delay.is_zero() {
@@ -360,7 +362,7 @@ impl Transport for MemoryTransport {
             }
             inbox.receive_stream(encode_and_decode(head), body).await
         };
-        let received = Abortable::new(receiving, registration).await;
+        let received = Abortable::new(receiving, abort_registration).await;
 
         // Dropping `running_stream` marks the stream as ended. That must happen only now, after
         // `receiving` has dropped the body and the inbox.

@@ -100,7 +100,7 @@ pub(crate) struct MessageStream {
     pub(crate) sending: Option<BoxFuture<'static, io::Result<()>>>,
     pub(crate) closed: bool,
     /// Ends when the other end has been silent for too long.
-    pub(crate) silence: Option<BoxFuture<'static, ()>>,
+    pub(crate) idle_timer: Option<BoxFuture<'static, ()>>,
 }
 
 impl MessageStream {
@@ -120,10 +120,10 @@ impl MessageStream {
         }
 
         let shared = &self.shared;
-        let silence = self
-            .silence
+        let idle_timer = self
+            .idle_timer
             .get_or_insert_with(|| shared.runtime.timer(shared.runtime.now() + shared.max_silence));
-        ready!(silence.as_mut().poll(cx));
+        ready!(idle_timer.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
@@ -178,7 +178,9 @@ impl AsyncRead for MessageStream {
             drop(state);
             return self.poll_idle_timeout(cx);
         };
-        self.silence = None;
+
+        // The peer has sent data, so cancel the idle timeout.
+        self.idle_timer = None;
 
         let len = first.len().min(into.len());
         first.copy_to_slice(&mut into[..len]);
@@ -188,7 +190,8 @@ impl AsyncRead for MessageStream {
         state.consumed += len as u64;
 
         // Flow control: after each quarter of the window, tell the peer that it may send more.
-        if state.consumed - state.credited >= self.shared.window_bytes / 4 {
+        let unreported_bytes = state.consumed - state.credited;
+        if unreported_bytes >= self.shared.window_bytes / 4 {
             state.credited = state.consumed;
             let crediting =
                 self.shared.send(&self.peer, self.key, Kind::Credit, state.consumed, None);
@@ -212,12 +215,13 @@ impl AsyncWrite for MessageStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
+    /// Sends as much of `parts` as fits into the next numbered message of the stream.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // Only one message is sent at a time.
+        // Only one message is sent at a time, so finish the previous one first.
         ready!(self.poll_sent(cx))?;
         let mut state = self.connection.lock();
         if state.failed || self.closed {

@@ -160,7 +160,7 @@ impl Shared {
             number: 0,
             sending: None,
             closed: false,
-            silence: None,
+            idle_timer: None,
         }
     }
 

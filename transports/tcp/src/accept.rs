@@ -275,12 +275,14 @@ impl Session<'_> {
         let mut deadlines = Some(Deadlines::new(&shared.config, shared.runtime.now()));
         let mut is_write_closed = false;
         loop {
-            // An unknown host may keep a connection only for a limited time, and can be evicted.
-            // Both end once the cluster id in its handshake is that of this server. Check each
-            // time, because this server may join that cluster while the connection is open.
+            // `deadlines` limit how long an unknown host may stay connected. The peer is known once
+            // the cluster id in its handshake is that of this server. Check before each message,
+            // because this server may join that cluster while the connection is open.
             if deadlines.is_some() && self.has_named_own_cluster() {
                 deadlines = None;
+                // Protect the connection from being closed to make room for others.
                 self.slot.identify();
+                // The peer is up, so end the backoff of this server's attempts to dial it.
                 shared.peer_connected(self.hello.group, self.hello.from);
             }
 
@@ -302,9 +304,9 @@ impl Session<'_> {
                 return end.report(shared, from);
             }
 
-            // If the cluster has removed the peer, close the sending direction, so that the peer
-            // connects again and learns about its removal. Messages that it sends until then are
-            // still delivered.
+            // The handshake told the peer whether it is admitted. If that has changed, as after its
+            // removal from the cluster, half-close the connection to force a new handshake. Its
+            // messages are still delivered until then.
             if !is_write_closed && self.has_admission_changed() {
                 is_write_closed = true;
                 let closing = stream.get_mut().close();

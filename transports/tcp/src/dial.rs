@@ -72,33 +72,36 @@ impl Dialer<'_> {
                 Some(batch)
             };
 
-            let peer_connected = self.source.outbox.watch_peer();
+            // Watch from before the attempt, so that a connection from the peer is not missed.
+            let peer_dialed_in = self.source.outbox.watch_peer();
             let connecting = connect(self.shared, self.inbox, self.peer, Purpose::Messages);
-            let Some(connected) = self.source.outbox.while_open(connecting).await else { return };
+            let Some(attempt) = self.source.outbox.while_open(connecting).await else { return };
 
             // Use the connection for as long as it works. The kind of failure determines the
             // backoff.
-            let pause = match connected {
+            let backoff = match attempt {
                 Ok((stream, version)) => {
                     let connected_at = self.shared.runtime.now();
                     match self.source.serve(stream, version, first_batch).await {
                         Ok(()) => return,
-                        Err(error) => self.handle_loss(&error, connected_at),
+                        Err(error) => self.handle_connection_loss(&error, connected_at),
                     }
                 }
-                Err(error) => self.handle_failure(&error, first_batch.as_ref()),
+                Err(error) => self.handle_connect_error(&error, first_batch.as_ref()),
             };
 
-            if !pause.is_zero() {
+            if !backoff.is_zero() {
                 let runtime = &self.shared.runtime;
-                let timer = runtime.timer(runtime.now() + pause);
+                let timer = runtime.timer(runtime.now() + backoff);
 
                 // After a failed attempt, retry as soon as the peer connects to this server,
                 // because it has probably just started. After a lost connection, wait for the whole
-                // pause, by using a signal that is never set.
+                // backoff, by using a signal that is never set.
                 let retry_early =
-                    if self.redial.has_failed() { peer_connected } else { Signal::default() };
-                if self.source.outbox.while_open(retry_early.until(timer)).await.is_none() {
+                    if self.redial.has_failed() { peer_dialed_in } else { Signal::default() };
+                let is_closed =
+                    self.source.outbox.while_open(retry_early.until(timer)).await.is_none();
+                if is_closed {
                     return;
                 }
             }
@@ -106,7 +109,7 @@ impl Dialer<'_> {
     }
 
     /// Handles the loss of an open connection. Returns the pause before the next attempt.
-    fn handle_loss(&mut self, error: &io::Error, connected_at: Instant) -> Duration {
+    fn handle_connection_loss(&mut self, error: &io::Error, connected_at: Instant) -> Duration {
         tracing::debug!(peer = %self.peer.address, %error, "connection lost");
 
         let is_member = self.peer.id.is_some() && self.source.outbox.usage().is_member;
@@ -118,7 +121,7 @@ impl Dialer<'_> {
     }
 
     /// Handles a failed attempt to connect. Returns the pause before the next attempt.
-    fn handle_failure(&mut self, error: &ConnectError, unsent: Option<&Batch>) -> Duration {
+    fn handle_connect_error(&mut self, error: &ConnectError, unsent: Option<&Batch>) -> Duration {
         let has_messages = unsent.is_some() || !self.source.outbox.is_empty();
         tracing::debug!(peer = %self.peer.address, error = %Chain(error), "connection failed");
         let Retry { pause, is_peer_gone } = self.redial.handle_failure(error);
@@ -424,10 +427,10 @@ pub(crate) async fn send_stream(
     }
 
     // Read the result even if sending has failed: the receiver may have rejected the stream early,
-    // and stopped reading. The snapshot timeout applies only after a complete transfer, because the
-    // receiver then needs time to store the data.
+    // and stopped reading.
     let reading = read_frame(&mut stream, handshake::MAX_RESULT_BYTES);
     let config = &shared.config;
+    // Only after a complete transfer does the receiver need time to store the data.
     let limit = if sent.is_ok() { config.snapshot_ack_timeout } else { config.handshake_timeout };
     let response = timeout(&shared.runtime, limit, reading).await;
     let stream_result = match response {

@@ -370,7 +370,7 @@ impl Transport for TcpTransport {
         }
 
         // Find the outbox of the peer in the Raft group of the message. A new outbox needs a dialer
-        // task, and may evict another outbox.
+        // task. If the group has too many outboxes, the least needed one is evicted.
         let now = self.shared.runtime.now();
         let mut state = lock(&self.shared.state);
         let State { groups, rng, .. } = &mut *state;

@@ -88,7 +88,7 @@ impl Tcp {
 
 impl Tcp {
     /// Returns the sockets to use, and the name in the certificate of this server.
-    fn secure(&self, net: Arc<dyn Net>) -> io::Result<(Arc<dyn Net>, Option<String>)> {
+    fn with_optional_tls(&self, net: Arc<dyn Net>) -> io::Result<(Arc<dyn Net>, Option<String>)> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             return Ok((tls.wrap(net)?, Some(tls.name()?)));
@@ -106,7 +106,7 @@ impl Bind for Tcp {
     ) -> Result<Bound, BindError> {
         let net = self.sockets.clone().unwrap_or(net);
         let (net, certificate_name) =
-            self.secure(net).map_err(|error| bind_error(&self.listen, error))?;
+            self.with_optional_tls(net).map_err(|error| bind_error(&self.listen, error))?;
 
         let Self { listen, advertise, config, .. } = *self;
         let transport = TcpTransport::bind(runtime, net, &listen, config)
