@@ -55,6 +55,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 
     // Status 503 means that the verdict may still change, so retry until the time is up.
     let response = loop {
+        // Each request lets the server wait for up to `wait` before it responds.
         let wait = remaining().min(MAX_WAIT);
         let (status, response) = request(&connection, server_id.as_deref(), wait).await?;
         if status != StatusCode::SERVICE_UNAVAILABLE || remaining().is_zero() {

@@ -64,8 +64,9 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 
     // Test the directory first. A missing one may be a disk that is not mounted, and only a write
     // shows that it is read-only or has no hard links.
-    let tag = store.read("start").await?.map(|(_, tag)| tag);
-    store.replace("start", tag.as_deref(), "a test of the directory\n".into()).await?;
+    let test_object = "start";
+    let tag = store.read(test_object).await?.map(|(_, tag)| tag);
+    store.replace(test_object, tag.as_deref(), "a test of the directory\n".into()).await?;
 
     // Ignore failures to log, so that a closed standard error does not stop the witness.
     tracing_subscriber::fmt()

@@ -92,7 +92,8 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     // Check that the old cluster has no leader. If an earlier recovery was interrupted, no other
     // servers may be left to ask.
     let has_others = server.others().next().is_some();
-    let others = if has_others { check_others(options, &server).await? } else { Vec::new() };
+    let servers_to_reset =
+        if has_others { check_others(options, &server).await? } else { Vec::new() };
     super::print_data_loss(&server);
     drop(server);
 
@@ -119,7 +120,7 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
         host.recover(new_cluster()).await?;
     }
     host.close().await;
-    print_next_steps(options, id, &others);
+    print_next_steps(options, id, &servers_to_reset);
     Ok(())
 }
 

@@ -71,15 +71,17 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
         return Ok(());
     };
 
-    // Select the object of the witness, and retire it as part of the restore.
+    // Select the object of the witness. `--witness-object` overrides the name in the old data.
     let object = options.witness_object.clone().or(old_object);
-    let advice = if object.is_some() { CHECK_STORE } else { NAME_OBJECT };
+    let advice_on_error = if object.is_some() { CHECK_STORE } else { NAME_OBJECT };
     if let Some(object) = object {
         witness = witness.with_object(object);
     }
+
+    // Restore the data, and retire the witness in the same call.
     let retired = match witness.with_bump(bump).restore_directory(backup, directory).await {
         Err(error @ RestoreError::Witness { .. }) => {
-            return Err(format!("{error}; {advice}").into());
+            return Err(format!("{error}; {advice_on_error}").into());
         }
         restored => restored?,
     };

@@ -150,7 +150,7 @@ impl KillTest {
         for round in 0..self.kills {
             let directory = root.path().join(round.to_string());
             fs::create_dir(&directory).required("creating a directory")?;
-            let reported = self.kill(&directory, &mut Rng::with_seed(round))?;
+            let reported = self.spawn_and_kill(&directory, &mut Rng::with_seed(round))?;
             (self.after_kill)(&directory);
 
             let checked = block_on(self.check(&directory, &reported, &expected_responses))?;
@@ -188,7 +188,7 @@ impl KillTest {
 
     /// Starts a child process that uses the database in `directory`, and prints a line for each of
     /// its steps. Kills it soon after a random line, and returns what it has reported.
-    fn kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
+    fn spawn_and_kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
         // Run the current test again. The test harness names each thread after its test.
         let test = std::thread::current().name().unwrap_or_default().to_owned();
         let mut command =
@@ -236,7 +236,7 @@ impl KillTest {
         report("opening the database");
         let mut machine = (self.open)(directory);
         let mut applied = 0;
-        let mut restored = 0;
+        let mut claimed_at = 0;
         required(machine.claim(OWN_ID.into()).await, "`claim`")?;
 
         while applied < LAST_COMMAND {
@@ -251,14 +251,14 @@ impl KillTest {
                         SnapshotMeta { log_id: position(applied), ..SnapshotMeta::default() };
                     required(machine.restore(&meta, state).await, "`restore`")?;
                     required(machine.claim(OWN_ID.into()).await, "`claim`")?;
-                    restored = applied;
+                    claimed_at = applied;
                 }
 
                 // Make the state durable.
                 1 => {
                     let synced = required(machine.sync().await, "`sync`")?.index;
                     // If a command after the last claim is durable, the owner is durable too.
-                    let step = if synced > restored { "owned" } else { "synced" };
+                    let step = if synced > claimed_at { "owned" } else { "synced" };
                     report(&format!("{step} {synced}"));
                 }
 
@@ -298,8 +298,8 @@ impl KillTest {
         // Otherwise, its own claim must succeed.
         let own_id = NodeId::from(OWN_ID);
         let other_id = NodeId::from(OTHER_ID);
-        let claimed = if reported.is_owner_durable { other_id } else { own_id };
-        let owner = required(machine.claim(claimed).await, "`claim`")?;
+        let claimant = if reported.is_owner_durable { other_id } else { own_id };
+        let owner = required(machine.claim(claimant).await, "`claim`")?;
         ensure!(
             owner == own_id,
             "`claim` returned {owner} instead of {own_id}: it must store the first owner, and \
@@ -310,9 +310,12 @@ impl KillTest {
         let last =
             applied.saturating_add(self.compared_commands).min(LAST_COMMAND + SNAPSHOT_EVERY);
         let responses = self.apply(&mut *machine, applied + 1..=last).await?;
-        let expected = (1..=last).zip(expected).filter(|(number, _)| *number > applied);
+        let expected_next = (1..=last)
+            .zip(expected)
+            .filter(|(number, _)| *number > applied)
+            .map(|(_, response)| response);
         ensure!(
-            responses.iter().eq(expected.map(|(_, response)| response)),
+            responses.iter().eq(expected_next),
             "the state is not that of its position {applied}: later commands have other responses"
         );
         Ok(())

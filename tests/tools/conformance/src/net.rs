@@ -353,9 +353,10 @@ async fn unread_data_causes_backpressure(fixture: Arc<dyn NetFixture>) -> CaseRe
     ensure!(became_pending, "writes never became pending although the peer did not read");
 
     // Complete the current chunk while the peer reads. All data must arrive.
-    let total = written + chunk.len() - written % chunk.len();
+    let rest_of_chunk = &chunk[written % chunk.len()..];
+    let total = written + rest_of_chunk.len();
     let writing = async {
-        near.write_all(&chunk[written % chunk.len()..]).await?;
+        near.write_all(rest_of_chunk).await?;
         near.close().await
     };
     let (wrote, received) = join(writing, read_to_end(&mut far)).await;

@@ -134,6 +134,7 @@ async fn methods_work_on_foreign_threads(fixture: Arc<dyn RuntimeFixture>) -> Ca
         let blocking = foreign_handle.spawn_blocking(Box::new(move || {
             let _ = work_sender.send(());
         }));
+        // Check only that these two calls do not panic.
         let _ = (foreign_handle.random(), foreign_handle.wall_clock());
         let now = foreign_handle.now();
         (now, foreign_handle.timer(now + Duration::from_millis(2)), blocking)

@@ -54,8 +54,8 @@ fn search(
     };
     pairs.retain(|pair| pair.differs(Order::SortFields));
 
-    // Try first the pairs that still differ when their arrays are sorted (`false` sorts first). For
-    // the others, the result depends on `is_set`, which is slow and may not recognize a set.
+    // Try last the pairs that differ only in the order of array elements. Their result depends on
+    // `is_set`, which is slow and may not recognize a set.
     pairs.sort_by_cached_key(|pair| !pair.differs(Order::SortFieldsAndElements));
 
     // Descend into each pair, until one has a real difference or lacks one side.

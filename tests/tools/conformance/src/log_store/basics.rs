@@ -311,8 +311,9 @@ pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     written.required("a write during a read")?;
     for found in concurrent.required("a read during a write")? {
         let log_id = found.log_id();
-        let is_old_or_replaced = log_id.term == 1 || log_id.index >= 30;
-        let was_written = is_old_or_replaced && found == entry(log_id, PAYLOAD_LEN);
+        let is_old = log_id.term == 1;
+        let is_in_new_tail = log_id.index >= 30;
+        let was_written = (is_old || is_in_new_tail) && found == entry(log_id, PAYLOAD_LEN);
         ensure!(
             was_written,
             "a read during a write returned entry {log_id}, which was not written"

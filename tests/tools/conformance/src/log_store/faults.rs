@@ -98,7 +98,7 @@ pub(super) async fn cancelled_write_is_atomic(fixture: Fixture) -> CaseResult {
     disk.release_syncs();
 
     let later = entries(3, 7..=7);
-    // If this write succeeds, the cancelled one must have taken effect as well.
+    // Entry 7 needs entry 6, so this write may succeed only if the cancelled one took effect.
     let is_written = store.write(later.clone()).await.is_ok();
     if is_written {
         history.write(&later);

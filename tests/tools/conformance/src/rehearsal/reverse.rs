@@ -140,15 +140,14 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         let Samples { version: old_version, samples } =
             read(&self.directory.join(ECHOED), "`echo` of the old")?;
 
-        // `State::needs` declares the version that a command requires. If a new command lacks that
-        // declaration, the states that it leads to differ too. Check the commands first, to report
-        // the cause.
         let (states, commands): (Vec<_>, Vec<_>) =
             samples.iter().partition(|sample| sample.is_state);
         if commands.is_empty() {
             return Err(RehearsalError::NoOldCommands { old_version });
         }
 
+        // If the old release cannot preserve a command, `State::needs` should have declared a newer
+        // version for it. Such a command also makes the states differ, so report it first.
         for sample in &commands {
             if let Some(problem) = sample.problem::<S, S::Command>(of_unordered) {
                 let command = excerpt(&sample.sent);
@@ -187,20 +186,23 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
                 samples.push(Sample::state(active, encode::<S>(&state)?));
             }
 
+            let expiration_id = LogId { term: 1, index: 2 * number + 1 };
+            let command_id = LogId { term: 1, index: 2 * number + 2 };
+
             // Advance the clock, and occasionally jump to the time at which something in the state
-            // expires. Each round has two log indexes: one for the expiration, one for the command.
+            // expires.
             now += Duration::from_secs(1);
             if let Some(deadline) = state.next_deadline()
                 && number % 16 == 0
             {
                 now = now.max(deadline);
-                now.scope(|| state.expire(LogId { term: 1, index: 2 * number + 1 }, now));
+                now.scope(|| state.expire(expiration_id, now));
             }
 
             let command = random_command(&mut rng);
             if S::needs(&command) <= active {
                 samples.push(Sample::command(active, encode::<S>(&command)?));
-                now.scope(|| state.apply(LogId { term: 1, index: 2 * number + 2 }, command));
+                now.scope(|| state.apply(command_id, command));
             }
         }
 

@@ -18,13 +18,14 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
 
     // Record the expected content after each commit. The third snapshot replaces the first.
     let mut history = vec![Committed { disk_steps: 0, snapshots: Vec::new() }];
+    let term = 1;
     for (index, seed, len) in [(1, 1, 150_000), (2, 2, 3_000), (1, 3, 70_000)] {
         let bytes = pattern(seed, len);
-        let meta = commit(&*store, meta(1, index), &bytes).await?;
+        let stored = commit(&*store, meta(term, index), &bytes).await?;
 
         let mut snapshots = history[history.len() - 1].snapshots.clone();
-        snapshots.retain(|(old, _)| old.log_id != meta.log_id);
-        snapshots.push((meta, bytes));
+        snapshots.retain(|(old, _)| old.log_id != stored.log_id);
+        snapshots.push((stored, bytes));
         snapshots.sort_by_key(|(meta, _)| std::cmp::Reverse(meta.log_id));
         history.push(Committed { disk_steps: disk.steps(), snapshots });
     }
@@ -32,15 +33,16 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
 
     let mut crashes = disk.crashes();
     while let Some((step, crash_point)) = crashes.next() {
-        let last_commit = history.iter().rposition(|commit| commit.disk_steps <= step).unwrap_or(0);
-        let random_losses = (0..4).map(|n| Unsynced::Random(4 * step as u64 + n));
+        let last_commit = history.iter().rposition(|state| state.disk_steps <= step).unwrap_or(0);
+        let first_seed = 4 * step as u64;
+        let random_losses = (first_seed..first_seed + 4).map(Unsynced::Random);
         for unsynced in [Unsynced::Lost, Unsynced::Kept].into_iter().chain(random_losses) {
             disk.replace_content(crash_point.crash(unsynced));
             let recovered = read_all_snapshots(&fixture).await?;
 
             // The last completed commit must have survived, and the next one may have.
             let mut permitted = history[last_commit..].iter().take(2);
-            let is_permitted = permitted.any(|commit| commit.snapshots == recovered);
+            let is_permitted = permitted.any(|state| state.snapshots == recovered);
             let snapshots: Vec<_> = recovered.iter().map(|(meta, _)| meta).collect();
             ensure!(
                 is_permitted,

@@ -41,14 +41,15 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
     };
 
     // Apply the commands in batches, and jump to the next deadline after every fourth batch.
-    for (round, first) in (1..=COMMANDS).step_by(BATCH as usize).enumerate() {
-        replicas.apply(first).await?;
-        if round % 4 != 3 {
+    for (batch, first_command) in (1..=COMMANDS).step_by(BATCH as usize).enumerate() {
+        replicas.apply(first_command).await?;
+        if batch % 4 != 3 {
             continue;
         }
 
-        // Every second expiration is one second late, so that several deadlines pass together.
-        let delay = Duration::from_secs((round as u64 / 4) % 2);
+        // Every other jump overshoots by one second, so that several deadlines pass together.
+        let jump_number = batch as u64 / 4;
+        let delay = Duration::from_secs(jump_number % 2);
         let has_expired = replicas.expire_next_deadline(delay).await?;
         if has_expired {
             replicas.compare().await?;

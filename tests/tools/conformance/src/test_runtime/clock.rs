@@ -187,6 +187,7 @@ impl Clock {
                 continue;
             }
 
+            // The clock does not jump, so hand over to the driver.
             state.idle_since = real_now;
             let driver = state.driver.take();
             drop(state);

@@ -12,7 +12,7 @@ use crate::{CaseResult, PASSED, Violation};
 
 type Fixture = Arc<dyn TransportFixture>;
 
-async fn detach(server: &TestServer) -> Result<(), Violation> {
+async fn detach_and_check_release(server: &TestServer) -> Result<(), Violation> {
     let detaching = server.transport.detach(server.local.group);
     with_timeout(&*server.runtime, STEP_TIMEOUT, "completion of `detach`", detaching).await?;
     // Only the test may have a reference to the inbox.
@@ -26,6 +26,7 @@ async fn detach(server: &TestServer) -> Result<(), Violation> {
 pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
     let server_1 = TestServer::new(&fixture, 1).await;
     let server_2 = TestServer::new(&fixture, 2).await;
+    // A second group on the same transports stays attached, to carry a marker message later.
     let marker_receiver = server_2.in_group(GroupId(7));
     let marker_sender = server_1.in_group(GroupId(7));
     for (from, to) in [(&server_1, &server_2), (&server_2, &server_1)] {
@@ -37,7 +38,7 @@ pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
         let _ = server_1.send(&server_2.peer(), "in flight");
         let _ = server_2.send(&server_1.peer(), "in flight");
     }
-    detach(&server_2).await?;
+    detach_and_check_release(&server_2).await?;
 
     // Send more messages. A marker in another group gives them time to arrive.
     let delivered = server_2.inbox.with(|received| received.messages.len());
@@ -51,8 +52,9 @@ pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
     ensure!(more == 0, "{more} messages were delivered after `detach`");
 
     // Detaching again, or detaching an unknown group, has no effect.
-    detach(&server_2).await?;
-    server_2.transport.detach(GroupId(99)).await;
+    detach_and_check_release(&server_2).await?;
+    let unknown_group = GroupId(99);
+    server_2.transport.detach(unknown_group).await;
     PASSED
 }
 
@@ -78,14 +80,15 @@ pub(super) async fn detach_does_not_affect_other_groups(fixture: Fixture) -> Cas
         let started = other_group_1
             .until(&other_group_2.inbox, "a stream", |received| received.open_streams == 1)
             .await;
-        let (first_detached, second_detached) = join(detach(&server_1), detach(&server_2)).await;
+        let (first_detached, second_detached) =
+            join(detach_and_check_release(&server_1), detach_and_check_release(&server_2)).await;
         other_group_2.inbox.set_stream_policy(StreamPolicy::Accept);
         started.and(first_detached).and(second_detached)
     };
     let (sent, detached) = join(sending, detaching).await;
     detached?;
-    let sent = sent?.is_ok();
-    ensure!(sent, "`detach` of one group ended a stream of another");
+    let has_succeeded = sent?.is_ok();
+    ensure!(has_succeeded, "`detach` of one group ended a stream of another");
 
     // The other group must still exchange messages.
     for (from, to) in [(&other_group_1, &other_group_2), (&other_group_2, &other_group_1)] {
@@ -125,10 +128,9 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
         let ending = async {
             let group = sender.local.group;
             if detach_receiver {
-                detach(&receiver).await
+                detach_and_check_release(&receiver).await
             } else {
-                // Bypass the helper `detach`, which also checks that the inbox is released. The
-                // pending future of the stream still holds the inbox of the sender.
+                // Do not check the release of the inbox: the pending stream still holds it.
                 let detaching = sender.transport.detach(group);
                 with_timeout(&*sender.runtime, STEP_TIMEOUT, "completion of `detach`", detaching)
                     .await
@@ -156,7 +158,7 @@ pub(super) async fn group_can_be_attached_again(fixture: Fixture) -> CaseResult 
 
     server_1.send_until_received(&server_2.peer(), &server_2.inbox, "first attachment").await?;
     for payload in ["second attachment", "third attachment"] {
-        detach(&server_2).await?;
+        detach_and_check_release(&server_2).await?;
         let TestServer { runtime, transport, address, local, .. } = &server_2;
         let reattached = TestServer::attach(
             Arc::clone(runtime),
@@ -167,7 +169,7 @@ pub(super) async fn group_can_be_attached_again(fixture: Fixture) -> CaseResult 
 
         server_1.send_until_received(&reattached.peer(), &reattached.inbox, payload).await?;
         reattached.send_until_received(&server_1.peer(), &server_1.inbox, payload).await?;
-        detach(&reattached).await?;
+        detach_and_check_release(&reattached).await?;
 
         let late = server_2
             .inbox

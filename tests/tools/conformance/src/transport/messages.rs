@@ -226,6 +226,7 @@ pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
     server_1.send_until_received(&server_2.peer(), &server_2.inbox, "before").await?;
     server_2.send_until_received(&server_1.peer(), &server_1.inbox, "to a member").await?;
 
+    // Server 2 learns of the removal and disconnects. Server 1 sends until it is notified.
     let removal_index = 7;
     let by_autopilot = true;
     let removed = Removed::new(removal_index, by_autopilot);
