@@ -172,8 +172,8 @@ impl HealthModel {
         self.update(from, |record, now| {
             record.report = Some((report, now));
             record.release = release;
-            record.note_space(report, now);
         });
+        self.handle_reported_space(from, report);
     }
 
     pub(crate) fn handle_shutdown(&mut self, id: RaftId) {

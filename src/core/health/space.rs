@@ -17,6 +17,8 @@ pub(crate) struct FullDisk {
     pub(crate) is_compacting: bool,
     /// Whether the shortage is more than the usual wait for a snapshot.
     is_lasting: bool,
+    /// Whether a `SpaceMessage` has announced the shortage, and not only a report.
+    is_announced: bool,
     /// The tick of the last message that has confirmed the shortage.
     confirmed_at: Tick,
 }
@@ -26,13 +28,28 @@ impl HealthModel {
     pub(crate) fn handle_disk_full(&mut self, from: RaftId, is_compacting: bool) {
         let is_lasting = !self.has_space(from);
         self.update(from, |record, now| {
-            record.full_disk = Some(FullDisk { is_compacting, is_lasting, confirmed_at: now });
+            record.full_disk =
+                Some(FullDisk { is_compacting, is_lasting, is_announced: true, confirmed_at: now });
         });
     }
 
     /// Records that a member has announced the end of its shortage.
     pub(crate) fn handle_space_available(&mut self, from: RaftId) {
         self.update(from, |record, _| record.full_disk = None);
+    }
+
+    /// Records what a report says about the space of its sender.
+    pub(super) fn handle_reported_space(&mut self, from: RaftId, report: Report) {
+        let known = self.full_disk(from).unwrap_or_default();
+        let full_disk = if report.is_full {
+            Some(FullDisk { is_lasting: true, confirmed_at: self.now, ..known })
+        } else if known.is_announced {
+            // Reports omit a brief shortage, so they cannot end one that was announced.
+            Some(FullDisk { is_lasting: false, ..known })
+        } else {
+            None
+        };
+        self.update(from, |record, _| record.full_disk = full_disk);
     }
 
     /// Returns the disk of another member, if it cannot store commands at the moment.
@@ -58,20 +75,6 @@ impl HealthModel {
         // once. That message may be lost.
         let is_confirmed = self.is_recent(Some(disk.confirmed_at), 1);
         (is_peer && is_confirmed).then_some(disk)
-    }
-}
-
-impl Record {
-    /// Records what a report says about the space of the member.
-    pub(super) fn note_space(&mut self, report: Report, now: Tick) {
-        if report.is_full {
-            let disk = self.full_disk.get_or_insert_default();
-            disk.is_lasting = true;
-            disk.confirmed_at = now;
-        } else if let Some(disk) = &mut self.full_disk {
-            // Reports omit a brief shortage, so they cannot end one.
-            disk.is_lasting = false;
-        }
     }
 }
 
@@ -137,6 +140,26 @@ mod tests {
 
         pass_election_timeout(&mut model);
         assert!(model.of(FOLLOWER).has_space);
+    }
+
+    #[test]
+    fn next_report_corrects_one_that_has_arrived_late() {
+        let mut model = model();
+        model.handle_space_available(FOLLOWER);
+        report(&mut model, FOLLOWER, true);
+        report(&mut model, FOLLOWER, false);
+
+        assert!(!model.has_full_peer());
+    }
+
+    #[test]
+    fn report_does_not_revive_an_expired_compaction() {
+        let mut model = model();
+        model.handle_disk_full(FOLLOWER, true);
+        pass_election_timeout(&mut model);
+        report(&mut model, FOLLOWER, true);
+
+        assert!(model.full_disk(FOLLOWER).is_some_and(|disk| !disk.is_compacting));
     }
 
     #[test]
