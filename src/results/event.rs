@@ -240,7 +240,8 @@ pub enum JoinRejection {
 pub enum StepDownReason {
     /// Its disk does not respond.
     DiskStalled,
-    /// No quorum has responded for an election timeout.
+    /// No quorum has responded for an election timeout. This is also the reason if no quorum
+    /// confirms reads, or has space for the log. A log line then names that obstacle.
     #[doc(alias("CheckQuorum", "quorum"))]
     NoMajority,
     /// It is not a voter any more.

@@ -42,7 +42,7 @@ impl Driver {
         // Followers usually learn the commit index with the next command. There may be none, so
         // mark the commit as awaited, which lets the core announce it separately.
         node.core.note_awaited_commit();
-        // Requests that the leader has rejected may be retried now.
+        // End the pause after a request that could not be sent, or after a rejected read.
         node.requests.resume();
 
         self.manage_disk_space();

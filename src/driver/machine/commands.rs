@@ -80,7 +80,7 @@ impl Applier {
         buffer: &mut CommandBuffer,
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        // Any command aborts an unfinished restore of a backup, even a command that is skipped.
+        // A batch aborts an unfinished restore of a backup, even if all its commands are skipped.
         self.uploads.cancel();
         buffer.commands.reserve(batch.len());
 

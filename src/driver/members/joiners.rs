@@ -18,8 +18,8 @@ use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
 impl Members {
-    /// Handles a request to join on the leader. `save_error` is the reason why no snapshot can be
-    /// taken, if any. A new server needs a snapshot, so it is rejected in that case.
+    /// Handles a request to join on the leader. `save_error` is the reason why the state cannot be
+    /// saved, if any. A new server needs a snapshot, so it is rejected in that case.
     pub(crate) fn add_joiner(
         &mut self,
         node: &mut NodeContext,

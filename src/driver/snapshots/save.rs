@@ -277,7 +277,7 @@ impl WatchedSink<'_> {
     /// Writes the state, which begins at byte `from` of the file. If the application has a decoder,
     /// also checks that the written bytes can be decoded.
     ///
-    /// If the sink fails, this returns `Ok`, and the caller must check `self.failure`.
+    /// If a write to the sink fails, this returns `Ok`, and the caller must check `self.failure`.
     async fn write_state(&mut self, state: Box<dyn Snapshot>, from: u64) -> Result<(), SaveError> {
         // Prefer to decode after the write, if the store can read an uncommitted file. Decoding
         // during the write needs a second CPU core, and memory for a third copy of the state beside

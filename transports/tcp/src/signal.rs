@@ -1,6 +1,6 @@
 //! Stops tasks and waits for their end.
 //!
-//! Wakers are called and dropped without the lock. If an executor has ended, a waker may drop its
+//! Wakers are called and removed without the lock. If an executor has ended, a waker may drop its
 //! task, which then needs the lock to unregister. `event-listener` wakes under its lock, and would
 //! deadlock.
 

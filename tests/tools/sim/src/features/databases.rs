@@ -80,7 +80,7 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
             // This database has data from before the application used kontiki. A single voter would
             // form a cluster with that data, which no client has written. The parity of the time
             // serves as a coin toss.
-            0 if at_ms % 2 == 0 && options.has_list && options.voters > 1 => {
+            0 if at_ms.is_multiple_of(2) && options.has_list && options.voters > 1 => {
                 DatabaseFault::FromBeforeKontiki
             }
             0 => DatabaseFault::Deleted,
