@@ -526,7 +526,11 @@ impl StateMachine for WatchedMachine {
 
     fn next_deadline(&self) -> Option<LogTime> {
         let lease_deadline = self.leases.as_ref().and_then(Leases::next_deadline);
-        [lease_deadline, self.inner.next_deadline()].into_iter().flatten().min()
+        let user_deadline = self.inner.next_deadline();
+        if user_deadline.is_some() {
+            self.watch.checker.note_user_deadline();
+        }
+        [lease_deadline, user_deadline].into_iter().flatten().min()
     }
 
     async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {

@@ -4,13 +4,16 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxResult, Command, Companion, Decoder, Peers, Snapshot, StateMachine};
+use kontiki::{
+    BoxResult, Command, Companion, Decoder, LogId, LogTime, Peers, Snapshot, StateMachine,
+};
 use kontiki_sim::kit::{self, Workload};
 use kontiki_sim::{DiskKind, Kind, Options, Rng};
 
@@ -25,10 +28,19 @@ fn decoder_and_checked_restore_receive_the_bytes_of_the_application() {
     Application::default().run_and_expect(&["check_command", "check_snapshot", "restore_checked"]);
 }
 
+#[test]
+fn periodic_deadline_is_no_violation() {
+    // A companion ensures a data version with deadlines.
+    let application =
+        Application { has_companion: true, has_deadline: true, ..Application::default() };
+    application.run_and_expect(&["expire"]);
+}
+
 /// The workload, the companion and the decoder. Clones share their events.
 #[derive(Clone, Debug, Default)]
 struct Application {
     has_companion: bool,
+    has_deadline: bool,
     events: Arc<Mutex<BTreeSet<&'static str>>>,
 }
 
@@ -83,6 +95,11 @@ impl Companion for Application {
                 watch.changed().await;
             }
         });
+    }
+
+    /// The servers of the simulator's own trials must accept this version, too.
+    fn version(&self) -> u32 {
+        8
     }
 
     fn wrap(&self, command: &[u8]) -> BoxResult<Bytes> {
@@ -154,6 +171,20 @@ impl StateMachine for Counter {
             }
         }
         Ok(self.count_commands(&commands))
+    }
+
+    /// The count also serves as the time of the last expiry in milliseconds.
+    fn next_deadline(&self) -> Option<LogTime> {
+        let deadline = LogTime::ZERO + Duration::from_millis(self.count + 1_000);
+        self.application.has_deadline.then_some(deadline)
+    }
+
+    async fn expire(&mut self, _: LogId, now: LogTime) -> BoxResult<()> {
+        if self.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.count = now.as_nanos() / 1_000_000;
+            self.application.record("expire");
+        }
+        Ok(())
     }
 
     async fn snapshot(&mut self) -> BoxResult<Box<dyn Snapshot>> {

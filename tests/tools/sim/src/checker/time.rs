@@ -23,6 +23,8 @@ pub(super) struct Time {
     /// Twice the longest interval, which is a tenth of the longest lease. `None` if the state of a
     /// user may have deadlines of any length.
     max_step: Option<Duration>,
+    /// Whether the state machine of a user has ever had a deadline.
+    has_user_deadlines: bool,
     /// The duration of the lease that the next command requests, whatever the seed says.
     next: Option<Duration>,
     /// The factor by which the clock of a server may be fast.
@@ -50,6 +52,7 @@ impl Time {
             max_step: (options.lease_every > 0)
                 .then(|| Duration::from_millis((options.max_lease_ms / 5).max(2_000))),
             max_speed: if options.has(Kind::Clock) { 1.100_001 } else { 1.0 },
+            has_user_deadlines: false,
             next: None,
             requests: BTreeMap::new(),
             open_leases: Vec::new(),
@@ -62,6 +65,14 @@ impl Time {
 }
 
 impl Checker {
+    pub(crate) fn note_user_deadline(&self) {
+        self.lock().time.has_user_deadlines = true;
+    }
+
+    pub(crate) fn has_user_deadlines(&self) -> bool {
+        self.lock().time.has_user_deadlines
+    }
+
     /// Decides whether a command that a client is about to propose requests a lease.
     pub(crate) fn may_request_lease(&self, command: u64) {
         let mut state = self.lock();

@@ -12,7 +12,7 @@ use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxResult, Command, Companion, NodeId, Peers, Snapshot, StateMachine};
 
 use super::Plugin;
-use crate::checker::Invariant;
+use crate::checker::{Checker, Invariant};
 use crate::machine::Watch;
 use crate::stateless::Stateless;
 
@@ -118,10 +118,25 @@ impl fmt::Debug for WeakCompanion {
 }
 
 /// A companion that only makes envelopes, for the servers that the checker does not watch.
-#[derive(Debug)]
-pub(crate) struct PlainCompanion;
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlainCompanion {
+    version: u32,
+}
+
+impl PlainCompanion {
+    /// Returns a companion that accepts the data of the cluster that `checker` has watched. The
+    /// companion of a user may have activated a later version than the default.
+    pub(crate) fn for_cluster(checker: &Checker) -> Self {
+        const DEFAULT_VERSION: u32 = 7;
+        Self { version: checker.membership().version().kontiki.max(DEFAULT_VERSION) }
+    }
+}
 
 impl Companion for PlainCompanion {
+    fn version(&self) -> u32 {
+        self.version
+    }
+
     fn start(&self, _: Peers) {}
 
     fn wrap(&self, command: &[u8]) -> BoxResult<Bytes> {
@@ -138,12 +153,12 @@ impl Companion for PlainCompanion {
 }
 
 /// Like [`Stateless`], but it also accepts every envelope.
-pub(crate) struct StatelessWithCompanion;
+pub(crate) struct StatelessWithCompanion(pub(crate) PlainCompanion);
 
 #[async_trait]
 impl StateMachine for StatelessWithCompanion {
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        Some(Arc::new(PlainCompanion))
+        Some(Arc::new(self.0))
     }
 
     async fn apply(&mut self, commands: Vec<Command>) -> BoxResult<Vec<Bytes>> {

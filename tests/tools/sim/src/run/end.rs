@@ -342,7 +342,18 @@ impl Run {
         let before = self.leader_state();
         self.run_for(20 * self.cluster.options.election_timeout());
         let after = self.leader_state();
-        if (before.is_none() || before != after) && !self.is_over() {
+
+        let is_quiet = match (before, after) {
+            // While a deadline is open, the leader appends entries with the time. Unlike the
+            // simulator's leases, the deadlines of a user need not ever end.
+            (Some((leader, term, _)), Some((new_leader, new_term, _)))
+                if self.cluster.checker.has_user_deadlines() =>
+            {
+                leader == new_leader && term == new_term
+            }
+            _ => before.is_some() && before == after,
+        };
+        if !is_quiet && !self.is_over() {
             let what =
                 format!("leader, term and commit index changed from {before:?} to {after:?}");
             return self.violated(Invariant::Quiet, &what);

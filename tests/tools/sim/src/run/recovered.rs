@@ -124,7 +124,8 @@ impl Cluster {
         let applied = database.current().log_id;
         let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
         let has_companion = self.options.has_companion(self.release(n));
-        Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes, has_companion }
+        let companion = has_companion.then(|| PlainCompanion::for_cluster(&self.checker));
+        Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes, companion }
     }
 
     /// Returns an empty state machine for a server, and a handle to its state.
@@ -200,7 +201,7 @@ pub(super) struct Unwatched {
     inner: Registers,
     applied: LogId,
     state_bytes: usize,
-    has_companion: bool,
+    companion: Option<PlainCompanion>,
 }
 
 #[async_trait]
@@ -218,7 +219,7 @@ impl StateMachine for Unwatched {
     }
 
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        self.has_companion.then(|| Arc::new(PlainCompanion) as _)
+        Some(Arc::new(self.companion?))
     }
 
     async fn apply_envelopes(
