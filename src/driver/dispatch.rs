@@ -8,6 +8,7 @@ mod requests;
 use bytes::Bytes;
 
 use super::Driver;
+use super::commands::Proposal;
 use super::context::NodeContext;
 use super::forming::FirstWrite;
 use super::health::HealthExchange;
@@ -336,53 +337,64 @@ impl Driver {
 
     /// Appends queued commands to the log of this leader, as far as limits and disk space permit.
     fn append_queued(&mut self) {
-        let Self { node, commands, log_time, machine, snapshots, space, .. } = self;
-        let mut allowance = space.allowance(node);
+        let mut allowance = self.space.allowance(&self.node);
         let mut is_first_proposal = true;
 
-        while let Some(proposal) = commands.next_proposal(node, &mut allowance) {
-            // Reject commands while a backup replaces the state, and while the log is full because
-            // snapshots fail. Internal entries are still accepted.
-            if proposal.kind.is_command() {
-                if machine.replacement.rejects_commands(node.now) {
-                    proposal.reject(node, &ProposeError::StateReplaced, Rejection::StateReplaced);
-                    continue;
-                }
-                if let Some(reason) = snapshots.full_log(node) {
-                    let rejection = log_full(&reason);
-                    let error = ProposeError::LogFull { reason: reason.into() };
-                    proposal.reject(node, &error, rejection);
-                    continue;
-                }
+        while let Some(proposal) = self.commands.next_proposal(&mut self.node, &mut allowance) {
+            if proposal.kind.is_command()
+                && let Some((error, rejection)) = self.reason_to_reject_commands()
+            {
+                proposal.reject(&mut self.node, &error, rejection);
+                continue;
             }
-
-            // A backup is restored through internal entries. They begin and end the period in which
-            // commands are rejected above.
-            if proposal.kind == EntryKind::System {
-                for entry in &proposal.commands {
-                    machine.replacement.proposed(entry, node.now, node.env.config.request_timeout);
-                }
-            }
+            self.track_backup_restore(&proposal);
 
             // TTLs run on a replicated clock, which only log entries advance. Bring it up to date
             // before the commands, or the TTLs that they set would start in the past.
             let mut time_entry = None;
             if is_first_proposal {
-                time_entry = log_time.before_commands(node).map(|entry| entry.encode());
+                time_entry = self.log_time.before_commands(&self.node).map(|entry| entry.encode());
                 is_first_proposal = false;
             }
 
-            commands.propose(node, time_entry, proposal);
+            self.commands.propose(&mut self.node, time_entry, proposal);
         }
 
         if let Some(refused_bytes) = allowance.refused {
-            space.proposal_refused(node, refused_bytes);
+            self.space.proposal_refused(&self.node, refused_bytes);
+        }
+    }
+
+    /// Returns why this leader accepts no application commands at the moment, both as an error for
+    /// local callers and as a rejection for other servers. Internal entries are still accepted.
+    fn reason_to_reject_commands(&self) -> Option<(ProposeError, Rejection)> {
+        // A backup is replacing the state.
+        if self.machine.replacement.rejects_commands(self.node.now) {
+            return Some((ProposeError::StateReplaced, Rejection::StateReplaced));
+        }
+
+        // The log is full because snapshots fail.
+        let reason = self.snapshots.full_log(&self.node)?;
+        let rejection = log_full(&reason);
+        Some((ProposeError::LogFull { reason: reason.into() }, rejection))
+    }
+
+    /// Records the internal entries in `proposal` that restore a backup. They begin and end a
+    /// period in which this leader rejects commands.
+    fn track_backup_restore(&mut self, proposal: &Proposal) {
+        if proposal.kind != EntryKind::System {
+            return;
+        }
+
+        let timeout = self.node.env.config.request_timeout;
+        for entry in &proposal.commands {
+            self.machine.replacement.proposed(entry, self.node.now, timeout);
         }
     }
 
     /// Passes the most urgent work to the state machine's task, if that task is free.
     pub(super) fn start_apply(&mut self) {
-        let Self { node, commands, machine, sleep, snapshots, event_loop, .. } = self;
+        let Self { node, machine, snapshots, .. } = self;
         if machine.queue.is_busy() {
             return;
         }
@@ -396,28 +408,44 @@ impl Driver {
             return machine.queue.start(ApplyTask::Restore(meta));
         }
 
-        // Capture the state if a follower or a backup needs it, or if a snapshot is due.
-        if let Some(task) = snapshots.start_export(node, |node| machine.export_position(node)) {
-            return machine.queue.start(task);
-        }
-        if machine.allows_snapshot(node) {
-            // An idle node stops its ticks ("sleeps"), and may take a snapshot before that.
-            let sleeps_soon = sleep.is_near(node.env.ticks.election);
-            if let Some(meta) = snapshots.start_due(node, sleeps_soon) {
-                return machine.queue.start(ApplyTask::Capture(meta));
-            }
+        if let Some(task) = self.take_capture_task() {
+            return self.machine.queue.start(task);
         }
 
         // While a backup is being restored, the state machine validates it before loading it.
-        if let Some(task) = machine.take_upload_task() {
-            return machine.queue.start(task);
+        if let Some(task) = self.machine.take_upload_task() {
+            return self.machine.queue.start(task);
         }
 
-        // Apply committed entries. They may include forwarded commands whose positions the leader
-        // has not reported yet. In that case, keep the responses until their callers are known.
+        self.start_applying_entries();
+    }
+
+    /// Takes a task that captures the state, if a follower or a backup needs the state, or if a
+    /// snapshot is due. The caller must start the task.
+    fn take_capture_task(&mut self) -> Option<ApplyTask> {
+        let Self { node, machine, sleep, snapshots, .. } = self;
+        if let Some(task) = snapshots.start_export(node, |node| machine.export_position(node)) {
+            return Some(task);
+        }
+        if !machine.allows_snapshot(node) {
+            return None;
+        }
+
+        // An idle node stops its ticks ("sleeps"), and may take a snapshot before that.
+        let sleeps_soon = sleep.is_near(node.env.ticks.election);
+        snapshots.start_due(node, sleeps_soon).map(ApplyTask::Capture)
+    }
+
+    /// Passes the next committed entries and their callers to the state machine's task.
+    fn start_applying_entries(&mut self) {
+        let Self { node, commands, machine, event_loop, .. } = self;
         let Some(job) = node.core.take_apply() else { return };
+
+        // The entries may include forwarded commands whose positions the leader has not reported
+        // yet. In that case, keep the responses until their callers are known.
         let keep_responses = node.requests.has_commands();
         let call_count = commands.own.start_applying(&job, keep_responses);
+
         // These callers may soon send their next commands, which can then share a log write.
         event_loop.group_commit.responses_sent(call_count);
         machine.queue.start_entries(ApplyTask::Apply { job, keep_responses }, node.now);

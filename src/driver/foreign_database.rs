@@ -31,7 +31,7 @@ use crate::membership::{Introduction, Membership};
 use crate::parts::Parts;
 use crate::results::event::EventKind;
 use crate::results::operations::{BootstrapError, JoinError, SnapshotError, StartError};
-use crate::runtime::{ByteReader, Runtime};
+use crate::runtime::{ByteReader, Files, Runtime};
 use crate::state::machine::{BoxError, StateMachine};
 use crate::storage::{Identity, LogStore, Recovered, StorageError};
 use crate::transport::{
@@ -255,15 +255,9 @@ async fn reject_calls(
         // belongs to another node id. Stop with an error then, so that it stays in place.
         if (is_mount_check_due || is_shutdown_requested)
             && let Some(directory) = &directory
+            && is_directory_replaced(&**directory, &*runtime).await
         {
-            let timeout = runtime.timer(runtime.now() + MOUNT_CHECK_INTERVAL);
-            let is_replaced = match select(directory.is_replaced(), timeout).await {
-                Either::Left((is_replaced, _)) => is_replaced,
-                Either::Right(_timed_out) => false,
-            };
-            if is_replaced {
-                break StorageError::replaced(&**directory).into();
-            }
+            break StorageError::replaced(&**directory).into();
         }
 
         if is_shutdown_requested {
@@ -273,6 +267,16 @@ async fn reject_calls(
 
     shared.record(EventKind::Stopped(reason.clone()));
     shared.set_stop_reason(reason);
+}
+
+/// Returns whether `directory` was replaced since the start, usually by a mount. A check that times
+/// out returns `false`, so that a hanging disk does not block the shutdown.
+async fn is_directory_replaced(directory: &dyn Files, runtime: &dyn Runtime) -> bool {
+    let timeout = runtime.timer(runtime.now() + MOUNT_CHECK_INTERVAL);
+    match select(directory.is_replaced(), timeout).await {
+        Either::Left((is_replaced, _)) => is_replaced,
+        Either::Right(_timed_out) => false,
+    }
 }
 
 fn reject(call: Call, removed: Removed) {

@@ -361,17 +361,20 @@ impl Commands {
     ) {
         self.reject_if_disk_stays_full(node, may_regain_space);
 
-        // Find out why commands are still queued: the disk is full, or the leader is overloaded.
-        let lacks_space = self.lacks_space_since.is_some();
-        let overload_limit = match reached_limit(node) {
-            Some(limit) if node.core.is_leader() => Some(limit),
-            // A follower infers the overload from the requests that it has forwarded.
-            _ => node.requests.leader_limit(),
-        };
+        let overload_limit = leader_overload_limit(node);
+        self.expire_forwarded(node, overload_limit);
+        self.expire_own(node, overload_limit);
 
-        // Expire the commands of other servers.
+        // With empty queues, no command waits for disk space any more.
+        if !self.has_queued() {
+            self.lacks_space_since = None;
+        }
+    }
+
+    /// Rejects the commands of other servers that have waited too long in the queue.
+    fn expire_forwarded(&mut self, node: &mut NodeContext, overload_limit: Option<usize>) {
         for id in self.forwarded.expire(node.now) {
-            let rejection = if lacks_space {
+            let rejection = if self.lacks_space_since.is_some() {
                 storage_full()
             } else {
                 let queue_limit = node.env.config.limits.max_forwarded_bytes.max();
@@ -379,9 +382,12 @@ impl Commands {
             };
             node.respond_to(id, Err(rejection));
         }
+    }
 
-        // Expire the commands of callers in this process.
-        let queue_error = if lacks_space {
+    /// Fails the commands of callers in this process whose deadline has passed.
+    fn expire_own(&mut self, node: &NodeContext, overload_limit: Option<usize>) {
+        // A command that is still queued fails with the cause of the delay.
+        let queue_error = if self.lacks_space_since.is_some() {
             ProposeError::StorageFull
         } else if let Some(limit) = overload_limit {
             ProposeError::Overloaded { limit }
@@ -394,11 +400,6 @@ impl Commands {
         let is_stalled = node.shared.with_state(|state| state.stalled_at.is_some());
         let will_apply_up_to = if is_stalled { None } else { Some(node.core.commit()) };
         self.own.expire(node.now, will_apply_up_to, &queue_error);
-
-        // With empty queues, no command waits for disk space any more.
-        if lacks_space && !self.has_queued() {
-            self.lacks_space_since = None;
-        }
     }
 
     /// Rejects all queued commands before their deadlines if they have waited for disk space for
@@ -442,6 +443,15 @@ impl Commands {
         } else if self.lacks_space_since.is_none() {
             self.lacks_space_since = Some(node.now);
         }
+    }
+}
+
+/// Returns the limit that the leader has reached, if it is overloaded.
+fn leader_overload_limit(node: &NodeContext) -> Option<usize> {
+    match reached_limit(node) {
+        Some(limit) if node.core.is_leader() => Some(limit),
+        // A follower infers the overload from the requests that it has forwarded.
+        _ => node.requests.leader_limit(),
     }
 }
 

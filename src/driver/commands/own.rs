@@ -64,13 +64,20 @@ impl OwnCommands {
     /// An atomic batch, whose commands must be applied all or not at all, is never split. A single
     /// command counts as a batch of one.
     pub(crate) fn next_bundle(&mut self, config: &Config, max_disk_bytes: u64) -> Option<Bundle> {
+        let bundle_len = self.next_bundle_len(config, max_disk_bytes)?;
+        let (commands, callers) = self.queued.drain(..bundle_len).unzip();
+        Some(Bundle { commands, callers })
+    }
+
+    /// Returns how many queued commands fit into one proposal without splitting an atomic batch, or
+    /// `None` if the queue is empty.
+    fn next_bundle_len(&self, config: &Config, max_disk_bytes: u64) -> Option<usize> {
         let max_commands = config.limits.max_bundle_commands.cap(self.queued.len());
         let max_bytes = config.max_proposal_bytes();
         let (_, first_caller) = self.queued.front()?;
         let kind = first_caller.kind;
 
         // The bundle ends before the first batch that exceeds a limit or has another kind of entry.
-        let mut bundle_len = self.queued.len();
         let mut batch_start = 0;
         let mut bytes = 0;
         let mut bytes_on_disk = 0;
@@ -85,13 +92,10 @@ impl OwnCommands {
             let fits = offset < max_commands && is_small_enough && caller.kind == kind;
             // The first batch is always taken, so that a large one cannot block the queue.
             if !fits && batch_start > 0 {
-                bundle_len = batch_start;
-                break;
+                return Some(batch_start);
             }
         }
-
-        let (commands, callers) = self.queued.drain(..bundle_len).unzip();
-        Some(Bundle { commands, callers })
+        Some(self.queued.len())
     }
 
     /// Returns commands that had no effect to the front of the queue.
@@ -164,27 +168,22 @@ impl OwnCommands {
         }
 
         let mut callers = self.appended.take_up_to(job.last.index);
-
-        // The remaining callers wait for later positions. Terms never decrease along the log, so
-        // their commands can never commit if they are of an older term than this job.
-        if self.applying_term != job.last.term {
-            self.applying_term = job.last.term;
-            self.reject_superseded();
-        }
-
-        // Positions count commands, but a leader that assumed one command per entry has reported an
-        // entry index instead. If that entry may be a batch, the response cannot be found.
-        let has_wrong_position = |(log_id, caller): &mut (LogId, ProposeCaller)| {
-            caller.has_entry_index && job.positions.may_be_batch(EntryIndex(log_id.index))
-        };
-        for (_, caller) in callers.extract_if(.., has_wrong_position) {
-            caller.respond(Err(ProposeError::Unknown));
-        }
+        self.advance_applying_term(job.last.term);
+        fail_callers_without_position(&mut callers, job);
 
         // An atomic batch counts as one call.
         let count = callers.iter().filter(|(_, caller)| !caller.continues_atomic_batch).count();
         self.applying.extend(callers);
         count
+    }
+
+    /// Records the term of the entries that are being applied, and rejects the commands of older
+    /// terms at later positions. Terms never decrease along the log, so these can never commit.
+    fn advance_applying_term(&mut self, term: u64) {
+        if self.applying_term != term {
+            self.applying_term = term;
+            self.reject_superseded();
+        }
     }
 
     /// Handles the responses to entries. The state machine has applied the log up to `applied`.
@@ -321,5 +320,18 @@ impl OwnCommands {
         for (log_id, caller) in self.late.extract_if(.., |(log_id, _)| log_id.index <= applied) {
             caller.respond(self.responses.find(log_id));
         }
+    }
+}
+
+/// Fails and removes the callers whose response cannot be found in `job`.
+///
+/// Positions count commands, but a leader that assumed one command per entry has reported an entry
+/// index instead. That index does not identify the command if the entry may be a batch.
+fn fail_callers_without_position(callers: &mut Vec<(LogId, ProposeCaller)>, job: &ApplyJob) {
+    let has_wrong_position = |(log_id, caller): &mut (LogId, ProposeCaller)| {
+        caller.has_entry_index && job.positions.may_be_batch(EntryIndex(log_id.index))
+    };
+    for (_, caller) in callers.extract_if(.., has_wrong_position) {
+        caller.respond(Err(ProposeError::Unknown));
     }
 }

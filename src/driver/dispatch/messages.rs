@@ -4,7 +4,7 @@ use crate::common::id::NodeId;
 use crate::driver::Driver;
 use crate::driver::messages::RequestKind;
 use crate::transport::probe::{AppliedMessage, CheckMessage, Probe, ShutdownMessage};
-use crate::transport::{Message, MessageBody, RaftKind, Response};
+use crate::transport::{Message, MessageBody, RaftKind, RaftMessage, Response};
 
 impl Driver {
     /// Records that another server is alive, and passes its message to the Raft core or to the
@@ -19,13 +19,8 @@ impl Driver {
         // could claim the node id of a member, and would then receive that member's messages.
         let has_cluster_id = !message.cluster.is_nil();
         if has_cluster_id {
-            let membership = self.node.core.membership();
-            let is_id_unambiguous =
-                self.node.network.note_sender(membership, from, &message.from_address);
-            if !is_id_unambiguous {
-                // Raft uses only a part of each node id, and would mistake this sender for a member
-                // whose id has the same part. Drop the message.
-                self.node.shared.count(|counters| counters.misdirected += 1);
+            let is_accepted = self.register_sender(&message);
+            if !is_accepted {
                 return;
             }
             self.record_contact(from, &message.body);
@@ -40,16 +35,7 @@ impl Driver {
                     self.handle_probe(from, probe);
                 }
             }
-            MessageBody::Raft(mut raft) => {
-                // Drop the entries for which the disk has no space.
-                if !raft.entries.is_empty() {
-                    self.space.limit_append(&self.node, &mut raft);
-                }
-                if raft.kind == RaftKind::TimeoutNow {
-                    self.node.reporter.leadership_received(from, raft.term);
-                }
-                self.node.core.handle_message(from.to_raft(), raft);
-            }
+            MessageBody::Raft(raft) => self.handle_raft_message(from, raft),
             MessageBody::Request(request) => self.handle_request(from, request),
             MessageBody::Response(response) => {
                 // An outsider must not be able to complete a request that was sent to a member.
@@ -58,6 +44,30 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Remembers the address of the sender. Returns `false` if its message must be dropped: Raft
+    /// uses only a part of each node id, and would mistake the sender for a member whose id has the
+    /// same part.
+    fn register_sender(&mut self, message: &Message) -> bool {
+        let membership = self.node.core.membership();
+        let is_id_unambiguous =
+            self.node.network.note_sender(membership, message.from, &message.from_address);
+        if !is_id_unambiguous {
+            self.node.shared.count(|counters| counters.misdirected += 1);
+        }
+        is_id_unambiguous
+    }
+
+    /// Passes a Raft message to the core, without the entries for which the disk has no space.
+    fn handle_raft_message(&mut self, from: NodeId, mut raft: RaftMessage) {
+        if !raft.entries.is_empty() {
+            self.space.limit_append(&self.node, &mut raft);
+        }
+        if raft.kind == RaftKind::TimeoutNow {
+            self.node.reporter.leadership_received(from, raft.term);
+        }
+        self.node.core.handle_message(from.to_raft(), raft);
     }
 
     /// Tells the health model that a message has arrived. A response also proves a round trip.
@@ -85,47 +95,11 @@ impl Driver {
     /// Passes a probe to the component that handles it. A probe is a one-way message outside of
     /// Raft. If it needs a response, that is another probe.
     fn handle_probe(&mut self, from: NodeId, probe: Probe) {
-        let Self { node, health, leadership, log, members, witness, .. } = self;
+        let Self { node, health, log, members, witness, .. } = self;
         match probe {
-            // A leader whose state machine hangs asks the voters how far they have applied the log,
-            // in order to find a successor.
-            Probe::Applied(AppliedMessage::Request) => {
-                let applied = node.core.applied().index;
-                node.send_probe(from, AppliedMessage::Response { applied, sends_reports: true });
-            }
-            Probe::Applied(AppliedMessage::Response { applied, sends_reports }) => {
-                // Older releases send no health reports, so this response stands in for one.
-                if !sends_reports {
-                    health.handle_old_response(node, from.to_raft(), applied);
-                }
-                leadership.handle_applied(node, from, applied);
-            }
-
-            // Health checks, which only members may request.
-            Probe::Check(_) if node.core.membership().member(from).is_none() => {}
-            // Can these Raft groups of a multi-group server continue if `server` stops?
-            Probe::Check(CheckMessage::Groups { number, server, groups }) => {
-                if let Some(host) = node.env.server.groups() {
-                    host.check_stop_for((from, number), server, groups);
-                }
-            }
-            // How healthy are the members, as far as this server knows?
-            Probe::Check(CheckMessage::Survey { number, request }) => {
-                self.survey(from, number, request);
-            }
-
-            // The sender announces its own shutdown, or the shutdown of another member.
-            Probe::Shutdown(ShutdownMessage::Own) => {
-                node.core.observe().handle_shutdown(from.to_raft());
-                members.autopilot.shutdown_announced(node, from);
-                node.report_shutdown(from);
-            }
-            Probe::Shutdown(ShutdownMessage::Member { id }) => {
-                node.core.observe().handle_shutdown(id.to_raft());
-                members.autopilot.shutdown_announced(node, id);
-            }
-
-            // Each of the remaining probes belongs to the protocol of one component.
+            Probe::Applied(message) => self.handle_applied_probe(from, message),
+            Probe::Check(message) => self.handle_check_probe(from, message),
+            Probe::Shutdown(message) => self.handle_shutdown_probe(from, message),
             Probe::Failover(message) => node.handle_failover_message(from, &message),
             Probe::Health(message) => {
                 health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
@@ -143,10 +117,65 @@ impl Driver {
         }
     }
 
+    /// Handles a request for the applied index, or its response. A leader whose state machine hangs
+    /// sends this request to the voters in order to find a successor.
+    fn handle_applied_probe(&mut self, from: NodeId, message: AppliedMessage) {
+        let Self { node, health, leadership, .. } = self;
+        match message {
+            AppliedMessage::Request => {
+                let applied = node.core.applied().index;
+                node.send_probe(from, AppliedMessage::Response { applied, sends_reports: true });
+            }
+            AppliedMessage::Response { applied, sends_reports } => {
+                // Older releases send no health reports, so this response stands in for one.
+                if !sends_reports {
+                    health.handle_old_response(node, from.to_raft(), applied);
+                }
+                leadership.handle_applied(node, from, applied);
+            }
+        }
+    }
+
+    /// Runs a health check for another server. Only members may request one.
+    fn handle_check_probe(&mut self, from: NodeId, message: CheckMessage) {
+        if self.node.core.membership().member(from).is_none() {
+            return;
+        }
+
+        match message {
+            // Can these Raft groups of a multi-group server continue if `server` stops?
+            CheckMessage::Groups { number, server, groups } => {
+                if let Some(host) = self.node.env.server.groups() {
+                    host.check_stop_for((from, number), server, groups);
+                }
+            }
+            // How healthy are the members, as far as this server knows?
+            CheckMessage::Survey { number, request } => {
+                self.survey(from, number, request);
+            }
+        }
+    }
+
+    /// Records that a member is shutting down: either the sender, or a member that it names.
+    fn handle_shutdown_probe(&mut self, from: NodeId, message: ShutdownMessage) {
+        let Self { node, members, .. } = self;
+        match message {
+            ShutdownMessage::Own => {
+                node.core.observe().handle_shutdown(from.to_raft());
+                members.autopilot.shutdown_announced(node, from);
+                node.report_shutdown(from);
+            }
+            ShutdownMessage::Member { id } => {
+                node.core.observe().handle_shutdown(id.to_raft());
+                members.autopilot.shutdown_announced(node, id);
+            }
+        }
+    }
+
     /// Passes a response to the component that has sent the request.
     fn handle_response(&mut self, from: NodeId, response: Response) {
-        let Self { node, commands, forming, members, reads, .. } = self;
-        let Response { id, result } = response;
+        let Self { node, members, .. } = self;
+        let id = response.id;
 
         // Ignore responses for another server, or for an earlier start of this process.
         if id.incarnation != node.env.incarnation || id.origin != node.env.id {
@@ -160,6 +189,14 @@ impl Driver {
             self.pass(next);
             return;
         }
+
+        self.complete_request(response);
+    }
+
+    /// Ends the pending request to which `response` belongs, and passes on its result.
+    fn complete_request(&mut self, response: Response) {
+        let Self { node, commands, forming, reads, .. } = self;
+        let Response { id, result } = response;
 
         // The request may have ended already, for example with a timeout.
         let Some(request) = node.requests.take(id.number) else { return };

@@ -37,24 +37,28 @@ impl Driver {
         // The name of a route reads "sender to executor".
         match request.body.properties().route {
             Route::AnyToAny => self.execute_request(id, request.body, deadline),
-            // Unlike below, skip the deduplicator. Its memory is limited, so outsiders could evict
-            // the requests of members.
+            // These requests are not deduplicated. The memory for that is limited, so outsiders
+            // could evict the requests of members.
             Route::AnyToLeader => self.handle_request_for_leader(from, request, deadline),
-            Route::MemberToLeader => {
-                // Only members may forward requests, or an outsider could name a member as the
-                // origin. Drop the request silently: it may be a duplicate that a server forwarded
-                // before its removal, and a rejection would wrongly claim that it had no effect.
-                let is_forwarded = from != id.origin;
-                if is_forwarded && !self.is_member(from) {
-                    self.members.admission.report_unknown(&self.node, from);
-                    return;
-                }
+            Route::MemberToLeader => self.handle_member_request(from, request, deadline),
+        }
+    }
 
-                let is_new = self.event_loop.deduplicator.accept(&request, self.node.core.term());
-                if is_new {
-                    self.handle_request_for_leader(from, request, deadline);
-                }
-            }
+    /// Handles a request that only members may send. Drops it if it is a duplicate, or if a server
+    /// outside of the membership has forwarded it.
+    fn handle_member_request(&mut self, from: NodeId, request: Request, deadline: Instant) {
+        // Only members may forward requests, or an outsider could name a member as the
+        // origin. Drop the request silently: it may be a duplicate that a server forwarded
+        // before its removal, and a rejection would wrongly claim that it had no effect.
+        let is_forwarded = from != request.id.origin;
+        if is_forwarded && !self.is_member(from) {
+            self.members.admission.report_unknown(&self.node, from);
+            return;
+        }
+
+        let is_new = self.event_loop.deduplicator.accept(&request, self.node.core.term());
+        if is_new {
+            self.handle_request_for_leader(from, request, deadline);
         }
     }
 
@@ -77,30 +81,44 @@ impl Driver {
         // Check the membership of the origin last. The earlier checks find duplicates, and a
         // duplicate of an executed request must not be rejected as if it had no effect.
         let members_only = request.body.properties().route == Route::MemberToLeader;
-        if members_only {
-            // The cluster may have removed the origin.
-            if let Some(rejection) = self.node.shared.refusal(id.origin) {
-                return self.node.respond_to(id, Err(rejection));
-            }
-            if !self.is_member(id.origin) {
-                // The sender may retry, because a new leader may not know the newest member yet.
-                self.members.admission.report_unknown(&self.node, from);
-                return self.node.respond_to(id, Err(Rejection::NotLeader));
-            }
+        if members_only && let Err(rejection) = self.require_member(id.origin, from) {
+            return self.node.respond_to(id, Err(rejection));
         }
 
-        // A request of the current term shows that its sender still follows this leader. If the two
-        // form a quorum, that confirms the leadership, and a read needs no round of heartbeats.
-        if matches!(request.body, RequestBody::ReadIndex)
-            && from == id.origin
-            && let Some(index) = self.node.core.short_read(from.to_raft(), request.term)
-        {
+        if let Some(index) = self.immediate_read_index(from, &request) {
             // The sender must apply this index, so do not delay the announcement of its commit.
             self.node.core.note_awaited_commit();
             return self.node.respond_to(id, Ok(Reply::ReadAt { index }));
         }
 
         self.execute_request(id, request.body, deadline);
+    }
+
+    /// Checks that the `origin` of a request is a member. If the origin is unknown, also reports
+    /// `from`, the server that has delivered the request.
+    fn require_member(&mut self, origin: NodeId, from: NodeId) -> Result<(), Rejection> {
+        // The cluster may have removed the origin.
+        if let Some(rejection) = self.node.shared.refusal(origin) {
+            return Err(rejection);
+        }
+
+        if !self.is_member(origin) {
+            self.members.admission.report_unknown(&self.node, from);
+            // The sender may retry, because a new leader may not know the newest member yet.
+            return Err(Rejection::NotLeader);
+        }
+        Ok(())
+    }
+
+    /// Returns the index for a ReadIndex request that needs no round of heartbeats.
+    ///
+    /// A direct request of the current term shows that its sender still follows this leader. If the
+    /// two form a quorum, that confirms the leadership.
+    fn immediate_read_index(&self, from: NodeId, request: &Request) -> Option<u64> {
+        if !matches!(request.body, RequestBody::ReadIndex) || from != request.id.origin {
+            return None;
+        }
+        self.node.core.short_read(from.to_raft(), request.term)
     }
 
     /// Returns whether this server may have executed `request` without remembering it.
@@ -171,30 +189,13 @@ impl Driver {
     }
 
     /// Forwards a request to the leader, which responds directly to the sender.
-    fn forward_request(&mut self, mut request: Request) {
+    fn forward_request(&mut self, request: Request) {
         let id = request.id;
         let joiner = joiner_address(&request.body);
 
-        // Never send a request back to its origin.
-        let leader =
-            self.node.network.leader(&self.node.core).filter(|leader| leader.id != Some(id.origin));
-        match leader {
-            Some(leader) if request.hops > 0 => {
-                request.hops -= 1;
-                let is_sent = self.node.network.send(&leader, MessageBody::Request(request));
-                if is_sent {
-                    return;
-                }
-            }
-            // The request has been forwarded too often.
-            Some(_) => {}
-            None => {
-                // A voter that has lost its disk requests to join as a new server. If that loss has
-                // cost the quorum, only an operator can help, so the status must show it.
-                if let RequestBody::Join { member, .. } = &request.body {
-                    self.members.replacements.note_without_leader(&self.node, member);
-                }
-            }
+        let is_sent = self.try_send_to_leader(request);
+        if is_sent {
+            return;
         }
 
         // The request cannot reach the leader, so reject it. A joining server is not in the
@@ -205,6 +206,27 @@ impl Driver {
             }
             None => self.node.respond_to(id, Err(Rejection::NotLeader)),
         }
+    }
+
+    /// Sends the request of another server on to the leader, and returns whether it was sent.
+    fn try_send_to_leader(&mut self, mut request: Request) -> bool {
+        // Never send a request back to its origin.
+        let leader = self.node.network.leader(&self.node.core);
+        let Some(leader) = leader.filter(|leader| leader.id != Some(request.id.origin)) else {
+            // A voter that has lost its disk requests to join as a new server. If that loss has
+            // cost the quorum, only an operator can help, so the status must show it.
+            if let RequestBody::Join { member, .. } = &request.body {
+                self.members.replacements.note_without_leader(&self.node, member);
+            }
+            return false;
+        };
+
+        // `hops` says how often the request may still be forwarded.
+        if request.hops == 0 {
+            return false;
+        }
+        request.hops -= 1;
+        self.node.network.send(&leader, MessageBody::Request(request))
     }
 }
 

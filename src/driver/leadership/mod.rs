@@ -188,7 +188,7 @@ impl Leadership {
     /// a membership change that removes or demotes this server, an explicit request, or a shutdown.
     /// Returns the step that the event loop must run next.
     pub(super) fn finish_transfer(&mut self, node: &mut NodeContext) -> Next {
-        // A former leader that has delayed its shutdown (see below) stops when that time is over.
+        // A former leader that has delayed its shutdown stops when that time is over.
         if self.stop_at.is_some_and(|stop_at| stop_at <= node.now) {
             node.shutdown.begin(StopReason::Shutdown);
         }
@@ -209,21 +209,24 @@ impl Leadership {
             Trigger::Change(request) => request.reject(NoLeader::default()),
 
             Trigger::Request(responder) => Next::Complete(Completion::Transfer(responder, result)),
+            Trigger::Shutdown => {
+                self.shut_down_after_transfer(node);
+                Next::Nothing
+            }
+        }
+    }
 
+    /// Begins or schedules the shutdown that has waited for a leadership transfer.
+    fn shut_down_after_transfer(&mut self, node: &mut NodeContext) {
+        if node.core.is_leader() {
+            tracing::warn!("the leadership transfer has failed, so an election follows");
+            node.shutdown.begin(StopReason::Shutdown);
+        } else if self.linger.is_zero() {
+            node.shutdown.begin(StopReason::Shutdown);
+        } else {
             // Stay a little longer to reject the commands that are still on their way here, so that
             // their senders can retry at the new leader.
-            Trigger::Shutdown if !self.linger.is_zero() && !node.core.is_leader() => {
-                self.stop_at = Some(node.now + self.linger);
-                Next::Nothing
-            }
-            // Another server leads now, or no other server can.
-            Trigger::Shutdown => {
-                if node.core.is_leader() {
-                    tracing::warn!("the leadership transfer has failed, so an election follows");
-                }
-                node.shutdown.begin(StopReason::Shutdown);
-                Next::Nothing
-            }
+            self.stop_at = Some(node.now + self.linger);
         }
     }
 

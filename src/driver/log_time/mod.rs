@@ -57,8 +57,13 @@ impl LogClock {
         }
         self.warn_at = None;
 
-        // Approach the deadline in several steps, because a leader change loses the time since the
-        // last entry.
+        self.schedule_state_time(node, remaining);
+    }
+
+    /// Schedules the entries that advance the state machine's clock to a deadline that is
+    /// `remaining` away. It takes several steps, because a leader change loses the time since the
+    /// last entry.
+    fn schedule_state_time(&mut self, node: &NodeContext, remaining: Duration) {
         let min_interval = MIN_INTERVAL.max(node.env.config.tick);
         let interval = (remaining / STEPS).min(MAX_INTERVAL).max(min_interval);
         self.state.plan(Some(interval));

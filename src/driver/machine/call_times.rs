@@ -44,18 +44,7 @@ impl CallTimes {
             return;
         }
 
-        // Judge the time per command instead of the total, because thousands of fast commands also
-        // take long, for example after a restart.
-        let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
-        let average = time.total / count;
-        // `time.blocked` is the longest single poll. It is meaningless if `apply` is offloaded to
-        // another thread: on a busy machine, that thread can preempt the executor during a poll.
-        let may_block = !shared.applying.is_offloaded.load(Ordering::Relaxed);
-        let (duration, advice) = if may_block && time.blocked >= SLOW {
-            (time.blocked, BLOCKING_APPLY)
-        } else if average >= SLOW {
-            (average, SLOW_APPLY)
-        } else {
+        let Some((duration, advice)) = diagnose_slow_apply(time, commands.len(), shared) else {
             return;
         };
 
@@ -84,6 +73,26 @@ impl CallTimes {
             );
         }
     }
+}
+
+/// Returns the duration to report and the advice, if a call of `apply` has blocked the executor or
+/// was slow for its number of commands.
+fn diagnose_slow_apply(
+    time: CallTime,
+    command_count: usize,
+    shared: &SharedNode,
+) -> Option<(Duration, &'static str)> {
+    // `time.blocked` is the longest single poll. It is meaningless if `apply` is offloaded to
+    // another thread: on a busy machine, that thread can preempt the executor during a poll.
+    let is_offloaded = shared.applying.is_offloaded.load(Ordering::Relaxed);
+    if !is_offloaded && time.blocked >= SLOW {
+        return Some((time.blocked, BLOCKING_APPLY));
+    }
+
+    // Judge the time per command instead of the total, because thousands of fast commands also
+    // take long, for example after a restart.
+    let average = time.total / u32::try_from(command_count.max(1)).unwrap_or(u32::MAX);
+    (average >= SLOW).then_some((average, SLOW_APPLY))
 }
 
 /// Awaits a call of the state machine. Also returns its total duration, and that of its longest

@@ -192,19 +192,8 @@ impl Applier {
         self.progress.add_bytes(bytes);
         self.database.last_command = last;
 
-        // The state machine need not produce responses that nobody reads.
-        let has_session_commands = !command_ids.is_empty();
-        let needs_responses = kept_responses.is_some()
-            || has_session_commands
-            || self.node.shared.applying_callers.has_up_to(last.index);
-        let method = if has_envelopes {
-            // Commands with values from their proposer, such as a timestamp, always get responses.
-            Method::Envelopes
-        } else if needs_responses {
-            Method::WithResponses
-        } else {
-            Method::WithoutResponses
-        };
+        let stores_responses = kept_responses.is_some() || !command_ids.is_empty();
+        let method = self.choose_method(has_envelopes, stores_responses, last);
 
         let positions: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
         let responses = self.call_machine(commands, &positions, method).await?;
@@ -217,6 +206,21 @@ impl Applier {
         }
         self.respond(&positions, responses, kept_responses);
         Ok(())
+    }
+
+    /// Chooses the method of the state machine for the commands up to `last`. The state machine
+    /// need not produce responses that are neither stored nor awaited by a caller.
+    fn choose_method(&self, has_envelopes: bool, stores_responses: bool, last: LogId) -> Method {
+        let needs_responses =
+            stores_responses || self.node.shared.applying_callers.has_up_to(last.index);
+        if has_envelopes {
+            // Commands with values from their proposer, such as a timestamp, always get responses.
+            Method::Envelopes
+        } else if needs_responses {
+            Method::WithResponses
+        } else {
+            Method::WithoutResponses
+        }
     }
 
     /// Lets the state machine apply the commands at `positions`. Returns one response for each, or
@@ -261,11 +265,8 @@ impl Applier {
             Err(panic) => return Err(self.command_failed(suspects, &format!("panicked: {panic}"))),
         };
 
-        if let Some(responses) = &responses
-            && responses.len() != positions.len()
-        {
-            let reason = format!("{} commands, but {} responses", positions.len(), responses.len());
-            return Err(StopReason::StateMachine(reason.into()));
+        if let Some(responses) = &responses {
+            check_response_count(positions.len(), responses.len())?;
         }
         Ok(responses)
     }
@@ -348,6 +349,15 @@ impl Applier {
             }
         }
     }
+}
+
+/// Checks that the state machine has returned exactly one response for each command.
+fn check_response_count(commands: usize, responses: usize) -> Result<(), StopReason> {
+    if responses != commands {
+        let reason = format!("{commands} commands, but {responses} responses");
+        return Err(StopReason::StateMachine(reason.into()));
+    }
+    Ok(())
 }
 
 /// Names the commands of which one has failed.

@@ -6,7 +6,7 @@
 //! An *upload* restores a backup into a running cluster. The backup travels through the log in many
 //! entries, and replaces the state at the last one. No command is applied in between.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use super::applier::Applier;
 use super::disk_failure::machine_failed;
@@ -135,14 +135,18 @@ impl Applier {
             return Ok(JobDone::ApplierIdle);
         }
 
-        let states = match self.capture_copies(meta.log_id, copies).await {
-            Ok(states) => states,
+        match self.capture_copies(meta.log_id, copies).await {
+            Ok(states) => self.spawn_export(meta, states),
             Err(reason) => {
                 self.node.shared.job_done(JobDone::SnapshotTaken(Err(SaveError::State(reason))));
-                return Ok(JobDone::ApplierIdle);
             }
-        };
+        }
 
+        Ok(JobDone::ApplierIdle)
+    }
+
+    /// Starts a job that exports the captured `states` together with the client sessions.
+    fn spawn_export(&mut self, meta: SnapshotMeta, states: Vec<Box<dyn Snapshot>>) {
         // The export may write a snapshot file at this position. Drop the pending checkpoint, which
         // would otherwise be written after that file, but with an older position.
         self.database.pending_checkpoint = None;
@@ -156,7 +160,6 @@ impl Applier {
         let shared = Arc::clone(&self.node.shared);
         let job = async move { export(&*snapshots, &shared, meta, sessions, states).await };
         self.node.spawn_job(job);
-        Ok(JobDone::ApplierIdle)
     }
 
     /// Preserves the state of a database before the entry at `position` may change it during an
@@ -246,10 +249,8 @@ impl Applier {
                 export(&*snapshots, &shared, meta, sessions, vec![state]).await
             };
 
-            // Each capture keeps the database from reusing space, so drop them once a file exists.
-            let has_file = matches!(done, JobDone::SnapshotTaken(Ok(_)));
-            if has_file && let Some(spare_captures) = spare_captures.upgrade() {
-                lock(&spare_captures).captures.clear();
+            if matches!(done, JobDone::SnapshotTaken(Ok(_))) {
+                release_captures(&spare_captures);
             }
             done
         });
@@ -327,6 +328,14 @@ impl Applier {
             return Ok(Durability::SnapshotFiles);
         }
         Ok(Durability::Database { synced })
+    }
+}
+
+/// Drops the remaining captures of a state that now exists as a file. Each capture keeps the
+/// database from reusing space.
+fn release_captures(old_states: &Weak<Mutex<OldStates>>) {
+    if let Some(old_states) = old_states.upgrade() {
+        lock(&old_states).captures.clear();
     }
 }
 

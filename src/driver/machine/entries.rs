@@ -55,6 +55,16 @@ impl Applier {
             self.deliver_membership_changes().await?;
         }
 
+        self.finish_apply_job(last, positions, kept_responses)
+    }
+
+    /// Ends a job that has applied the entries up to `last`, and summarizes it for the event loop.
+    fn finish_apply_job(
+        &mut self,
+        last: LogId,
+        positions: Positions,
+        kept_responses: Option<RecentResponses>,
+    ) -> Result<AppliedEntries, StopReason> {
         let work = self.progress.finish_job(positions.entry(last.index));
         let has_upload_ended = self.uploads.take_ended();
         let time_to_deadline = self.refresh_deadline()?;

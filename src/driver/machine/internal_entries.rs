@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::applier::Applier;
+use super::uploads::Upload;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
@@ -45,19 +46,13 @@ impl Applier {
             }
             InternalEntry::Check { upload } => {
                 if self.uploads.is_current(upload) {
-                    // Skip an entry that is replayed after a restart: its check may have run.
-                    if !self.uploads.is_checked() && self.progress.is_appended_since_start(index) {
-                        self.start_check(index, Responder::None).await;
-                    }
+                    self.validate_upload_once(index).await;
                     return Ok(EFFECTIVE);
                 }
             }
             InternalEntry::Replace { upload } => {
                 if let Some(finished) = self.uploads.finish(upload) {
-                    self.deliver_membership_changes().await?;
-                    self.replace_state(finished, index, position).await?;
-                    // Store this server's id as the owner of the new database.
-                    self.claim_database().await?;
+                    self.install_upload(finished, index, position).await?;
                     return Ok(EFFECTIVE);
                 }
             }
@@ -81,16 +76,46 @@ impl Applier {
             }
 
             // Divergence checks: each server hashes its state, and reports the digest in the log.
-            InternalEntry::CompareStates => {
-                if self.progress.is_appended_since_start(index) && self.digests.are_comparable() {
-                    self.deliver_membership_changes().await?;
-                    self.start_digest(position.index).await;
-                }
-            }
+            InternalEntry::CompareStates => self.start_comparison(index, position).await?,
             InternalEntry::ReportState { server, at, digest } => {
                 self.node.shared.job_done(JobDone::StateReported { server, at, digest });
             }
         }
         Ok(Bytes::new())
+    }
+
+    /// Starts to validate the backup whose parts precede the entry `index`, unless that has been
+    /// done. An entry that is replayed after a restart is skipped, because its check may have run.
+    async fn validate_upload_once(&mut self, index: EntryIndex) {
+        if !self.uploads.is_checked() && self.progress.is_appended_since_start(index) {
+            self.start_check(index, Responder::None).await;
+        }
+    }
+
+    /// Replaces the state by a completely uploaded backup, and stores the id of this server as the
+    /// owner of the new database.
+    async fn install_upload(
+        &mut self,
+        upload: Upload,
+        index: EntryIndex,
+        position: LogId,
+    ) -> Result<(), StopReason> {
+        self.deliver_membership_changes().await?;
+        self.replace_state(upload, index, position).await?;
+        self.claim_database().await
+    }
+
+    /// Starts to hash the state for a divergence check. Does nothing if the entry `index` is
+    /// replayed after a restart, or if equal states can have different digests.
+    async fn start_comparison(
+        &mut self,
+        index: EntryIndex,
+        position: LogId,
+    ) -> Result<(), StopReason> {
+        if self.progress.is_appended_since_start(index) && self.digests.are_comparable() {
+            self.deliver_membership_changes().await?;
+            self.start_digest(position.index).await;
+        }
+        Ok(())
     }
 }

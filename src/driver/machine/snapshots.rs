@@ -90,14 +90,7 @@ impl Applier {
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
 
-        // Drop what belongs to the old state: a partly uploaded backup, and pending callbacks.
-        self.uploads.cancel();
-        self.callbacks = Callbacks::default();
-
-        // The replicated clock was loaded with the sessions.
-        self.publish_time();
-        // The periodic test of encoding and decoding the state runs only if the state is small.
-        self.state_tests.restored(meta.size_bytes);
+        self.prepare_for_restored_state(&meta);
 
         // The state machine reads the rest of the file.
         let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
@@ -111,6 +104,18 @@ impl Applier {
         // The log now begins at this snapshot, so older ones are useless. Keep only this one.
         prune(&*self.node.snapshots, &self.node.shared, meta.log_id, 1).await;
         Ok(JobDone::Restored { log_id: meta.log_id, kind, cost })
+    }
+
+    /// Adapts this task to the snapshot `meta`, whose sessions have just been loaded.
+    fn prepare_for_restored_state(&mut self, meta: &SnapshotMeta) {
+        // Drop what belongs to the old state: a partly uploaded backup, and pending callbacks.
+        self.uploads.cancel();
+        self.callbacks = Callbacks::default();
+
+        // The replicated clock was loaded with the sessions.
+        self.publish_time();
+        // The periodic test of encoding and decoding the state runs only if the state is small.
+        self.state_tests.restored(meta.size_bytes);
     }
 }
 

@@ -86,16 +86,7 @@ impl StateComparison {
     /// voters have reported and no majority agrees. `Consistent` means that neither is proven.
     fn evaluate(&self, own_id: RaftId, membership: &Membership) -> ComparisonResult {
         let distinct: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
-        if distinct.len() < 2 {
-            return ComparisonResult::Consistent;
-        }
-
-        // A prefix marks the digests of states in a binary encoding. Different encodings cannot be
-        // compared. They occur while the application changes its encoding in a rolling restart.
-        let binary_count =
-            distinct.iter().filter(|digest| digest.starts_with(BINARY_PREFIX)).count();
-        let has_mixed_formats = 0 < binary_count && binary_count < distinct.len();
-        if has_mixed_formats {
+        if distinct.len() < 2 || has_mixed_encodings(&distinct) {
             return ComparisonResult::Consistent;
         }
 
@@ -110,12 +101,27 @@ impl StateComparison {
             };
         }
 
-        // A majority may still form as long as digests are missing. In joint consensus, `voters`
-        // has only the new voters, so `has_majority` also requires a majority of the old ones.
-        let is_complete = membership.has_majority(|id| self.digests.contains_key(&id))
-            && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()));
-        if is_complete { ComparisonResult::Undecided } else { ComparisonResult::Consistent }
+        // A majority may still form as long as digests are missing.
+        if self.have_voters_reported(membership) {
+            ComparisonResult::Undecided
+        } else {
+            ComparisonResult::Consistent
+        }
     }
+
+    /// Returns whether all voters have reported a digest. In joint consensus, that means all new
+    /// voters and a majority of the old ones.
+    fn have_voters_reported(&self, membership: &Membership) -> bool {
+        membership.has_majority(|id| self.digests.contains_key(&id))
+            && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()))
+    }
+}
+
+/// Returns whether only some of the digests are of states in a binary encoding. Such digests cannot
+/// be compared. They occur while the application changes its encoding in a rolling restart.
+fn has_mixed_encodings(digests: &BTreeSet<&StateDigest>) -> bool {
+    let binary_count = digests.iter().filter(|digest| digest.starts_with(BINARY_PREFIX)).count();
+    0 < binary_count && binary_count < digests.len()
 }
 
 impl Applier {

@@ -150,21 +150,32 @@ impl SessionTable {
             return Ok(table);
         }
 
-        // The sessions begin with their timeout. Zero is invalid, because it looks like the marker.
+        table.decode_sessions(&mut bytes)?;
+        table.decode_responses(bytes)?;
+        Ok(table)
+    }
+
+    /// Reads the section with the sessions into this table.
+    fn decode_sessions(&mut self, bytes: &mut Bytes) -> Result<(), DecodeError> {
+        // The sessions begin with their timeout. Zero is invalid, because it looks like `HAS_TIME`.
         if bytes.starts_with(&HAS_TIME) {
             return Err(DecodeError::Invalid { field: "the timeout of sessions" });
         }
-        table.limits = read(&mut bytes)?;
+        self.limits = read(bytes)?;
         // Sessions expire by their own clock.
-        table.now = read(&mut bytes)?;
-        let session_count: u64 = read(&mut bytes)?;
-        for _ in 0..session_count {
-            let id = read(&mut bytes)?;
-            let session = read(&mut bytes)?;
-            table.insert_decoded(id, session)?;
-        }
+        self.now = read(bytes)?;
 
-        // The responses take up the remaining bytes.
+        let session_count: u64 = read(bytes)?;
+        for _ in 0..session_count {
+            let id = read(bytes)?;
+            let session = read(bytes)?;
+            self.insert_decoded(id, session)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the stored responses, which take up all of `bytes`, into this table.
+    fn decode_responses(&mut self, mut bytes: Bytes) -> Result<(), DecodeError> {
         while !bytes.is_empty() {
             let id = read(&mut bytes)?;
             let len = read(&mut bytes)?;
@@ -173,9 +184,9 @@ impl SessionTable {
             }
             let response = bytes.split_to(len);
             // A stored response already includes its header, so none is prepended.
-            table.responses.push(id, &[], &response);
+            self.responses.push(id, &[], &response);
         }
-        Ok(table)
+        Ok(())
     }
 
     /// Adds a decoded session. Returns an error if it contradicts the rest of the table.

@@ -61,18 +61,7 @@ pub(super) async fn recover_stores(
     // A server that has stopped because of data loss must be recovered before it starts again.
     check_data_loss(&parts.config, settings, &recovered)?;
 
-    // The first start creates the identity of the server, and each later one must match it.
-    let identity = match recovered.identity {
-        Some(identity) => {
-            check_identity(&parts, identity)?;
-            identity
-        }
-        None => create_identity(&mut parts).await?,
-    };
-
-    // A server that rejoins under a new id must be able to read its old data, which names the
-    // cluster. Otherwise, it could form a new, empty one.
-    settings.server.check_old_data(identity.cluster)?;
+    let identity = establish_identity(&mut parts, settings, recovered.identity).await?;
     recovered.identity = Some(identity);
     warn_of_dropped_write(&parts, &recovered);
 
@@ -82,6 +71,27 @@ pub(super) async fn recover_stores(
     let stored =
         StoredData { recovered, identity, snapshots, membership, log_directory, is_in_memory };
     Ok((parts, stored))
+}
+
+/// Returns the identity of this server. The first start creates it, and each later start checks
+/// that the `stored` identity matches the configuration.
+async fn establish_identity(
+    parts: &mut Parts,
+    settings: &Settings,
+    stored: Option<Identity>,
+) -> Result<Identity, StartError> {
+    let identity = match stored {
+        Some(identity) => {
+            check_identity(parts, identity)?;
+            identity
+        }
+        None => create_identity(parts).await?,
+    };
+
+    // A server that rejoins under a new id must be able to read its old data, which names the
+    // cluster. Otherwise, it could form a new, empty one.
+    settings.server.check_old_data(identity.cluster)?;
+    Ok(identity)
 }
 
 /// Removes outdated snapshots. The last process may have stopped before it could do so.
