@@ -32,7 +32,7 @@ mod fixed_id;
 mod only_voter;
 pub(super) mod state;
 
-use self::discovery::{NO_ROUND, request_introduction};
+use self::discovery::{NO_ROUND, redact_membership, request_introduction};
 use self::first_members::{check_first_members, cluster_of};
 use self::state::{CatchingUp, Forming, Founding, Joining, LogWrite, Phase};
 use super::context::NodeContext;
@@ -419,18 +419,26 @@ impl Forming {
             Err(rejection) => rejection,
         };
 
-        // The requests also continue after a temporary error, which is reported at the deadline.
-        let error = match JoinFailure::new(&rejection, node.env.id) {
-            JoinFailure::Final(error) => error,
+        match JoinFailure::new(&rejection, node.env.id) {
+            JoinFailure::Final(error) => self.handle_final_rejection(node, &rejection, error),
+            // The requests continue, and the error is reported at the deadline.
             JoinFailure::Temporary(error) => {
                 joining.last_error = Some(error);
-                return None;
+                None
             }
-        };
+        }
+    }
 
+    /// Ends the attempt to join with `error`. Returns the write of a new id, if one is needed.
+    fn handle_final_rejection(
+        &mut self,
+        node: &mut NodeContext,
+        rejection: &Rejection,
+        error: JoinError,
+    ) -> Option<FirstWrite> {
         // After a lost disk, the leader rejects this server until it has removed the old id. Show
         // in the status what that removal waits for.
-        self.report_replacement(node, ReplacementPending::from_rejection(&rejection));
+        self.report_replacement(node, ReplacementPending::from_rejection(rejection));
         let is_id_used =
             matches!(error, JoinError::Rejected { source: MembershipError::UsedId { .. }, .. });
         self.fail_joining(node, error);
@@ -540,10 +548,7 @@ impl Forming {
             }
         }
 
-        // Skip the first election timeout if a multi-group `Host` has chosen this replica as leader
-        // (`Preferred`), or if this server is the only voter (which `AtOnce` checks).
-        let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
-        let head_start = if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce };
+        let head_start = founder_head_start(node);
         node.core.give_head_start(head_start);
 
         // Publish the cluster before the caller of `bootstrap` receives its id.
@@ -645,16 +650,7 @@ impl Forming {
         let mut cluster = self.known_cluster(node);
         let mut needs_approval = false;
         if let Some(Cluster { membership, .. }) = &mut cluster {
-            // A late founder needs the whole initial membership. Of a later one, send only the
-            // sender's entry, so that a stranger cannot direct large responses at any address.
-            if !membership.is_first() {
-                *membership = membership.only(sender.id);
-            }
-            // A server gives up its vote when it learns of its automatic removal, so hide the
-            // removal until a quorum knows that it is committed.
-            if node.shared.with_state(|state| state.withholds_removal(sender.id)) {
-                membership.tombstones.clear();
-            }
+            redact_membership(node, membership, sender.id);
 
             // A member at its known address needs no approval. It must learn that it has lost its
             // disk, even if no new server may join.
@@ -662,17 +658,20 @@ impl Forming {
             needs_approval = entry.is_none_or(|member| member.address != sender.address);
         }
 
-        // Servers form a cluster only if they report the same seed addresses (`Config::cluster`).
-        // So a server that must not form one reports none.
-        let may_form = self.state_without_log.is_none() && !joins_only(node);
-        let addresses = match &self.search {
-            Some(search) if may_form => search.formation.addresses().to_vec(),
-            _ => Vec::new(),
-        };
-
+        let addresses = self.seed_addresses_to_report(node);
         let introduction = Introduction { id: node.env.id, addresses, cluster };
         let reply = Reply::Introduced { introduction: introduction.encode() };
         DiscoveryResponse { reply, needs_approval }
+    }
+
+    /// Returns the seed addresses (`Config::cluster`), or none if this server must not form a
+    /// cluster. Servers form a cluster only if they report the same seed addresses.
+    fn seed_addresses_to_report(&self, node: &NodeContext) -> Vec<String> {
+        let may_form = self.state_without_log.is_none() && !joins_only(node);
+        match &self.search {
+            Some(search) if may_form => search.formation.addresses().to_vec(),
+            _ => Vec::new(),
+        }
     }
 
     /// Returns this server's cluster, even while the server still writes its first state, or has
@@ -740,6 +739,13 @@ fn restrict_founding(
 /// Returns whether this server must not form a cluster with the listed servers.
 fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
     env.server.joins_only || !env.existing_data.may_found(env.config.cluster.len())
+}
+
+/// Returns how a founder may skip its first election timeout: as the leader that a multi-group
+/// `Host` has chosen (`Preferred`), or as the only voter (which `AtOnce` checks).
+fn founder_head_start(node: &NodeContext) -> HeadStart {
+    let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
+    if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce }
 }
 
 /// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines

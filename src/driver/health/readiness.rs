@@ -74,32 +74,46 @@ impl Readiness {
     /// Shows in the status why this server is not ready for requests, if there is a reason: a fault
     /// (a slow disk or an unreachable leader), or a state machine that lags behind the others.
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState) {
-        let now = node.core.now();
-        let election_ticks = node.env.ticks.election as u64;
         self.check_lag(node);
-
-        // A fault still counts for some time after it was last seen.
         let current_fault = self.find_fault(node, disk);
+        self.hold_fault(node, current_fault);
+        self.count_leaderless_tick(node);
+
+        // A server without contact to a leader must catch up again, because the others may have
+        // committed much in the meantime.
+        if self.has_lost_leader(node) || current_fault == Some(Impairment::LeaderUnreachable) {
+            node.restart_catch_up();
+        }
+        self.publish_impairment(node);
+    }
+
+    /// Remembers a fault until it has been gone for [`HOLD_TIMEOUTS`] election timeouts.
+    fn hold_fault(&mut self, node: &NodeContext, current_fault: Option<Impairment>) {
+        let now = node.core.now();
         if let Some(impairment) = current_fault {
-            let held_until = now + HOLD_TIMEOUTS * election_ticks;
+            let held_until = now + HOLD_TIMEOUTS * node.env.ticks.election as u64;
             self.fault = Some(Fault { impairment, held_until });
         } else if self.fault.is_some_and(|fault| fault.held_until <= now) {
             self.fault = None;
         }
+    }
 
-        // A server without contact to a leader must catch up again, because the others may have
-        // committed much in the meantime. `leaderless_ticks` is `None` before the first leader.
+    /// Counts the ticks without a leader. The time before the first leader does not count.
+    fn count_leaderless_tick(&mut self, node: &NodeContext) {
         if node.core.leader().is_some() {
             self.leaderless_ticks = Some(0);
         } else if let Some(ticks) = &mut self.leaderless_ticks {
             *ticks += 1;
         }
-        let has_lost_leader = self.leaderless_ticks.is_some_and(|ticks| ticks >= election_ticks);
-        if has_lost_leader || current_fault == Some(Impairment::LeaderUnreachable) {
-            node.restart_catch_up();
-        }
+    }
 
-        // In the status, a fault takes precedence over a lag.
+    /// Returns whether this server once had a leader, but has had none for an election timeout.
+    fn has_lost_leader(&self, node: &NodeContext) -> bool {
+        self.leaderless_ticks.is_some_and(|ticks| ticks >= node.env.ticks.election as u64)
+    }
+
+    /// Shows the impairment in the status. A fault takes precedence over a lag.
+    fn publish_impairment(&mut self, node: &NodeContext) {
         let impairment = match self.fault {
             Some(fault) => Some(fault.impairment),
             None if self.lags => Some(Impairment::Lag),

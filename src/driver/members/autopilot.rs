@@ -8,7 +8,7 @@ use crate::common::tick::Tick;
 use crate::core::{Core, MemberProgress};
 use crate::driver::catch_up_rounds::CatchUpRounds;
 use crate::driver::context::NodeContext;
-use crate::membership::{Change, Observation, Observations, ServerHealth};
+use crate::membership::{Change, Membership, Observation, Observations, ServerHealth};
 
 /// Promotes learners that have caught up, and removes servers that have failed.
 #[derive(Debug, Default)]
@@ -70,45 +70,40 @@ impl Autopilot {
             return None;
         }
 
-        // Find out which of these learners keep up with the log. Skip the standbys, which are
-        // spares that stay learners until a voter leaves.
-        let has_leaving_members = !membership.leaving.is_empty();
-        let mut caught_up = Vec::new();
-        let mut lagging = Vec::new();
+        let learners = self.measure_learners(node);
+        self.warn_if_late(&learners.lagging, node.now);
+
+        if membership.leaving.is_empty() {
+            let learner = learners.caught_up.into_iter().find(|&id| self.may_promote(core, id))?;
+            Some(Change::Promote(learner))
+        } else {
+            next_step_to_replace_leaving(membership, &learners)
+        }
+    }
+
+    /// Measures which of the learners that are to become voters keep up with the log.
+    fn measure_learners(&mut self, node: &NodeContext) -> Learners {
+        let membership = node.core.membership();
+        let mut learners = Learners::default();
         for &id in &membership.staging {
-            if !has_leaving_members && membership.is_standby(id) {
+            // A standby is a spare, which stays a learner until a voter leaves.
+            if membership.leaving.is_empty() && membership.is_standby(id) {
                 continue;
             }
-            if self.rounds.keeps_up(id, node.now, core, node.env.config.election_timeout) {
-                caught_up.push(id);
+            if self.rounds.keeps_up(id, node.now, &node.core, node.env.config.election_timeout) {
+                learners.caught_up.push(id);
             } else {
-                lagging.push(id);
+                learners.lagging.push(id);
             }
         }
-        self.warn_if_late(&lagging, node.now);
+        learners
+    }
 
-        // Promote one learner, if the settings of autopilot permit it. Skip an unhealthy one,
-        // because the core may reject its promotion, which would then hold up all other changes.
-        if !has_leaving_members {
-            let learner = caught_up.into_iter().find(|&id| {
-                self.observations.may_promote(membership, id)
-                    && core.health().of(id.to_raft()).works()
-            })?;
-            return Some(Change::Promote(learner));
-        }
-
-        // Members leave only when all learners have caught up.
-        if !lagging.is_empty() {
-            return None;
-        }
-        let any_voter_stays =
-            membership.voters().any(|voter| !membership.leaving.contains_key(&voter.id));
-        if any_voter_stays {
-            return Some(Change::ReachTarget);
-        }
-
-        // If no voter stays, a new one is promoted first, so that this leader has a successor.
-        caught_up.first().copied().map(Change::Promote)
+    /// Returns whether the settings permit the promotion of a learner, and the learner is healthy.
+    /// The core may reject an unhealthy one, which would then hold up all other changes.
+    fn may_promote(&self, core: &Core, learner: NodeId) -> bool {
+        self.observations.may_promote(core.membership(), learner)
+            && core.health().of(learner.to_raft()).works()
     }
 
     /// Logs a warning after each [`WARNING_INTERVAL`] for which learners have not kept up.
@@ -139,6 +134,29 @@ impl Autopilot {
     pub(crate) fn health(&self, id: NodeId) -> (ServerHealth, Duration) {
         self.observations.health(id).unwrap_or((ServerHealth::Silent, Duration::ZERO))
     }
+}
+
+/// The learners that are to become voters, by whether they keep up with the log.
+#[derive(Default)]
+struct Learners {
+    caught_up: Vec<NodeId>,
+    lagging: Vec<NodeId>,
+}
+
+/// Returns the next change that replaces the leaving members, once all learners have caught up.
+fn next_step_to_replace_leaving(membership: &Membership, learners: &Learners) -> Option<Change> {
+    if !learners.lagging.is_empty() {
+        return None;
+    }
+
+    let any_voter_stays =
+        membership.voters().any(|voter| !membership.leaving.contains_key(&voter.id));
+    if any_voter_stays {
+        return Some(Change::ReachTarget);
+    }
+
+    // If no voter stays, a new one is promoted first, so that this leader has a successor.
+    learners.caught_up.first().copied().map(Change::Promote)
 }
 
 /// Returns the duration of a number of ticks.

@@ -74,8 +74,8 @@ impl Members {
 
     /// Proposes to add a joining server, after this leader has checked that it is reachable.
     pub(crate) fn admit(&mut self, node: &mut NodeContext, joiner: Joiner) -> Next {
-        let Joiner { id, member, deadline } = joiner;
-        let responder = Responder::joiner(id, member.address.clone());
+        let Joiner { id: request_id, member, deadline } = joiner;
+        let responder = Responder::joiner(request_id, member.address.clone());
 
         // Another member may still have the address or the name of the joining server, typically
         // its own old id from before a lost disk. That member must be removed or updated first.
@@ -83,7 +83,8 @@ impl Members {
             Conflict::NoAction => {}
             Conflict::AwaitsReplacement(old, step) => {
                 let pending = ReplacementPending { address: member.address.clone(), old, step };
-                node.network.respond_to_joiner(id, member.address, Err(pending.into_rejection()));
+                let rejection = pending.into_rejection();
+                node.network.respond_to_joiner(request_id, member.address, Err(rejection));
                 return Next::Nothing;
             }
             Conflict::Clearing(next) => {
@@ -93,21 +94,7 @@ impl Members {
             }
         }
 
-        // If an operator has already added the server, keep the role that was intended for it.
-        let membership = node.core.membership();
-        let role = match membership.target().member(member.id) {
-            Some(entry) => entry.role,
-            None => member.role,
-        };
-
-        // The cluster upgrades to the data version that all members announce. `Version::WITNESS`
-        // only adds the tiebreaker for two servers, and should stay inactive unless one is used. So
-        // leave it out here; a server with a witness announces it itself after it has joined.
-        let has_witness_version = membership.version().kontiki >= Version::WITNESS;
-        let version =
-            if has_witness_version { member.version } else { member.version.without_witness() };
-
-        let intent = Intent::Plain(Change::Add(Member { role, version, ..member }));
+        let intent = Intent::Plain(Change::Add(entry_for_joiner(node, member)));
         let options = ChangeOptions::default();
         self.change(node, ChangeRequest { intent, options, responder, deadline })
     }
@@ -130,13 +117,26 @@ impl Members {
     ///
     /// No quorum of this cluster depends on a learner, so it is normally removed at once. On a
     /// multi-group `Host`, however, the same server can be a voter in other Raft groups, and each
-    /// of them must keep a quorum without it. Without a `Host`, `check_groups` always passes.
+    /// of them must keep a quorum without it.
     fn remove_learner(
         &mut self,
         node: &mut NodeContext,
         learner: NodeId,
         joiner: NodeId,
     ) -> Conflict {
+        if let Some(conflict) = self.conflict_with_groups(node, learner) {
+            self.replacements.wait_for_groups(node, learner, joiner);
+            return conflict;
+        }
+        if may_have_unapplied_assignments(node) {
+            return Conflict::Clearing(Next::Nothing);
+        }
+        Conflict::Clearing(self.propose_learner_removal(node, learner))
+    }
+
+    /// Returns why a joining server must wait, if a Raft group of the `Host` may need `learner` for
+    /// its quorum. Returns `None` without a `Host`.
+    fn conflict_with_groups(&self, node: &NodeContext, learner: NodeId) -> Option<Conflict> {
         // The other servers report whether their replicas work. Check the groups twice: first a
         // missing report counts as a failure, and then as a success.
         let reported_health = |server| self.replacements.replicas_work(node, learner, server);
@@ -146,23 +146,19 @@ impl Members {
         let may_be_safe = node.env.server.check_groups(|groups| {
             groups.can_lose(learner, &|server| reported_health(server).unwrap_or(true))
         });
-        if !is_safe {
-            self.replacements.wait_for_groups(node, learner, joiner);
-            if may_be_safe {
-                // Only reports are missing, so the joining server simply retries.
-                return Conflict::Clearing(Next::Nothing);
-            }
-            return Conflict::AwaitsReplacement(learner, LostDiskStep::GroupsNeedIt);
-        }
 
-        // On a `Host`, this log assigns the groups to servers. An entry that is not applied yet may
-        // give the learner another group, which the check above has missed.
-        let is_applied = node.core.applied().index == node.core.last().index;
-        // Here, `check_groups` only limits the condition to a `Host`.
-        if !node.env.server.check_groups(|_| is_applied) {
-            return Conflict::Clearing(Next::Nothing);
+        if is_safe {
+            None
+        } else if may_be_safe {
+            // Only reports are missing, so the joining server simply retries.
+            Some(Conflict::Clearing(Next::Nothing))
+        } else {
+            Some(Conflict::AwaitsReplacement(learner, LostDiskStep::GroupsNeedIt))
         }
+    }
 
+    /// Proposes to remove a learner, and records an event if that cancels a planned change.
+    fn propose_learner_removal(&mut self, node: &mut NodeContext, learner: NodeId) -> Next {
         // If the learner was to take over from leaving members, its removal cancels that plan.
         let membership = node.core.membership();
         let cancels_target = membership.is_staging(learner) && !membership.leaving.is_empty();
@@ -174,7 +170,7 @@ impl Members {
         if cancels_target && is_proposed {
             node.shared.record(EventKind::TargetCancelled { id: learner });
         }
-        Conflict::Clearing(next)
+        next
     }
 
     /// Removes the voter at the address of a joining server, when `replacements.rs` permits it.
@@ -204,6 +200,35 @@ enum Conflict {
     AwaitsReplacement(NodeId, LostDiskStep),
     /// The member is being removed or updated, and the joining server must retry.
     Clearing(Next),
+}
+
+/// Returns the membership entry for a joining server. If an operator has already added the server,
+/// it keeps the role that was intended for it.
+fn entry_for_joiner(node: &NodeContext, joiner: Member) -> Member {
+    let role = match node.core.membership().target().member(joiner.id) {
+        Some(entry) => entry.role,
+        None => joiner.role,
+    };
+    let version = initial_version(node, joiner.version);
+    Member { role, version, ..joiner }
+}
+
+/// Returns the data version to list for a joining server that supports the version `supported`.
+///
+/// The cluster upgrades to the version that all members list. `Version::WITNESS` should stay
+/// inactive unless a witness is used, so it is lowered to the previous version until the cluster
+/// has reached it. A server with a witness announces it after it has joined.
+fn initial_version(node: &NodeContext, supported: Version) -> Version {
+    let is_witness_version_active = node.core.membership().version().kontiki >= Version::WITNESS;
+    if is_witness_version_active { supported } else { supported.without_witness() }
+}
+
+/// Returns whether this log assigns the Raft groups of a `Host` to servers, and may have an entry
+/// that is not applied yet. Such an entry can give a server a group that no check has seen.
+fn may_have_unapplied_assignments(node: &NodeContext) -> bool {
+    let is_applied = node.core.applied().index == node.core.last().index;
+    // Here, `check_groups` only limits the condition to a `Host`.
+    !node.env.server.check_groups(|_| is_applied)
 }
 
 /// Returns an error if the state of the cluster does not permit this server to join.

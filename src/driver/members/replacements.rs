@@ -85,25 +85,7 @@ impl PendingReplacements {
         old: NodeId,
         joiner: &Member,
     ) -> Verdict {
-        let now = node.core.now();
-        let term = node.core.term();
-
-        // The server repeats its request, so an earlier one may already have started the wait.
-        self.requests.retain(|old, request| request.is_valid(node, *old));
-        let request = self
-            .requests
-            .entry(old)
-            .or_insert_with(|| ReplacementRequest::new(joiner.id, term, now));
-
-        // Restart the wait if another server has started it, or if the server was not eligible so
-        // far. Otherwise, a server that has just started, and whose disk is mounted seconds later,
-        // could inherit an elapsed wait and replace its own old id.
-        let was_unsuitable =
-            matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
-        if request.joiner != joiner.id || was_unsuitable {
-            *request = ReplacementRequest::new(joiner.id, term, now);
-        }
-        request.last_join_at = now;
+        let request = self.start_or_continue_wait(node, old, joiner.id);
 
         // The server is eligible if it has the name of `old`, and would become a voter in its
         // stead. If not, the two other cases differ only in the reason that is reported.
@@ -122,6 +104,33 @@ impl PendingReplacements {
             Verdict::Wait(step) => step,
         };
         verdict
+    }
+
+    /// Records a request of `joiner` to replace `old`, and returns the state of its wait.
+    fn start_or_continue_wait(
+        &mut self,
+        node: &NodeContext,
+        old: NodeId,
+        joiner: NodeId,
+    ) -> &mut ReplacementRequest {
+        let now = node.core.now();
+        let term = node.core.term();
+
+        // The server repeats its request, so an earlier one may already have started the wait.
+        self.requests.retain(|old, request| request.is_valid(node, *old));
+        let request =
+            self.requests.entry(old).or_insert_with(|| ReplacementRequest::new(joiner, term, now));
+
+        // Restart the wait if another server has started it, or if the server was not eligible so
+        // far. Otherwise, a server that has just started, and whose disk is mounted seconds later,
+        // could inherit an elapsed wait and replace its own old id.
+        let was_unsuitable =
+            matches!(request.step, LostDiskStep::HasWitness | LostDiskStep::Unsuitable);
+        if request.joiner != joiner || was_unsuitable {
+            *request = ReplacementRequest::new(joiner, term, now);
+        }
+        request.last_join_at = now;
+        request
     }
 
     /// Records that the learner `old` has lost its disk, but that groups of the host still count on
@@ -196,12 +205,7 @@ impl PendingReplacements {
                 let received_at = node.core.now();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
 
-                // Report the silence. A multi-group `Host` also reports whether its own replica has
-                // failed in any Raft group that it shares with `old`.
-                let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
-                let has_failed_replica =
-                    !node.env.server.check_groups(|groups| groups.replicas_work_beside(old));
-                Some(ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica })
+                Some(silence_response(node, old, asked_at))
             }
             ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica }
                 if membership.member(from).is_some() =>
@@ -313,45 +317,26 @@ impl ReplacementRequest {
     /// Decides whether the voter `old`, which seems to have lost its disk, may be removed now. If
     /// not, returns the first reason to wait.
     fn decide(&mut self, node: &NodeContext, old: NodeId) -> Verdict {
-        let core = &node.core;
-        let config = &node.env.config;
+        self.restart_wait_at_last_message(node, old);
 
-        // Each message of the old voter proves that its data exists, and restarts the waiting time.
-        let last_heard_at = core.now().saturating_sub(silent_ticks(node, old));
-        self.waiting_since = self.waiting_since.max(last_heard_at);
-
-        // Check whether the rest of the cluster permits a replacement. If replacements are switched
-        // off, by the configuration or by an old data version, say so at once. Any other obstacle
-        // is reported after the waiting time.
-        let responds = |id| id != old.to_raft() && core.responds(id);
-        let obstacle = core.membership().replacement_obstacle(responds);
-        if config.replace_lost_after.is_zero() || obstacle == Some(LostDiskStep::SwitchedOff) {
+        // Waiting cannot help if replacements are switched off, so report that obstacle first.
+        let obstacle = cluster_obstacle(node, old);
+        if obstacle == Some(LostDiskStep::SwitchedOff) {
             return Verdict::Wait(LostDiskStep::SwitchedOff);
         }
-
-        // The old voter has sent a message after the first request to join, so two servers use its
-        // address. An earlier message is normal, because the restart may have been quick.
-        let is_heard = core.health().is_heard(old.to_raft());
-        if is_heard && self.waiting_since > self.first_join_at {
+        if self.is_address_used_twice(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
-
-        // The disk may just not be mounted yet. Without this wait, the server would lose its id,
-        // and would have to receive the whole state.
-        let waited = duration_of_ticks(config.tick, core.now() - self.waiting_since);
-        let remaining = config.replace_lost_after.saturating_sub(waited);
-        if !remaining.is_zero() {
-            let remaining = round_up_to_seconds(remaining);
+        if let Some(remaining) = self.remaining_wait(node) {
             return Verdict::Wait(LostDiskStep::Waiting { remaining });
         }
-
         if let Some(obstacle) = obstacle {
             return Verdict::Wait(obstacle);
         }
 
         // The other voters must confirm the silence. Otherwise, a misconfigured server could
         // replace a healthy voter that has only lost its link to this leader.
-        if is_heard || !self.is_silence_confirmed(node, old) {
+        if node.core.health().is_heard(old.to_raft()) || !self.is_silence_confirmed(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }
 
@@ -360,6 +345,29 @@ impl ReplacementRequest {
             return Verdict::Wait(LostDiskStep::GroupsNeedIt);
         }
         Verdict::Replace
+    }
+
+    /// Restarts the waiting time at the last message of `old`, which proves that its data existed.
+    fn restart_wait_at_last_message(&mut self, node: &NodeContext, old: NodeId) {
+        let last_heard_at = node.core.now().saturating_sub(silent_ticks(node, old));
+        self.waiting_since = self.waiting_since.max(last_heard_at);
+    }
+
+    /// Returns whether `old` still sends messages after the first request to join at its address.
+    /// An earlier message is normal, because the restart may have been quick.
+    fn is_address_used_twice(&self, node: &NodeContext, old: NodeId) -> bool {
+        node.core.health().is_heard(old.to_raft()) && self.waiting_since > self.first_join_at
+    }
+
+    /// Returns the rest of the waiting time in whole seconds, or `None` if it has passed.
+    ///
+    /// The disk may just not be mounted yet. Without this wait, the server would lose its id, and
+    /// would have to receive the whole state.
+    fn remaining_wait(&self, node: &NodeContext) -> Option<Duration> {
+        let config = &node.env.config;
+        let waited = duration_of_ticks(config.tick, node.core.now() - self.waiting_since);
+        let remaining = config.replace_lost_after.saturating_sub(waited);
+        if remaining.is_zero() { None } else { Some(round_up_to_seconds(remaining)) }
     }
 
     /// Returns whether all groups of the host, if there is one, can do without the server `old`. A
@@ -400,6 +408,24 @@ impl ReplacementRequest {
             .get(&from)
             .filter(|report| node.core.now() - report.asked_at <= max_age)
     }
+}
+
+/// Returns why the configuration or the rest of the cluster prevents the replacement of `old`.
+fn cluster_obstacle(node: &NodeContext, old: NodeId) -> Option<LostDiskStep> {
+    if node.env.config.replace_lost_after.is_zero() {
+        return Some(LostDiskStep::SwitchedOff);
+    }
+    let responds = |id| id != old.to_raft() && node.core.responds(id);
+    node.core.membership().replacement_obstacle(responds)
+}
+
+/// Returns the response that tells the leader for how long `old` has been silent. A multi-group
+/// `Host` also reports whether its replica has failed in any Raft group that it shares with `old`.
+fn silence_response(node: &NodeContext, old: NodeId, asked_at: Tick) -> ReplacementMessage {
+    let silent_for = duration_of_ticks(node.env.config.tick, silent_ticks(node, old));
+    let has_failed_replica =
+        !node.env.server.check_groups(|groups| groups.replicas_work_beside(old));
+    ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica }
 }
 
 /// Returns the ticks since the last message of a member, or since the start of this node.

@@ -96,7 +96,6 @@ impl Reporter {
         core: &Core,
         shared: &SharedNode,
     ) {
-        let local_id = shared.id();
         let term = core.term();
         let current = leader.map(|leader| (leader, term));
         if current == self.leader {
@@ -104,22 +103,39 @@ impl Reporter {
         }
         let previous = std::mem::replace(&mut self.leader, current);
 
-        // Report the end of the previous leadership. A leader that hands over to this server does
-        // not count as lost, because this server starts the election itself.
         if let Some((old_leader, old_term)) = previous {
-            if old_leader == local_id {
-                let reason = self.step_down_reason(old_term, core);
-                shared.record(EventKind::SteppedDown { term: old_term, reason });
-            } else if leader.is_none() && self.transferred_by.is_none() {
-                let is_replaced = term > old_term;
-                shared.record(EventKind::LeaderLost { leader: old_leader, is_replaced });
-            }
+            self.report_leadership_end(old_leader, old_term, core, shared);
         }
+        if let Some(leader) = leader {
+            self.report_leadership_start(leader, term, shared);
+        }
+    }
 
-        // Report the new leader. A transfer explains only the election of the very next term.
-        let Some(leader) = leader else { return };
+    /// Records that this server has stepped down, or has lost its leader and knows no new one.
+    ///
+    /// A leader that hands over to this server does not count as lost, because this server starts
+    /// the election itself.
+    fn report_leadership_end(
+        &mut self,
+        old_leader: NodeId,
+        old_term: u64,
+        core: &Core,
+        shared: &SharedNode,
+    ) {
+        if old_leader == shared.id() {
+            let reason = self.step_down_reason(old_term, core);
+            shared.record(EventKind::SteppedDown { term: old_term, reason });
+        } else if self.leader.is_none() && self.transferred_by.is_none() {
+            let is_replaced = core.term() > old_term;
+            shared.record(EventKind::LeaderLost { leader: old_leader, is_replaced });
+        }
+    }
+
+    /// Records that this server was elected, or follows a new leader.
+    fn report_leadership_start(&mut self, leader: NodeId, term: u64, shared: &SharedNode) {
         let transfer = self.transferred_by.take();
-        if leader == local_id {
+        if leader == shared.id() {
+            // A transfer explains only the election of the very next term.
             let transferred_by = match transfer {
                 Some((old_leader, old_term)) if old_term + 1 == term => Some(old_leader),
                 _ => None,

@@ -143,12 +143,7 @@ impl Driver {
             .filter(|id| *id != self.node.env.id && !failed.contains(id))
             .collect_tree();
 
-        // The remaining members must be up to date, and form a quorum with this leader.
-        let are_up_to_date = asked
-            .iter()
-            .all(|id| self.has_all_entries(*id) && self.node.core.responds(id.to_raft()));
-        let is_alive = |raft_id| !failed.iter().any(|id| id.to_raft() == raft_id);
-        if !are_up_to_date || !membership.has_majority(is_alive) {
+        if !self.is_up_to_date_quorum(&asked, &failed) {
             return;
         }
         if asked.is_empty() {
@@ -171,6 +166,16 @@ impl Driver {
         let number = self.sleep.start_attempt(asked.clone(), ticks);
         let request = SleepMessage::Request { number, last, failed };
         self.node.send_probes(request, |member| asked.contains(&member.id));
+    }
+
+    /// Returns whether the `asked` members respond and have all entries, and whether a quorum
+    /// remains without the `failed` members.
+    fn is_up_to_date_quorum(&self, asked: &BTreeSet<NodeId>, failed: &[NodeId]) -> bool {
+        let are_up_to_date = asked
+            .iter()
+            .all(|id| self.has_all_entries(*id) && self.node.core.responds(id.to_raft()));
+        let is_alive = |raft_id| !failed.iter().any(|id| id.to_raft() == raft_id);
+        are_up_to_date && self.node.core.membership().has_majority(is_alive)
     }
 
     /// Ends an attempt without success, and wakes the members that sleep already.

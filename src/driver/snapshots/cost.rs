@@ -36,7 +36,7 @@ impl Costs {
     }
 
     /// Records a new snapshot, which has the cost `new_state`.
-    pub(super) fn taken(&mut self, old_state: Cost, new_state: Cost) {
+    pub(super) fn record_snapshot(&mut self, old_state: Cost, new_state: Cost) {
         let captured = std::mem::take(&mut self.captured);
         self.log.subtract(captured);
 
@@ -109,6 +109,11 @@ impl Costs {
         let is_log_smaller = self.log.bytes < snapshot_bytes;
         let replays_quickly = self.log.time <= state.time.saturating_mul(REPLAY_FACTOR);
 
+        is_log_smaller && replays_quickly && Self::fits_log_limits(log_bytes, config)
+    }
+
+    /// Returns whether a log of this size after the newest snapshot stays within the size limits.
+    fn fits_log_limits(log_bytes: u64, config: &Config) -> bool {
         // Half of the limit is left for the commands that arrive until the snapshot is complete.
         let fits_log_limit = log_bytes < config.max_log_bytes / 2;
 
@@ -118,7 +123,7 @@ impl Costs {
         let trailing_bytes = log_bytes.saturating_mul(older_snapshots);
         let fits_trailing_limit = trailing_bytes <= config.max_trailing_bytes / 2;
 
-        is_log_smaller && replays_quickly && fits_log_limit && fits_trailing_limit
+        fits_log_limit && fits_trailing_limit
     }
 }
 

@@ -63,7 +63,7 @@ impl Snapshots {
     /// Passes a captured state to the request for which it was captured.
     pub(in crate::driver) fn exported(&mut self, node: &mut NodeContext, captures: Captures) {
         self.schedule.end_capture();
-        self.snapshots_succeed(node);
+        self.clear_problem(node);
 
         match self.exports.take_captured() {
             Some(Request::Backup { responder, .. }) => {

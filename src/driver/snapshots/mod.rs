@@ -94,7 +94,7 @@ impl Snapshots {
 
     /// Records the cost of the snapshot with which a new cluster begins.
     pub(super) fn first_taken(&mut self, node: &NodeContext, taken: &TakenSnapshot) {
-        self.upkeep.snapshot_taken(node);
+        self.upkeep.reset_after_snapshot(node);
         self.upkeep.has_older = false;
         self.source = Source::at_start(taken.meta.log_id, taken.kind, taken.cost);
     }
@@ -216,33 +216,14 @@ impl Snapshots {
     }
 
     /// Handles a new, durable snapshot: compacts the log, and serves the pending requests.
-    pub(super) fn taken(&mut self, node: &mut NodeContext, taken: TakenSnapshot) {
-        let TakenSnapshot { kind, cost, oldest, .. } = taken;
-        let log_id = taken.meta.log_id;
-        let bytes = taken.meta.size_bytes;
+    pub(super) fn taken(&mut self, node: &mut NodeContext, snapshot: TakenSnapshot) {
+        self.schedule.schedule_next(node.now, &node.core, &node.env.config);
+        self.upkeep.reset_after_snapshot(node);
+        self.upkeep.has_older = snapshot.oldest < snapshot.meta.log_id;
 
-        self.schedule.taken(node.now, &node.core, &node.env.config);
-        self.upkeep.snapshot_taken(node);
-        self.upkeep.has_older = oldest < log_id;
-
-        // Report the success, which also clears an earlier failure.
-        self.snapshots_succeed(node);
-        let details = match kind {
-            SnapshotKind::Checkpoint => "only a checkpoint; the state is in the database",
-            SnapshotKind::Copy | SnapshotKind::State => "",
-        };
-        node.shared.record_with(EventKind::SnapshotTaken { log_id, bytes }, details.to_owned());
-
-        Source::compact_log(node, taken);
-
-        // Base the schedule on this snapshot, unless a newer one from the leader was installed
-        // while this one was being written.
-        let newest = node.core.snapshot().map(|meta| meta.log_id);
-        if newest == Some(log_id) {
-            let old_cost = self.source.snapshot_cost();
-            self.source.file_stored(log_id, kind, cost);
-            self.schedule.costs.taken(old_cost, cost);
-        }
+        self.clear_problem(node);
+        record_snapshot_event(node, &snapshot);
+        let newest = self.adopt_and_compact_log(node, snapshot);
 
         // Drop the transfers that the compaction has made useless. Then serve the followers,
         // backups and callers that wait for a snapshot.
@@ -250,14 +231,29 @@ impl Snapshots {
         self.export_file(node);
         self.complete_requests(node);
 
-        node.shared.status.publish(|state, status| {
-            status.counters.snapshots_taken += 1;
-            if let Some(newest) = newest {
-                state.snapshot = newest;
-            }
-            // Notify the watchers of the status.
-            true
-        });
+        publish_snapshot_taken(node, newest);
+    }
+
+    /// Passes a new snapshot to the core, which compacts the log. Returns the log id of the core's
+    /// newest snapshot afterwards.
+    fn adopt_and_compact_log(
+        &mut self,
+        node: &mut NodeContext,
+        snapshot: TakenSnapshot,
+    ) -> Option<LogId> {
+        let TakenSnapshot { kind, cost, .. } = snapshot;
+        let log_id = snapshot.meta.log_id;
+        Source::compact_log(node, snapshot);
+
+        // Remember the kind and the cost of this snapshot, unless a newer one from the leader was
+        // installed while this one was being written.
+        let newest = node.core.snapshot().map(|meta| meta.log_id);
+        if newest == Some(log_id) {
+            let old_cost = self.source.snapshot_cost();
+            self.source.file_stored(log_id, kind, cost);
+            self.schedule.costs.record_snapshot(old_cost, cost);
+        }
+        newest
     }
 
     /// Handles a failed snapshot. The log still has all entries, so the node continues.
@@ -271,7 +267,7 @@ impl Snapshots {
 
         self.schedule.not_taken(node.now);
         self.upkeep.snapshot_failed(node);
-        self.snapshots_fail(node, error);
+        self.report_problem(node, error);
     }
 
     /// Handles a checkpoint that must wait until the database has synced the position
@@ -294,7 +290,7 @@ impl Snapshots {
     }
 
     /// Reports that no snapshot can be taken.
-    fn snapshots_fail(&mut self, node: &NodeContext, error: SaveError) {
+    fn report_problem(&mut self, node: &NodeContext, error: SaveError) {
         node.shared.count_snapshot_failure();
 
         let reason = error.to_string();
@@ -316,7 +312,7 @@ impl Snapshots {
     }
 
     /// Reports that the state can be saved.
-    fn snapshots_succeed(&mut self, node: &NodeContext) {
+    fn clear_problem(&mut self, node: &NodeContext) {
         if self.problem.is_some() {
             self.problem = None;
             node.shared.record(EventKind::SnapshotsWork);
@@ -328,9 +324,9 @@ impl Snapshots {
     /// `None` if the test was cancelled.
     pub(super) fn state_tested(&mut self, node: &NodeContext, result: Option<Result<(), String>>) {
         match result {
-            Some(Err(reason)) => self.snapshots_fail(node, SaveError::State(reason)),
+            Some(Err(reason)) => self.report_problem(node, SaveError::State(reason)),
             Some(Ok(())) if self.unreadable_state().is_some() => {
-                self.snapshots_succeed(node);
+                self.clear_problem(node);
             }
             Some(Ok(())) | None => {}
         }
@@ -408,6 +404,28 @@ impl Snapshots {
         }
         members
     }
+}
+
+/// Records the event for a snapshot that this server has written.
+fn record_snapshot_event(node: &NodeContext, snapshot: &TakenSnapshot) {
+    let SnapshotMeta { log_id, size_bytes: bytes, .. } = snapshot.meta;
+    let details = match snapshot.kind {
+        SnapshotKind::Checkpoint => "only a checkpoint; the state is in the database",
+        SnapshotKind::Copy | SnapshotKind::State => "",
+    };
+    node.shared.record_with(EventKind::SnapshotTaken { log_id, bytes }, details.to_owned());
+}
+
+/// Counts a written snapshot in the status, and publishes the log id of the newest one.
+fn publish_snapshot_taken(node: &NodeContext, newest: Option<LogId>) {
+    node.shared.status.publish(|state, status| {
+        status.counters.snapshots_taken += 1;
+        if let Some(newest) = newest {
+            state.snapshot = newest;
+        }
+        // Notify the watchers of the status.
+        true
+    });
 }
 
 /// The size of the log up to which a node sleeps without a new snapshot.

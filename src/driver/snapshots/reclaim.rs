@@ -25,38 +25,52 @@ impl Snapshots {
     /// being written, its bytes count against the expected size first, and the rest is
     /// `written_growth`. That field is `None` if no space must be reserved for growth.
     pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
-        let config = &node.env.config;
-        let is_log_shared = node.env.host.is_some();
-
         // A state machine with its own database only writes small checkpoints, which need no
         // reservation. A full copy of the database that they are about to replace counts as older.
         if let Some(older_bytes) = self.source.copy_bytes(node) {
-            // Only a shared log reserves space for growth (see below). None of it is written yet.
-            let written_growth = is_log_shared.then_some(0);
+            // Only the shared log of a `Host` reserves space for growth. None of it is written yet.
+            let written_growth = node.env.host.is_some().then_some(0);
             return SnapshotUse { needed_bytes: 0, written_growth, older_bytes };
         }
 
-        // Each command may add its size to the state. If the log took that space, the snapshot
-        // would not fit, and the log could never be compacted. The log that the groups of a `Host`
-        // share also needs the space, to copy entries.
-        let is_automatic = config.snapshot_after_entries > 0;
-        let may_grow = is_automatic && (is_log_shared || self.source.has_state_in_file(node));
-        let growth = if may_grow { node.core.bytes_after_snapshot() } else { 0 };
-
-        // Apart from that growth, expect the size of the newest snapshot, unless a failed attempt
-        // has shown that the state is larger.
-        let newest_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
-        let failed_attempt_bytes = self.upkeep.failed_bytes.saturating_sub(growth);
-        let expected_bytes = newest_bytes.max(failed_attempt_bytes);
+        let reserves_growth = self.must_reserve_growth(node);
+        let growth = if reserves_growth { node.core.bytes_after_snapshot() } else { 0 };
+        let expected_bytes = self.expected_bytes_without_growth(node, growth);
 
         // What a running snapshot has written is on disk already, and needs no reservation.
         let written_bytes = node.shared.written_bytes.load(Ordering::Relaxed);
-        let older_snapshots = if self.upkeep.has_older { config.snapshots_to_keep - 1 } else { 0 };
         SnapshotUse {
             needed_bytes: expected_bytes.saturating_sub(written_bytes),
-            written_growth: may_grow.then(|| written_bytes.saturating_sub(expected_bytes)),
-            older_bytes: newest_bytes.saturating_mul(older_snapshots as u64),
+            written_growth: reserves_growth.then(|| written_bytes.saturating_sub(expected_bytes)),
+            older_bytes: self.older_snapshot_bytes(node),
         }
+    }
+
+    /// Returns whether space must be reserved for the growth of the state.
+    ///
+    /// Each command may add its size to the state. If the log took that space, the snapshot would
+    /// not fit, and the log could never be compacted. The log that the groups of a `Host` share
+    /// also needs the space, to copy entries.
+    fn must_reserve_growth(&self, node: &NodeContext) -> bool {
+        let is_automatic = node.env.config.snapshot_after_entries > 0;
+        let is_log_shared = node.env.host.is_some();
+        is_automatic && (is_log_shared || self.source.has_state_in_file(node))
+    }
+
+    /// Estimates the size of the next snapshot without `growth`. That is the size of the newest
+    /// snapshot, unless a failed attempt has shown that the state is larger.
+    fn expected_bytes_without_growth(&self, node: &NodeContext, growth: u64) -> u64 {
+        let failed_attempt_bytes = self.upkeep.failed_bytes.saturating_sub(growth);
+        newest_snapshot_bytes(node).max(failed_attempt_bytes)
+    }
+
+    /// Estimates the total size of the older snapshots, as if each were as large as the newest.
+    fn older_snapshot_bytes(&self, node: &NodeContext) -> u64 {
+        if !self.upkeep.has_older {
+            return 0;
+        }
+        let older_snapshots = node.env.config.snapshots_to_keep - 1;
+        newest_snapshot_bytes(node).saturating_mul(older_snapshots as u64)
     }
 
     /// Compacts the log ahead of schedule if the disk is short of space, or to get rid of corrupt
@@ -182,6 +196,10 @@ impl Snapshots {
             JobDone::Pruned(newest.log_id, result)
         });
     }
+}
+
+fn newest_snapshot_bytes(node: &NodeContext) -> u64 {
+    node.core.snapshot().map_or(0, |meta| meta.size_bytes)
 }
 
 /// Removes all snapshots before `newest`. `is_suspect` states whether the disk has corrupted data.

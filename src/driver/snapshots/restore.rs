@@ -57,28 +57,7 @@ pub(crate) async fn usable_snapshots(
 ) -> Result<Vec<SnapshotMeta>, StartError> {
     let mut usable = Vec::new();
     for meta in store.list().await? {
-        // A snapshot's id numbers commands, and one log entry can hold several. Convert the id to
-        // that of the entry before looking it up.
-        let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-        let last_entry = membership.positions().entry_id(meta.log_id);
-        let is_in_log = recovered.contains(last_entry);
-
-        // The membership in the snapshot shows which cluster it comes from.
-        let is_of_this_cluster = if is_in_log {
-            membership_at(recovered, last_entry.index) == Ok(membership)
-        } else {
-            // A leader sends snapshots only to members.
-            membership.all_members().any(|member| member.id == node)
-        };
-        if !is_of_this_cluster {
-            let reason = format!(
-                "the snapshot of {} belongs to another cluster; to create a cluster from a backup, \
-                 use `kontiki data restore`",
-                meta.log_id
-            );
-            return Err(StartError::Inconsistent(reason));
-        }
-
+        let is_in_log = is_in_log_history(&meta, recovered, node)?;
         if is_in_log {
             usable.push(meta);
         }
@@ -93,6 +72,38 @@ pub(crate) async fn usable_snapshots(
         return Err(StartError::Inconsistent(reason));
     }
     Ok(usable)
+}
+
+/// Returns whether a snapshot belongs to the history of the log of the server `node`, or an error
+/// if it comes from another cluster.
+fn is_in_log_history(
+    meta: &SnapshotMeta,
+    recovered: &Recovered,
+    node: NodeId,
+) -> Result<bool, StartError> {
+    // A snapshot's id numbers commands, and one log entry can hold several. Convert the id to
+    // that of the entry before looking it up.
+    let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+    let last_entry = membership.positions().entry_id(meta.log_id);
+    let is_in_log = recovered.contains(last_entry);
+
+    // The membership in the snapshot shows which cluster it comes from.
+    let is_of_this_cluster = if is_in_log {
+        membership_at(recovered, last_entry.index) == Ok(membership)
+    } else {
+        // A leader sends snapshots only to members.
+        membership.all_members().any(|member| member.id == node)
+    };
+    if !is_of_this_cluster {
+        let reason = format!(
+            "the snapshot of {} belongs to another cluster; to create a cluster from a backup, \
+             use `kontiki data restore`",
+            meta.log_id
+        );
+        return Err(StartError::Inconsistent(reason));
+    }
+
+    Ok(is_in_log)
 }
 
 /// Brings the state machine to the state with which the node starts.
@@ -232,41 +243,7 @@ impl StartAttempt<'_> {
     /// After a success, removes the corrupt files that were skipped. `usable` must not be empty.
     async fn start_from_newest(&mut self, usable: &[SnapshotMeta]) -> Result<Restored, StartError> {
         let mut corrupt_files = Vec::new();
-        let mut candidates = usable.iter().peekable();
-        let restored = loop {
-            let meta = candidates.next().expect("the oldest file ends the loop");
-            // `start_from` fills this slot if the file itself cannot be read.
-            let read_failure = FailureSlot::default();
-            let error = match self.start_from(meta, &read_failure).await {
-                Ok(restored) => break restored,
-                Err(error) => error,
-            };
-            let has_older_file = candidates.peek().is_some();
-
-            // The database has not reached this checkpoint, but an older file may fit.
-            if let StartError::Database(DatabaseMismatch::TooOld { needed, .. }) = error {
-                if has_older_file {
-                    continue;
-                }
-                return Err(self.database_too_old(needed).await);
-            }
-
-            // After any other error, an older file helps only if this file could not be read.
-            let Some(read_failure) = read_failure.get() else { return Err(error) };
-            if !has_older_file {
-                return Err(read_failure.root_cause(error));
-            }
-            tracing::warn!(
-                at = %meta.log_id,
-                error = %Chain(&error),
-                "a snapshot cannot be read; trying the one before"
-            );
-
-            // After a temporary failure, the file may be intact, so it is not deleted.
-            if matches!(read_failure, ReadFailure::Corrupt(_)) {
-                corrupt_files.push(meta);
-            }
-        };
+        let restored = self.start_with_fallback(usable, &mut corrupt_files).await?;
 
         // The database seemed to have data from before it was replicated.
         if self.may_lose_data && self.is_database {
@@ -276,6 +253,57 @@ impl StartAttempt<'_> {
             self.parts.snapshots.remove(meta).await?;
         }
         Ok(restored)
+    }
+
+    /// Tries the `usable` files from the newest to the oldest, and collects the corrupt ones that
+    /// it skips.
+    async fn start_with_fallback<'m>(
+        &mut self,
+        usable: &'m [SnapshotMeta],
+        corrupt_files: &mut Vec<&'m SnapshotMeta>,
+    ) -> Result<Restored, StartError> {
+        let (oldest, newer) = usable.split_last().expect("there is a usable file");
+        for meta in newer {
+            let read_failure = FailureSlot::default();
+            let error = match self.start_from(meta, &read_failure).await {
+                Ok(restored) => return Ok(restored),
+                // The database has not reached this checkpoint, but an older file may fit.
+                Err(StartError::Database(DatabaseMismatch::TooOld { .. })) => continue,
+                Err(error) => error,
+            };
+
+            // After any other error, an older file helps only if this file could not be read.
+            let Some(read_failure) = read_failure.get() else { return Err(error) };
+            tracing::warn!(
+                at = %meta.log_id,
+                error = %Chain(&error),
+                "a snapshot cannot be read; trying the one before"
+            );
+
+            // After a temporary failure, the file may be intact, so it must not be deleted.
+            if matches!(read_failure, ReadFailure::Corrupt(_)) {
+                corrupt_files.push(meta);
+            }
+        }
+        self.start_from_oldest(oldest).await
+    }
+
+    /// Restores the state from the last file that is left to try, or returns the root cause of the
+    /// failure.
+    async fn start_from_oldest(&mut self, meta: &SnapshotMeta) -> Result<Restored, StartError> {
+        let read_failure = FailureSlot::default();
+        let error = match self.start_from(meta, &read_failure).await {
+            Ok(restored) => return Ok(restored),
+            Err(error) => error,
+        };
+
+        if let StartError::Database(DatabaseMismatch::TooOld { needed, .. }) = error {
+            return Err(self.database_too_old(needed).await);
+        }
+        match read_failure.get() {
+            Some(read_failure) => Err(read_failure.root_cause(error)),
+            None => Err(error),
+        }
     }
 
     /// Returns the error for a database that has not reached the position `needed`.

@@ -81,7 +81,6 @@ impl SnapshotSchedule {
         need: SnapshotNeed,
     ) -> Option<SnapshotMeta> {
         let core = &node.core;
-        let config = &node.env.config;
         let new_commands = core.commands_since_snapshot();
 
         let is_requested = self.take_request(node, need, new_commands);
@@ -91,18 +90,8 @@ impl SnapshotSchedule {
             return None;
         }
 
-        // A snapshot becomes due on all servers at once, but they should not all write at the same
-        // moment. So keep `not_before` a random delay ahead until the snapshot is due.
-        let is_due = self.check_due(node, source, need, new_commands);
-        if !is_due {
-            let jitter = self.jitter(core, config);
-            self.not_before = self.not_before.max(node.now + jitter);
-        }
-
-        // A scheduled snapshot waits for that delay, and while a follower is receiving the previous
-        // snapshot. A requested one starts at once.
-        let is_postponed = self.is_postponed(need, core, config);
-        let is_scheduled = is_due && !is_postponed && node.now >= self.not_before;
+        // A requested snapshot starts at once, regardless of the schedule.
+        let is_scheduled = self.advance_schedule(node, source, need, new_commands);
         if !is_requested && !is_scheduled {
             return None;
         }
@@ -161,7 +150,7 @@ impl SnapshotSchedule {
     }
 
     /// Schedules the next snapshot. `core` does not know the last one yet.
-    pub(super) fn taken(&mut self, now: Instant, core: &Core, config: &Config) {
+    pub(super) fn schedule_next(&mut self, now: Instant, core: &Core, config: &Config) {
         self.end_capture();
         self.taken_at = now;
         self.replace_at = None;
@@ -269,6 +258,26 @@ impl SnapshotSchedule {
         must_replace || is_wanted_by_core || retries_checkpoint || need == SnapshotNeed::Requested
     }
 
+    /// Updates the delays of the next scheduled snapshot, and returns whether it should start now.
+    fn advance_schedule(
+        &mut self,
+        node: &NodeContext,
+        source: &Source,
+        need: SnapshotNeed,
+        new_commands: u64,
+    ) -> bool {
+        // A snapshot becomes due on all servers at once, but they should not all write at the same
+        // moment. So keep `not_before` a random delay ahead until the snapshot is due.
+        let is_due = self.check_due(node, source, need, new_commands);
+        if !is_due {
+            let jitter = self.jitter(&node.core, &node.env.config);
+            self.not_before = self.not_before.max(node.now + jitter);
+        }
+
+        let awaits_transfer = self.is_postponed(need, &node.core, &node.env.config);
+        is_due && !awaits_transfer && node.now >= self.not_before
+    }
+
     /// Returns whether the age of the last snapshot, or the commands after it, call for a new one.
     fn check_due(
         &mut self,
@@ -291,8 +300,8 @@ impl SnapshotSchedule {
     }
 
     /// Returns whether the log since the newest snapshot has enough commands or bytes for another
-    /// snapshot. A configured threshold is exact. A default threshold is only a minimum: a large
-    /// state also waits for as long as replaying the log is cheaper than a snapshot.
+    /// snapshot. A threshold at its default value is only a minimum: a large state also waits for
+    /// as long as replaying the log is cheaper than a snapshot. Any other value is exact.
     fn is_threshold_reached(
         &self,
         new_commands: u64,
@@ -300,20 +309,33 @@ impl SnapshotSchedule {
         core: &Core,
         config: &Config,
     ) -> bool {
-        let has_enough_commands = match config.snapshot_after_entries {
-            // Zero disables both thresholds.
-            0 => return false,
-            DEFAULT_SNAPSHOT_ENTRIES => {
-                // With the `+ 1`, reaching the limit is enough.
-                config.limits.max_commands_after_snapshot.is_exceeded(new_commands + 1)
-                    && !self.is_log_cheap(source, core, config)
-            }
-            max_commands => new_commands >= max_commands,
-        };
-        if has_enough_commands {
-            return true;
+        // This setting also disables the threshold for bytes.
+        if config.snapshot_after_entries == 0 {
+            return false;
+        }
+        self.has_enough_commands(new_commands, source, core, config)
+            || self.has_enough_bytes(source, core, config)
+    }
+
+    /// Returns whether the number of commands since the newest snapshot calls for another one.
+    fn has_enough_commands(
+        &self,
+        new_commands: u64,
+        source: &Source,
+        core: &Core,
+        config: &Config,
+    ) -> bool {
+        if config.snapshot_after_entries != DEFAULT_SNAPSHOT_ENTRIES {
+            return new_commands >= config.snapshot_after_entries;
         }
 
+        // By default, an internal limit applies. It is reached if one more command would exceed it.
+        let is_at_limit = config.limits.max_commands_after_snapshot.is_exceeded(new_commands + 1);
+        is_at_limit && !self.is_log_cheap(source, core, config)
+    }
+
+    /// Returns whether the size of the log since the newest snapshot calls for another one.
+    fn has_enough_bytes(&self, source: &Source, core: &Core, config: &Config) -> bool {
         match config.snapshot_after_bytes {
             0 => false,
             DEFAULT_SNAPSHOT_BYTES => {

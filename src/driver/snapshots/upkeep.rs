@@ -61,7 +61,7 @@ impl Upkeep {
         self.next_scrub = (!pause.is_zero()).then(|| node.now + pause);
     }
 
-    pub(super) fn snapshot_taken(&mut self, node: &NodeContext) {
+    pub(super) fn reset_after_snapshot(&mut self, node: &NodeContext) {
         node.shared.written_bytes.store(0, Ordering::Relaxed);
         self.wants_snapshot = false;
         self.failed_bytes = 0;

@@ -337,6 +337,20 @@ impl Space {
         let timeout = node.env.config.election_timeout;
         let is_full = self.shortage.is_some_and(|(_, since)| since + timeout <= node.now);
 
+        let is_low = self.update_low_threshold(free_after_compaction, recommended);
+
+        let level = if is_full {
+            DiskSpace::Full
+        } else if is_low {
+            DiskSpace::Low
+        } else {
+            DiskSpace::Enough
+        };
+        self.publish_level(node, level);
+    }
+
+    /// Updates the threshold for low disk space, and returns whether the space is below it.
+    fn update_low_threshold(&mut self, free_after_compaction: i64, recommended: u64) -> bool {
         // Hysteresis: the space varies with each snapshot, so a low disk stays low until it has a
         // quarter more than is recommended.
         let usable_bytes = free_after_compaction.max(0).unsigned_abs();
@@ -347,21 +361,18 @@ impl Space {
         } else {
             self.low_until_bytes = 0;
         }
+        is_low
+    }
 
-        let level = if is_full {
-            DiskSpace::Full
-        } else if is_low {
-            DiskSpace::Low
-        } else {
-            DiskSpace::Enough
-        };
+    /// Publishes the level of the disk space, if it has changed.
+    fn publish_level(&mut self, node: &NodeContext, level: DiskSpace) {
         if level == self.level {
             return;
         }
 
         self.level = level;
         node.shared.status.publish(|state, status| {
-            state.is_disk_full = is_full;
+            state.is_disk_full = level == DiskSpace::Full;
             status.disk_space = level;
             // Notify the watchers of the status.
             true

@@ -56,41 +56,23 @@ impl Exchange {
         is_tested: bool,
         nonces: &mut Nonces,
     ) {
-        let core = &node.core;
-        let members = core.membership();
-
-        // Both servers must be reachable, because the change must commit without a witness.
-        let can_add_witness = core.can_serve()
-            && members.permits_witness()
-            && members.voters().all(|voter| core.responds(voter.id.to_raft()));
-        if !can_add_witness {
+        if !can_add_witness(node) {
             self.successor = None;
             return;
         }
 
-        // `Retired` means that the cluster has continued with other voters, so this membership is
-        // outdated. A new witness would let it continue too, so that does not count as a failure.
-        let problem = problem.filter(|problem| **problem != Problem::Retired);
-        let has_failed = members.has_witness() && problem.is_some();
-        let is_lost = members.has_witness() && problem.is_some_and(Problem::needs_new_object);
+        let failure = witness_failure(node, problem);
+        let is_wanted = node.core.membership().wants_witness();
 
-        // Drop a successor that is obsolete. An id that the membership has had is never used again:
-        // a new object under an old id would forget that a server has committed alone, and elect
-        // the server that lacks these entries.
-        if let Some(successor) = self.successor {
-            let is_id_used = members.newest_witness() == Some(successor.id);
-            let is_needed = members.wants_witness() || has_failed;
-            if successor.term != core.term() || is_id_used || !is_needed {
-                self.successor = None;
-            }
+        // An existing successor stays during any failure, but only a lost object calls for one.
+        let is_still_useful = is_wanted || failure.is_some();
+        if !is_still_useful || self.successor.is_some_and(|successor| successor.is_obsolete(node)) {
+            self.successor = None;
         }
 
-        // Select a new successor with a random id. Its highest bit is set, so it is never 0.
-        if self.successor.is_none() && is_tested && (is_lost || members.wants_witness()) {
-            let id = RaftId(node.env.runtime.random() | (1 << 63));
-            let nonce = nonces.draw(node);
-            self.successor =
-                Some(Successor { id, nonce, term: core.term(), seen_at: None, is_found: false });
+        let is_needed = is_wanted || failure.is_some_and(Problem::needs_new_object);
+        if is_needed && is_tested && self.successor.is_none() {
+            self.successor = Some(Successor::draw(node, nonces));
         }
     }
 
@@ -102,38 +84,15 @@ impl Exchange {
     /// if one is due. The leader first creates the object, and then reads it periodically until the
     /// other server has found it too. `failures` counts the recently failed operations.
     pub(super) fn prepare_successor(&self, node: &NodeContext, failures: u32) -> Option<Pending> {
-        // Only one operation runs at a time, and the reads of a lost current witness fail and
-        // repeat without end. So run after every second failure, and neither starves the other.
-        let has_current_witness = node.core.membership().witness().is_some();
-        let is_successors_turn = failures % 2 == 1;
-        let may_run = !has_current_witness || is_successors_turn;
-
         let successor = self.successor?;
-        if !may_run || successor.is_found {
+        if successor.is_found || !is_successors_turn(node, failures) {
             return None;
         }
 
-        let (store, id) = open(node, successor.id)?;
-        let Some(seen_at) = successor.seen_at else {
-            // The object is not created yet. `Replaced` stands for any successful write.
-            let create =
-                async move { store.create(id, successor.nonce).await.map(|()| Outcome::Replaced) };
-            return Some(Pending {
-                purpose: Purpose::Create(successor.id),
-                future: create.boxed(),
-            });
-        };
-
-        // Check that the object is still there. If it was created before a network share was
-        // mounted, the mount hides it, and the other server can never find it.
-        let is_due = node.core.now() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
-        if !is_due {
-            return None;
+        match successor.seen_at {
+            None => successor.create_object(node),
+            Some(seen_at) => successor.reread_object_if_due(node, seen_at),
         }
-        // The object is new, so there is no earlier record number that the read must reach.
-        let highest_number = 0;
-        let read = async move { store.execute(id, Operation::Read, highest_number).await };
-        Some(Pending { purpose: Purpose::RereadSuccessor(successor.id), future: read.boxed() })
     }
 
     /// Handles the result of [`prepare_successor`](Self::prepare_successor).
@@ -225,6 +184,75 @@ impl Exchange {
         retirement.due_at = if is_done { None } else { Some(node.core.now() + pause) };
         retirement.failures = retirement.failures.saturating_add(1);
     }
+}
+
+impl Successor {
+    /// Returns a successor with a random id. The highest bit of the id is set, so it is never 0.
+    fn draw(node: &NodeContext, nonces: &mut Nonces) -> Self {
+        let id = RaftId(node.env.runtime.random() | (1 << 63));
+        let nonce = nonces.draw(node);
+        Self { id, nonce, term: node.core.term(), seen_at: None, is_found: false }
+    }
+
+    /// Returns whether this successor is from an earlier term, or was already added.
+    ///
+    /// An id that the membership has had is never used again. A new object under an old id would
+    /// forget that a server has committed alone, and elect the server that lacks these entries.
+    fn is_obsolete(self, node: &NodeContext) -> bool {
+        self.term != node.core.term() || node.core.membership().newest_witness() == Some(self.id)
+    }
+
+    /// Returns the operation that creates the object in the store.
+    fn create_object(self, node: &NodeContext) -> Option<Pending> {
+        let (store, id) = open(node, self.id)?;
+        // `Replaced` stands for any successful write.
+        let create = async move { store.create(id, self.nonce).await.map(|()| Outcome::Replaced) };
+        Some(Pending { purpose: Purpose::Create(self.id), future: create.boxed() })
+    }
+
+    /// Returns the periodic read that checks that the object still exists. If it was created before
+    /// a network share was mounted, the mount hides it, and the other server can never find it.
+    fn reread_object_if_due(self, node: &NodeContext, seen_at: Tick) -> Option<Pending> {
+        let (store, id) = open(node, self.id)?;
+        let is_due = node.core.now() > seen_at + CREATION_TIMEOUTS * node.env.ticks.election as u64;
+        if !is_due {
+            return None;
+        }
+
+        // The object is new, so there is no earlier record number that the read must reach.
+        let highest_number = 0;
+        let read = async move { store.execute(id, Operation::Read, highest_number).await };
+        Some(Pending { purpose: Purpose::RereadSuccessor(self.id), future: read.boxed() })
+    }
+}
+
+/// Returns whether this server leads, and could add a witness now. Both servers must be reachable,
+/// because the change must commit without a witness.
+fn can_add_witness(node: &NodeContext) -> bool {
+    let core = &node.core;
+    let members = core.membership();
+    core.can_serve()
+        && members.permits_witness()
+        && members.voters().all(|voter| core.responds(voter.id.to_raft()))
+}
+
+/// Returns `problem` if it counts as a failure of the current witness.
+///
+/// `Retired` does not count. It means that the cluster has continued with other voters, and a new
+/// witness would let this outdated membership continue too.
+fn witness_failure<'a>(node: &NodeContext, problem: Option<&'a Problem>) -> Option<&'a Problem> {
+    if !node.core.membership().has_witness() {
+        return None;
+    }
+    problem.filter(|problem| **problem != Problem::Retired)
+}
+
+/// Returns whether the successor may use the store, which runs one operation at a time.
+///
+/// The reads of a lost current witness fail and repeat without end. The successor gets a turn after
+/// every second failure, so that neither starves the other.
+fn is_successors_turn(node: &NodeContext, failures: u32) -> bool {
+    node.core.membership().witness().is_none() || failures % 2 == 1
 }
 
 /// Cancels the request for a new witness if the leader has no store for it. Otherwise, the leader

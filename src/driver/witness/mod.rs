@@ -132,13 +132,7 @@ impl Witnessing {
             return cancel_without_store(node);
         }
 
-        // When the witness changes, forget the problem of the previous one. Keep it if the store
-        // has not passed its compare-and-swap test, because the store itself may be at fault.
-        if self.current != witness && self.is_tested {
-            self.health.clear_problem();
-        }
-        self.current = witness;
-
+        self.set_current_witness(witness);
         self.health.tick(node.core.now(), node.env.ticks.election as u64);
         self.numbers.tick(node.core.now(), health_read_ticks(node));
 
@@ -158,18 +152,31 @@ impl Witnessing {
             return next;
         }
 
-        // The leader announces the nonce that it has written to the witness, so that the other
-        // server can check that it sees the same object.
         if node.core.is_leader()
             && let Some(witness) = witness
         {
-            let nonce = match node.core.witness_state() {
-                State::InSync { nonce } => Some(nonce),
-                _ => None,
-            };
-            self.sharing.report(node, witness, nonce, self.is_ready());
+            self.announce_nonce(node, witness);
         }
         Next::Nothing
+    }
+
+    /// Records the witness of the membership, and forgets the problem of a previous one. The
+    /// problem stays if the store has not passed its test, because the store may be at fault.
+    fn set_current_witness(&mut self, witness: Option<RaftId>) {
+        if self.current != witness && self.is_tested {
+            self.health.clear_problem();
+        }
+        self.current = witness;
+    }
+
+    /// Announces the nonce that this leader has written to the witness, so that the other server
+    /// can check that it sees the same object.
+    fn announce_nonce(&mut self, node: &mut NodeContext, witness: RaftId) {
+        let nonce = match node.core.witness_state() {
+            State::InSync { nonce } => Some(nonce),
+            _ => None,
+        };
+        self.sharing.report(node, witness, nonce, self.is_ready());
     }
 
     pub(super) fn handle_message(
@@ -296,7 +303,7 @@ impl Witnessing {
         &mut self,
         node: &mut NodeContext,
         purpose: Purpose,
-        mut result: Result<Outcome, Problem>,
+        result: Result<Outcome, Problem>,
     ) {
         if let Purpose::Retire(witness) = purpose {
             // The store of a removed witness may be gone for good, so a failure is not reported.
@@ -305,21 +312,12 @@ impl Witnessing {
             return;
         }
 
-        // A final record normally makes the core shut down, because its data is outdated. A voter
-        // that the record does not list has only missed its own removal. Hide the record behind an
-        // error, so that this voter gets no vote, and waits until a member reports the removal.
-        //
-        // A leader that commits alone (`Solo`) needs no vote, so it must still shut down.
-        let may_await_removal =
-            is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
-        if may_await_removal
-            && let Ok(Outcome::Read(record, _)) = &result
-            && is_retired_without(record, node.core.raft_id())
-        {
-            result = Err(Problem::Retired);
+        let result = hide_final_record_from_removed_voter(node, result);
+        if purpose.concerns(node.core.membership().witness()) {
+            self.update_witness_health(node, purpose, &result);
         }
+        self.update_store_health(node, purpose, &result);
 
-        self.note_health(node, purpose, &result);
         if let Ok(outcome) = &result {
             self.note_record_number(purpose, outcome);
         }
@@ -378,15 +376,7 @@ impl Witnessing {
                 };
                 self.sharing.handle_read(node, witness, nonce, record_number);
             }
-            Purpose::HealthRead(witness) => {
-                // Of this periodic check, the core needs only bad news. A leader must not rely on a
-                // failed witness for a membership change, and must stop if the record is final,
-                // which means that the witness was taken out of service.
-                let is_healthy = matches!(&outcome, Outcome::Read(record, _) if !record.is_final());
-                if !is_healthy && node.core.is_leader() {
-                    node.core.handle_witness_outcome(witness, outcome);
-                }
-            }
+            Purpose::HealthRead(witness) => report_failed_check_to_core(node, witness, outcome),
             // The test of compare-and-swap. After a failure, tell a waiting leader that this server
             // cannot see its record.
             Purpose::Test if has_succeeded => self.is_tested = true,
@@ -396,42 +386,76 @@ impl Witnessing {
         }
     }
 
-    /// Updates the reported problem and the retry backoff with the result of an operation on the
-    /// witness, the tiebreaker object of two servers.
-    fn note_health(
+    /// Records the result of an operation that concerns the current witness.
+    fn update_witness_health(
         &mut self,
         node: &NodeContext,
         purpose: Purpose,
         result: &Result<Outcome, Problem>,
     ) {
-        let now = node.core.now();
+        // A full or read-only store still serves reads, so writes are tracked separately. A passed
+        // test of compare-and-swap proves that they work.
+        let counts_as_write = match purpose {
+            Purpose::ProxyWrite { .. } => true,
+            Purpose::Test => result.is_ok(),
+            _ => false,
+        };
+        self.health.update_problem(result, counts_as_write);
+        self.used_at = node.core.now();
 
-        // An operation on an earlier or a future witness says nothing about the current one.
-        if purpose.concerns(node.core.membership().witness()) {
-            // A full or read-only store still serves reads, so writes are tracked separately. A
-            // passed test of compare-and-swap proves that they work.
-            let is_write = match purpose {
-                Purpose::ProxyWrite { .. } => true,
-                Purpose::Test => result.is_ok(),
-                _ => false,
-            };
-            self.health.update_problem(result, is_write);
-            self.used_at = now;
+        if result.is_err() {
             // This server must check again that it sees the same object as the leader.
-            if result.is_err() {
-                self.sharing.handle_failure();
-            }
+            self.sharing.handle_failure();
         }
+    }
 
-        if matches!((purpose, result), (Purpose::HealthRead(_), Ok(Outcome::Read(..)))) {
+    /// Updates the retry backoff and the test status of the store, which all witnesses share.
+    fn update_store_health(
+        &mut self,
+        node: &NodeContext,
+        purpose: Purpose,
+        result: &Result<Outcome, Problem>,
+    ) {
+        match (purpose, result) {
             // The failed reads of an outage must not prolong the backoff during the next failover.
-            self.health.failures = 0;
-        }
-        if matches!(result, Err(Problem::IgnoresConditions)) {
+            (Purpose::HealthRead(_), Ok(Outcome::Read(..))) => self.health.failures = 0,
             // Compare-and-swap is broken, so the store must pass its test again.
-            self.is_tested = false;
+            (_, Err(Problem::IgnoresConditions)) => self.is_tested = false,
+            _ => {}
         }
-        self.health.update_backoff(result, now, node.env.ticks.election as u64);
+        self.health.update_backoff(result, node.core.now(), node.env.ticks.election as u64);
+    }
+}
+
+/// Turns the final record of a retired witness into an error, if it does not list this voter.
+///
+/// A final record normally makes the core shut down, because its data is outdated. A voter that the
+/// record does not list has only missed its own removal. With the error, that voter gets no vote,
+/// and waits until a member reports the removal.
+fn hide_final_record_from_removed_voter(
+    node: &NodeContext,
+    result: Result<Outcome, Problem>,
+) -> Result<Outcome, Problem> {
+    // A leader that commits alone (`Solo`) needs no vote, so it must still shut down.
+    let may_await_removal =
+        is_voter(node) && !matches!(node.core.witness_state(), State::Solo { .. });
+    if may_await_removal
+        && let Ok(Outcome::Read(record, _)) = &result
+        && is_retired_without(record, node.core.raft_id())
+    {
+        return Err(Problem::Retired);
+    }
+    result
+}
+
+/// Informs the core of a leader if the periodic check has found the witness unusable.
+///
+/// A leader must not rely on a failed witness for a membership change. It must stop if the record
+/// is final, which means that the witness was taken out of service.
+fn report_failed_check_to_core(node: &mut NodeContext, witness: RaftId, outcome: Outcome) {
+    let is_healthy = matches!(&outcome, Outcome::Read(record, _) if !record.is_final());
+    if !is_healthy && node.core.is_leader() {
+        node.core.handle_witness_outcome(witness, outcome);
     }
 }
 

@@ -97,19 +97,15 @@ impl Witnessing {
             return WitnessStatus::Alone;
         }
 
-        // Both voters must see the same object in the store. The leader checks this, also for a new
-        // witness that it has not added yet. `None` means that the result is not known here.
-        let witness = node.core.membership().witness();
-        let is_shared = match witness.or_else(|| self.exchange.successor()) {
-            Some(id) if node.core.is_leader() => self.sharing.is_shared(node, id),
-            _ => None,
-        };
+        let is_shared = self.voters_see_same_object(node);
         if is_shared == Some(false) {
             return WitnessStatus::NotShared { server: other_voter(node) };
         }
 
         // The witness must be in the membership, and must not refuse its vote to this server.
-        let Some(witness) = witness else { return WitnessStatus::NotAdded };
+        let Some(witness) = node.core.membership().witness() else {
+            return WitnessStatus::NotAdded;
+        };
         if let Some(record) = node.core.witness_refusal() {
             return WitnessStatus::Waits { server: awaited_server(node, &record) };
         }
@@ -127,6 +123,16 @@ impl Witnessing {
         } else {
             WitnessStatus::NotReady
         }
+    }
+
+    /// Returns whether both voters see the same object in the store, or `None` if that is unknown.
+    /// Only the leader checks this, also for a new witness that it has not added yet.
+    fn voters_see_same_object(&self, node: &NodeContext) -> Option<bool> {
+        if !node.core.is_leader() {
+            return None;
+        }
+        let witness = node.core.membership().witness().or_else(|| self.exchange.successor())?;
+        self.sharing.is_shared(node, witness)
     }
 
     fn follower_sees_ready(&self, node: &NodeContext, witness: RaftId) -> bool {
