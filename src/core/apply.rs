@@ -34,20 +34,7 @@ impl Core {
             return None;
         }
 
-        // Take the entries that are still in memory.
-        let backlog = usize::try_from(last_applicable - previous_index).unwrap_or(usize::MAX);
-        let max_end = first_index + self.limits.max_apply_entries.cap(backlog) as u64;
-        let mut entries = self.engine.log().entries_to_apply(first_index..max_end);
-
-        // If earlier entries are only on disk, this job reads and applies just those. The entries
-        // in memory wait for a later job.
-        let first_cached = entries.first().map_or(max_end, |entry| entry.log_id().index);
-        let mut on_disk = first_index..first_cached;
-        if !on_disk.is_empty() {
-            entries.clear();
-            on_disk = self.limit_read(on_disk);
-        }
-
+        let (on_disk, entries) = self.select_entries(first_index, last_applicable);
         let last_index = match entries.last() {
             Some(entry) => entry.log_id().index,
             None => on_disk.end - 1,
@@ -66,6 +53,24 @@ impl Core {
         };
         self.applying = last_index;
         Some(job)
+    }
+
+    /// Selects the entries of one job, from `first_index` up to at most `last_applicable`. Returns
+    /// a range to read from disk, and entries from memory. Exactly one of the two is empty.
+    fn select_entries(&self, first_index: u64, last_applicable: u64) -> (Range<u64>, Vec<Entry>) {
+        let backlog = usize::try_from(last_applicable - first_index + 1).unwrap_or(usize::MAX);
+        let max_end = first_index + self.limits.max_apply_entries.cap(backlog) as u64;
+        let mut entries = self.engine.log().entries_to_apply(first_index..max_end);
+
+        // If earlier entries are only on disk, this job reads and applies just those. The entries
+        // in memory wait for a later job.
+        let first_cached = entries.first().map_or(max_end, |entry| entry.log_id().index);
+        let mut on_disk = first_index..first_cached;
+        if !on_disk.is_empty() {
+            entries.clear();
+            on_disk = self.limit_read(on_disk);
+        }
+        (on_disk, entries)
     }
 
     /// Records that the state machine has applied all entries up to `applied`.

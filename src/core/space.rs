@@ -20,18 +20,7 @@ impl Core {
         max_bytes: u64,
         keep_up_to: u64,
     ) -> Option<u64> {
-        // The engine stores nothing of an append that is from an old term, or would leave a gap.
-        let log = self.engine.log();
-        if append.term < self.term() || append.log_id.index > log.last() {
-            return None;
-        }
-
-        // Entries that the log already has, or has compacted, take no further space.
-        let is_new = |entry: &Entry| {
-            let LogId { term, index } = entry.log_id;
-            index > log.base().index && log.term_of(index) != Some(term)
-        };
-        let first_new = append.entries.iter().position(is_new)?;
+        let first_new = self.first_entry_to_store(append)?;
 
         let last_needed_index = self.positions.entry(keep_up_to).0;
         let mut remaining_bytes = max_bytes;
@@ -46,6 +35,22 @@ impl Core {
             remaining_bytes = remaining_bytes.saturating_sub(bytes);
         }
         None
+    }
+
+    /// Returns the offset of the first entry of an append that needs disk space, if there is one.
+    fn first_entry_to_store(&self, append: &RaftMessage) -> Option<usize> {
+        // The engine stores nothing of an append that is from an old term, or would leave a gap.
+        let log = self.engine.log();
+        if append.term < self.term() || append.log_id.index > log.last() {
+            return None;
+        }
+
+        // Entries that the log already has, or has compacted, take no further space.
+        let is_new = |entry: &Entry| {
+            let LogId { term, index } = entry.log_id;
+            index > log.base().index && log.term_of(index) != Some(term)
+        };
+        append.entries.iter().position(is_new)
     }
 
     /// Returns the size of all entries after the newest snapshot, whether they are applied or not.

@@ -117,8 +117,12 @@ impl Engine {
 
         // Adapt this server's role to the new voters.
         self.step_down_if_removed();
+        self.abandon_campaign();
+    }
+
+    /// Ends this server's campaign, if any, because its votes came from the old configuration.
+    fn abandon_campaign(&mut self) {
         if self.is_campaigning() {
-            // Votes received so far came from voters of the old configuration.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }

@@ -24,24 +24,9 @@ impl Engine {
             return Inspection::Valid;
         }
 
-        // Besides its entries, the message names one entry of the leader's log: the last entry of
-        // a snapshot, or the predecessor of the appended entries.
-        let first_id = match &message.snapshot {
-            Some(meta) => {
-                // `meta.log_id` numbers commands, of which an entry can hold several. Converting it
-                // needs the snapshot's membership, whose encoding `inspect` has validated.
-                let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-                membership.positions().entry_id(meta.log_id)
-            }
-            None => message.log_id,
+        let Some(conflict) = self.first_committed_conflict(message) else {
+            return Inspection::Valid;
         };
-
-        // Compare these entries with the committed part of the local log.
-        let conflict = std::iter::once(first_id)
-            .chain(message.entries.iter().map(|entry| entry.log_id))
-            .take_while(|id| id.index <= self.raw.raft.raft_log.committed)
-            .find(|id| self.has_other_entry(*id));
-        let Some(conflict) = conflict else { return Inspection::Valid };
 
         let is_committed_by_leader = message.snapshot.is_some() || message.commit >= conflict.index;
         if !is_committed_by_leader {
@@ -56,6 +41,15 @@ impl Engine {
             message.term, conflict.index
         );
         Inspection::DataLoss(DataLoss::Others, Some(evidence))
+    }
+
+    /// Returns the first entry that `message` names, and in whose place this server has certainly
+    /// committed a different one.
+    fn first_committed_conflict(&self, message: &RaftMessage) -> Option<LogId> {
+        std::iter::once(base_entry(message))
+            .chain(message.entries.iter().map(|entry| entry.log_id))
+            .take_while(|id| id.index <= self.raw.raft.raft_log.committed)
+            .find(|id| self.has_other_entry(*id))
     }
 
     /// Logs once in each term that this server ignores the leader, which may then commit nothing.
@@ -125,4 +119,14 @@ impl Engine {
             None => id.index < base.index && id.term > base.term,
         }
     }
+}
+
+/// Returns the last entry of a snapshot, or the predecessor of the entries of an append.
+fn base_entry(message: &RaftMessage) -> LogId {
+    let Some(meta) = &message.snapshot else { return message.log_id };
+
+    // `meta.log_id` numbers commands, of which an entry can hold several. Converting it needs the
+    // snapshot's membership, whose encoding `inspect` has validated.
+    let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+    membership.positions().entry_id(meta.log_id)
 }

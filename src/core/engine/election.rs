@@ -182,33 +182,44 @@ impl Engine {
             return;
         }
 
-        // A new cluster begins in term 1, in which it has no leader.
+        let is_due = self.is_early_campaign_due(head_start);
         let raft = &self.raw.raft;
-        let is_new_cluster = raft.term == 1;
-
-        // For lease reads, a server promises its leader not to vote for a while, even for itself.
-        let may_break_lease = !is_new_cluster && self.promises.is_bound();
-        let may_elect_itself = self.is_only_voter() && !may_break_lease;
-
-        let uptime = self.health.now() - Tick::START;
-        let is_due = match head_start {
-            HeadStart::AtOnce => may_elect_itself,
-            // The preferred leader also campaigns among other voters, for one election timeout.
-            HeadStart::Preferred => {
-                may_elect_itself || (is_new_cluster && uptime < self.clock.election_ticks())
-            }
-            // The disk may be an old image, from before other servers joined. The wait gives their
-            // leader time to stop this server.
-            HeadStart::Restart => {
-                may_elect_itself && uptime >= RESTART_HEARTBEATS * raft.heartbeat_timeout() as u64
-            }
-        };
-
         let is_ready = raft.promotable() && raft.raft_log.applied == raft.raft_log.committed;
         if is_due && is_ready && !self.must_not_campaign() {
             // If the engine refuses, the election timeout still applies.
             let _ = self.raw.campaign();
         }
+    }
+
+    /// Returns whether `head_start` lets this server campaign now.
+    fn is_early_campaign_due(&self, head_start: HeadStart) -> bool {
+        let uptime = self.health.now() - Tick::START;
+        match head_start {
+            HeadStart::AtOnce => self.may_elect_itself(),
+            // The preferred leader also campaigns among other voters, for one election timeout.
+            HeadStart::Preferred => {
+                self.may_elect_itself()
+                    || (self.is_new_cluster() && uptime < self.clock.election_ticks())
+            }
+            // The disk may be an old image, from before other servers joined. The wait gives their
+            // leader time to stop this server.
+            HeadStart::Restart => {
+                let heartbeat_ticks = self.raw.raft.heartbeat_timeout() as u64;
+                self.may_elect_itself() && uptime >= RESTART_HEARTBEATS * heartbeat_ticks
+            }
+        }
+    }
+
+    /// Returns whether this server is the only voter, and is free to vote. For lease reads, a
+    /// server promises its leader not to vote for a while, even for itself.
+    fn may_elect_itself(&self) -> bool {
+        let may_break_lease = !self.is_new_cluster() && self.promises.is_bound();
+        self.is_only_voter() && !may_break_lease
+    }
+
+    /// Returns whether this server is in term 1, in which a new cluster begins without a leader.
+    fn is_new_cluster(&self) -> bool {
+        self.raw.raft.term == 1
     }
 
     /// Forgets a silent leader. The engine does this only when a server campaigns, and learners

@@ -195,11 +195,15 @@ impl Engine {
         let expires_at = now + 2 * self.turn_ticks();
         self.failover.others.retain(|voter| voter.id != from);
         self.failover.others.push(OtherVoter { id: from, announcement, expires_at });
-        if !is_new_to_election {
-            return;
-        }
 
-        // The sender has missed or ignored the earlier announcements and pre-votes.
+        if is_new_to_election {
+            self.repeat_for_newcomer(announcement, now);
+        }
+    }
+
+    /// Repeats this server's attempts at an early election, if any, for a voter that has just
+    /// joined it with `announcement`. That voter has missed or ignored the earlier attempts.
+    fn repeat_for_newcomer(&mut self, announcement: Announcement, now: Tick) {
         let give_up_at = self.give_up_at();
         let Some(vacancy) = &mut self.failover.vacancy else { return };
         if let Some(next_announcement) = &mut vacancy.next_announcement {
@@ -289,10 +293,7 @@ impl Engine {
             return;
         }
 
-        // A server drops the responses to its campaign while its log is not durable (W5). It must
-        // also have applied all committed entries, which may change the voters.
-        let log = &self.raw.raft.raft_log;
-        if !self.is_log_durable() || log.applied != log.committed {
+        if !self.is_log_ready_for_campaign() {
             return;
         }
 
@@ -305,6 +306,15 @@ impl Engine {
         // If the engine refuses, the election timeout still applies.
         let _ = self.raw.campaign();
         self.process_ready();
+    }
+
+    /// Returns whether the log is durable, and raft-rs has applied all committed entries.
+    ///
+    /// A server drops the responses to its campaign while its log is not durable (W5), and the
+    /// committed entries may change the voters.
+    fn is_log_ready_for_campaign(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        self.is_log_durable() && log.applied == log.committed
     }
 
     /// Returns whether all voters have a vacancy, or a quorum has evidence that the leader is gone.

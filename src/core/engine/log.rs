@@ -378,6 +378,37 @@ impl LogCache {
         let fetched = self.staged[offset..].iter().take(count);
         Some(take_bytes(fetched, max_bytes, size).cloned().collect())
     }
+
+    /// Returns entries for the bookkeeping of raft-rs. It needs only terms and membership changes,
+    /// which are always in memory.
+    fn entries_for_bookkeeping(&self, range: Range<u64>, max_bytes: Option<u64>) -> Vec<Entry> {
+        match max_bytes {
+            // raft-rs sets a limit only when it collects newly committed entries.
+            Some(_) => self.committed(range),
+            // raft-rs scans for membership changes, and would ignore those after a gap. So it gets
+            // every entry, but without the commands.
+            None => range.map(|index| self.header(index)).collect(),
+        }
+    }
+
+    /// Returns entries with their commands, if they are in memory. Otherwise, queues a disk read
+    /// unless too many are pending. raft-rs requests the entries again after that read.
+    fn entries_for_follower(
+        &self,
+        range: Range<u64>,
+        max_bytes: u64,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        if let Some(entries) = self.payloads(range.clone(), max_bytes) {
+            return Ok(entries);
+        }
+
+        let mut missed = self.missed.borrow_mut();
+        if !self.limits.max_fetches.is_full(self.fetching + missed.len()) {
+            missed.push(Fetch { range, max_bytes, context });
+        }
+        Err(StorageError::LogTemporarilyUnavailable.into())
+    }
 }
 
 impl raft::Storage for LogCache {
@@ -401,31 +432,12 @@ impl raft::Storage for LogCache {
             return Err(StorageError::Compacted.into());
         }
 
-        // The bookkeeping needs only terms and membership changes, which are always in memory.
         let max_bytes = max_size.into();
-        let is_for_bookkeeping = !context.can_async();
-        if is_for_bookkeeping {
-            return Ok(match max_bytes {
-                // raft-rs sets a limit only when it collects newly committed entries.
-                Some(_) => self.committed(low..high),
-                // raft-rs scans for membership changes, and would ignore those after a gap. So it
-                // gets every entry, but without the commands.
-                None => (low..high).map(|index| self.header(index)).collect(),
-            });
+        if context.can_async() {
+            self.entries_for_follower(low..high, max_bytes.unwrap_or(u64::MAX), context)
+        } else {
+            Ok(self.entries_for_bookkeeping(low..high, max_bytes))
         }
-
-        // A follower needs the entries with their commands, which may still be in memory.
-        let max_bytes = max_bytes.unwrap_or(u64::MAX);
-        if let Some(entries) = self.payloads(low..high, max_bytes) {
-            return Ok(entries);
-        }
-
-        // Let the driver read the entries from the disk. The engine then requests them again.
-        let mut missed = self.missed.borrow_mut();
-        if !self.limits.max_fetches.is_full(self.fetching + missed.len()) {
-            missed.push(Fetch { range: low..high, max_bytes, context });
-        }
-        Err(StorageError::LogTemporarilyUnavailable.into())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

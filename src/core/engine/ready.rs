@@ -49,21 +49,29 @@ impl Engine {
 
     /// Adds the entries and the hard state of a `Ready` to the next log write.
     fn plan_write(&mut self, ready: &mut Ready) {
+        if ready.must_sync() {
+            self.plan_synced_write(ready);
+        } else {
+            self.defer_write(ready);
+        }
+    }
+
+    /// Handles a `Ready` without new entries, a new term or a new vote. At most the commit index
+    /// has changed, which does not justify a write of its own.
+    fn defer_write(&mut self, ready: &Ready) {
+        if let Some(state) = ready.hs() {
+            self.writes.defer_hard_state(convert::hard_state_from_engine(state));
+        }
+        if self.is_writing() {
+            // This `Ready` counts as durable only after the earlier ones.
+            self.writes.add(ready.number(), Vec::new(), None);
+        }
+    }
+
+    /// Plans the write and the fsync for a `Ready` with new entries, a new term or a new vote.
+    fn plan_synced_write(&mut self, ready: &mut Ready) {
         let number = ready.number();
         let hard_state = ready.hs().map(convert::hard_state_from_engine);
-
-        // Without new entries, a new term or a new vote, at most the commit index has changed.
-        // It does not justify a write of its own.
-        if !ready.must_sync() {
-            if let Some(state) = hard_state {
-                self.writes.defer_hard_state(state);
-            }
-            if self.is_writing() {
-                // This `Ready` counts as durable only after the earlier ones.
-                self.writes.add(number, Vec::new(), None);
-            }
-            return;
-        }
 
         // Messages must wait until a new term or vote is durable.
         if let Some(state) = hard_state {

@@ -115,12 +115,7 @@ impl Engine {
             return false;
         };
 
-        // A new witness gets a new proxy.
-        let own_id = self.id();
-        if !self.is_witness(witness_id) {
-            let proxy = WitnessProxy::new(witness_id, own_id, self.clock.election_ticks());
-            self.witness = Some(Box::new(Witness { proxy, partner: None }));
-        }
+        self.ensure_proxy_for(witness_id);
 
         // The witness receives no entries. The proxy decides what to acknowledge from the progress
         // of this server and the other one (the partner).
@@ -130,16 +125,29 @@ impl Engine {
         let Some(Witness { proxy, .. }) = self.witness.as_deref_mut() else { return false };
         proxy.observe(&view);
 
-        // The responses go directly to the engine, so that they never extend a lease: the witness
-        // does not promise to withhold its vote, and a lease read could return stale data.
         let responses = std::mem::take(&mut proxy.responses);
         let has_responses = !responses.is_empty();
+        self.deliver_witness_responses(witness_id, responses);
+        has_responses
+    }
+
+    /// Creates a proxy for a new witness, which replaces the proxy of any earlier one.
+    fn ensure_proxy_for(&mut self, witness_id: RaftId) {
+        let own_id = self.id();
+        if !self.is_witness(witness_id) {
+            let proxy = WitnessProxy::new(witness_id, own_id, self.clock.election_ticks());
+            self.witness = Some(Box::new(Witness { proxy, partner: None }));
+        }
+    }
+
+    /// Passes responses of the witness directly to raft-rs, so that they never extend a lease. The
+    /// witness does not promise to withhold its vote, so a lease read could return stale data.
+    fn deliver_witness_responses(&mut self, witness_id: RaftId, responses: Vec<RaftMessage>) {
         for response in responses {
-            let message = convert::message_to_engine(witness_id, own_id, response);
+            let message = convert::message_to_engine(witness_id, self.id(), response);
             // A message that the engine rejects is dropped. Raft tolerates lost messages.
             let _ = self.raw.step(message);
         }
-        has_responses
     }
 
     /// Keeps the progress of the witness in the snapshot state, in which a leader sends no appends.

@@ -51,33 +51,43 @@ impl HealthModel {
     ) -> Vec<EventKind> {
         let mut events = Vec::new();
         for slot in 0..self.members.len() {
-            let record = &self.members[slot];
-            let id = record.id;
-            let is_silent = self.is_silent(record);
-            let is_last_attempt_old = self.are_attempts_outdated(record);
             // The members have no reason to respond to a server that they have removed.
-            let should_respond = !is_removed && self.expects_responses_from(id);
-
-            // Report each change once.
-            let silence = &mut self.members[slot].silence;
-            if is_silent && should_respond && !silence.is_reported {
-                events.push(EventKind::MemberSilent { id });
-            } else if !is_silent && silence.is_reported {
-                events.push(EventKind::MemberResponds { id });
+            let should_respond = !is_removed && self.expects_responses_from(self.members[slot].id);
+            if let Some(event) = self.report_silence_change(slot, should_respond) {
+                events.push(event);
             }
-            silence.is_reported = is_silent && should_respond;
-
-            // Silence is measured from the first unanswered attempt to reach a member. Forget
-            // attempts that need no response or are old, so that they do not count later.
-            if !should_respond || (is_last_attempt_old && !is_silent) {
-                silence.end();
-            }
+            self.forget_irrelevant_attempts(slot, should_respond);
         }
 
         if let Some(quorum_loss) = self.check_majority(membership, witness) {
             events.push(quorum_loss);
         }
         events
+    }
+
+    /// Returns an event, once, if the member in `slot` has become silent or responds again.
+    fn report_silence_change(&mut self, slot: usize, should_respond: bool) -> Option<EventKind> {
+        let is_silent = self.is_silent(&self.members[slot]);
+        let Record { id, silence, .. } = &mut self.members[slot];
+        let was_reported = silence.is_reported;
+        silence.is_reported = is_silent && should_respond;
+
+        if silence.is_reported && !was_reported {
+            Some(EventKind::MemberSilent { id: *id })
+        } else if was_reported && !is_silent {
+            Some(EventKind::MemberResponds { id: *id })
+        } else {
+            None
+        }
+    }
+
+    /// Forgets the attempts to reach the member in `slot` if they need no response, or are old and
+    /// have not shown it to be silent. A later silence would otherwise be measured from them.
+    fn forget_irrelevant_attempts(&mut self, slot: usize, should_respond: bool) {
+        let record = &self.members[slot];
+        if !should_respond || (self.are_attempts_outdated(record) && !self.is_silent(record)) {
+            self.members[slot].silence.end();
+        }
     }
 
     /// Returns the members that have ignored this server for long.

@@ -37,6 +37,29 @@ impl Replication {
     pub(super) fn new(now: Tick) -> Self {
         Self { advanced_at: now, goal_set_at: now, ..Self::default() }
     }
+
+    /// Measures how long the leader, whose log ends at `last_index`, waits for acknowledgements.
+    fn record_match(&mut self, matched: u64, last_index: u64, now: Tick) {
+        let has_advanced = matched > self.matched;
+        if has_advanced {
+            self.last_wait = now - self.advanced_at;
+        }
+
+        // A member that has all entries does not keep the leader waiting.
+        if has_advanced || matched == last_index {
+            self.matched = matched;
+            self.advanced_at = now;
+        }
+    }
+
+    /// Makes the commit index the member's next goal, if it has reached the last one. The age of
+    /// the goal reveals a member that advances, but still falls behind.
+    fn renew_goal_if_reached(&mut self, matched: u64, committed: u64, now: Tick) {
+        if matched >= self.goal {
+            self.goal = committed;
+            self.goal_set_at = now;
+        }
+    }
 }
 
 /// How the disk of a member compares with the disks of the other voters.
@@ -65,26 +88,13 @@ impl HealthModel {
 
         for Record { id, evidence, replication, .. } in &mut self.members {
             let matched = (log.matched)(id.to_raft());
-            let has_advanced = matched > replication.matched;
-            if has_advanced {
+            if matched > replication.matched {
                 // An acknowledgement shows that the member's disk works. It counts for the previous
                 // tick, because it may have arrived before this one.
                 evidence.stored(now.saturating_sub(1));
-                replication.last_wait = now - replication.advanced_at;
             }
-
-            // A member that has all entries does not keep the leader waiting.
-            if has_advanced || matched == log.last {
-                replication.matched = matched;
-                replication.advanced_at = now;
-            }
-
-            // A member can advance and still fall behind. To notice that, it gets the commit index
-            // as a goal, and a new goal only when it has reached the last one.
-            if matched >= replication.goal {
-                replication.goal = log.committed;
-                replication.goal_set_at = now;
-            }
+            replication.record_match(matched, log.last, now);
+            replication.renew_goal_if_reached(matched, log.committed, now);
         }
     }
 
@@ -138,42 +148,59 @@ impl HealthModel {
     }
 
     /// Compares the disk of a member, which needs `disk_ticks` for a write, with the disks of the
-    /// other voters. It is outpaced if a write takes at least an election timeout, and a quorum is
-    /// `OUTPACE_FACTOR` times as fast. If all disks are slow, no other server would do better.
+    /// other voters. A disk that seems outpaced is only suspect until recent writes confirm that.
     fn judge_disk(&self, member: &Record, disk_ticks: u64, voters: &Membership) -> DiskVerdict {
-        // Hysteresis: the time of an outpaced disk counts double, so the verdict does not flap.
-        let was_outpaced = member.replication.is_outpaced;
-        let weighted_ticks = if was_outpaced { 2 * disk_ticks } else { disk_ticks };
-        if weighted_ticks < self.election_ticks {
-            return DiskVerdict::Adequate;
+        if member.replication.is_outpaced {
+            // Hysteresis: the time of an outpaced disk counts double, so the verdict does not flap.
+            let stays_outpaced = self.seems_outpaced(member, 2 * disk_ticks, voters);
+            return if stays_outpaced { DiskVerdict::Outpaced } else { DiskVerdict::Adequate };
         }
 
-        let is_faster = |peer: &Record| {
-            peer.id != member.id
-                && self.responds(peer.id.to_raft())
-                && OUTPACE_FACTOR * self.ticks_per_write(peer) <= weighted_ticks
-        };
-        if !self.has_quorum(voters, is_faster) {
-            return DiskVerdict::Adequate;
+        if self.seems_outpaced(member, disk_ticks, voters) {
+            self.verify_suspicion(member, disk_ticks, voters)
+        } else {
+            DiskVerdict::Adequate
         }
-        if was_outpaced {
-            // Only a new verdict needs the further evidence below.
-            return DiskVerdict::Outpaced;
-        }
+    }
 
-        // An idle disk may only seem fast, because it was last measured before all disks became
-        // slow. So the faster disks must have written within half the duration of the slow write.
-        let recent_since = self.now.saturating_sub(disk_ticks / 2);
-        let has_written_recently = |peer: &Record| match self.reported_disk_ticks(peer) {
-            Some(_) => peer.evidence.has_stored(recent_since),
-            // A peer that sends no health reports does not test its disk either. It counts if it
-            // has stored an entry that the slow member lacks.
-            None => peer.replication.matched > member.replication.matched,
+    /// Returns whether a write of `disk_ticks` takes at least an election timeout, and a quorum is
+    /// much faster. If all disks are slow, no other server would do better.
+    fn seems_outpaced(&self, member: &Record, disk_ticks: u64, voters: &Membership) -> bool {
+        disk_ticks >= self.election_ticks
+            && self.has_quorum(voters, |peer| self.is_much_faster(peer, member, disk_ticks))
+    }
+
+    /// Judges a `slow` disk as outpaced if a quorum of faster disks has written recently: within
+    /// half the duration of the slow write. An idle disk may only seem fast, because it was last
+    /// measured before all disks became slow.
+    fn verify_suspicion(&self, slow: &Record, disk_ticks: u64, voters: &Membership) -> DiskVerdict {
+        let since = self.now.saturating_sub(disk_ticks / 2);
+        let is_proven_faster = |peer: &Record| {
+            self.is_much_faster(peer, slow, disk_ticks) && self.has_proven_disk(peer, slow, since)
         };
-        if self.has_quorum(voters, |peer| is_faster(peer) && has_written_recently(peer)) {
+        if self.has_quorum(voters, is_proven_faster) {
             DiskVerdict::Outpaced
         } else {
-            DiskVerdict::Suspect { needs_evidence_since: recent_since }
+            DiskVerdict::Suspect { needs_evidence_since: since }
+        }
+    }
+
+    /// Returns whether `peer` responds, and writes `OUTPACE_FACTOR` times as fast as the `slow`
+    /// member, which needs `disk_ticks`.
+    fn is_much_faster(&self, peer: &Record, slow: &Record, disk_ticks: u64) -> bool {
+        peer.id != slow.id
+            && self.responds(peer.id.to_raft())
+            && OUTPACE_FACTOR * self.ticks_per_write(peer) <= disk_ticks
+    }
+
+    /// Returns whether `peer` has completed a write from the tick `since` on. A peer without health
+    /// reports does not test its disk, so it must instead have an entry that `slow` lacks.
+    fn has_proven_disk(&self, peer: &Record, slow: &Record, since: Tick) -> bool {
+        let has_report = self.reported_disk_ticks(peer).is_some();
+        if has_report {
+            peer.evidence.has_stored(since)
+        } else {
+            peer.replication.matched > slow.replication.matched
         }
     }
 

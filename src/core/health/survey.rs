@@ -116,39 +116,56 @@ impl HealthModel {
     /// During a rolling upgrade, a member may run an old release that cannot test its disk, or even
     /// ignores probes. It counts as having passed the tests that it cannot run.
     fn finding(&self, record: &Record, since: Tick) -> Finding {
-        let raft_id = record.id.to_raft();
-        let evidence = &record.evidence;
-        let is_old = record.release != Release::Current;
         let ignores_probes = record.release == Release::First;
-
-        // Without probes, only the leader can tell from its heartbeats whether a member responds.
-        let is_assumed_to_respond = raft_id == self.own_id || (ignores_probes && !self.leads());
-        let mut health = self.of(raft_id);
-        if is_assumed_to_respond {
-            health.responds = true;
-        }
-
-        // A time of `None` (never) is less than `Some(since)`.
-        let has_passed_probe = ignores_probes || evidence.answered_at >= Some(since);
-        let has_round_trip = record.responded_at >= Some(since);
-        let has_responded = is_assumed_to_respond || (has_passed_probe && has_round_trip);
-
-        // Old releases cannot test their disks, so the probe must be enough.
-        let has_stored = evidence.has_stored(since) || (is_old && has_passed_probe);
-
-        // A member that ignores probes reports no applied position. `u64::MAX` passes any check.
-        let (report, _) = record.report.unwrap_or_default();
-        let applied = if ignores_probes { u64::MAX } else { report.applied };
-
-        // Its links cannot be tested either, so they count as working. Otherwise, no leader would
-        // be permitted to stop during an upgrade.
-        let reaches = if ignores_probes {
-            self.members.iter().map(|peer| peer.id.to_raft()).collect()
+        let mut finding = if ignores_probes {
+            self.assumed_finding(record, since)
         } else {
-            evidence.reached_peers(since)
+            self.tested_finding(record, since)
         };
 
-        Finding { raft_id, health, is_old, has_responded, has_stored, applied, reaches }
+        // Without probes, only the leader can tell from its heartbeats whether a member responds.
+        let is_unobservable = ignores_probes && !self.leads();
+        if finding.raft_id == self.own_id || is_unobservable {
+            finding.health.responds = true;
+            finding.has_responded = true;
+        }
+        finding
+    }
+
+    /// Returns the test results, from the tick `since` on, of a member that supports probes.
+    fn tested_finding(&self, record: &Record, since: Tick) -> Finding {
+        let raft_id = record.id.to_raft();
+        let is_old = record.release != Release::Current;
+        let (report, _) = record.report.unwrap_or_default();
+
+        // A time of `None` (never) is less than `Some(since)`.
+        let has_passed_probe = record.evidence.answered_at >= Some(since);
+        Finding {
+            raft_id,
+            health: self.of(raft_id),
+            is_old,
+            has_responded: has_passed_probe && record.responded_at >= Some(since),
+            // Old releases cannot test their disks, so the probe must be enough.
+            has_stored: record.evidence.has_stored(since) || (is_old && has_passed_probe),
+            applied: report.applied,
+            reaches: record.evidence.reached_peers(since),
+        }
+    }
+
+    /// Returns the results for a member that ignores probes. Its disk, state machine and links
+    /// count as working. Otherwise, no leader would be permitted to stop during an upgrade.
+    fn assumed_finding(&self, record: &Record, since: Tick) -> Finding {
+        let raft_id = record.id.to_raft();
+        let is_old = record.release != Release::Current;
+        Finding {
+            raft_id,
+            health: self.of(raft_id),
+            is_old,
+            has_responded: record.responded_at >= Some(since),
+            has_stored: true,
+            applied: u64::MAX,
+            reaches: self.members.iter().map(|peer| peer.id.to_raft()).collect(),
+        }
     }
 }
 

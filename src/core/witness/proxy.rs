@@ -255,26 +255,33 @@ impl WitnessProxy {
         }
         let Some((old, tag)) = self.last_read.clone() else { return Some(Operation::Read) };
 
-        let decision = if view.leads {
-            self.decide_as_leader(&old, view)
-        } else {
-            self.decide_vote(&old, view)
-        };
-        let record = match decision {
-            Decision::Keep => return None,
-            Decision::WriteSolo => {
-                Record { is_solo: true, ..self.new_record(view, nonce, old.end) }
-            }
-            Decision::WriteInSync { end } => self.new_record(view, nonce, end),
-        };
+        let record = self.decide_next_record(&old, view, nonce)?;
+        self.begin_write(record);
+        Some(Operation::Replace { tag, record })
+    }
 
-        // Stop acknowledging entries until the write is confirmed. It may take effect at any time,
-        // even after a timeout. A delayed in-sync record would not cover the entries acknowledged
-        // meanwhile, and the other server could be elected without them.
+    /// Returns the record that must replace `old`, if any. May queue a response to the engine.
+    fn decide_next_record(&mut self, old: &Record, view: &View, nonce: u64) -> Option<Record> {
+        let decision =
+            if view.leads { self.decide_as_leader(old, view) } else { self.decide_vote(old, view) };
+        match decision {
+            Decision::Keep => None,
+            Decision::WriteSolo => {
+                Some(Record { is_solo: true, ..self.new_record(view, nonce, old.end) })
+            }
+            Decision::WriteInSync { end } => Some(self.new_record(view, nonce, end)),
+        }
+    }
+
+    /// Stops acknowledging entries until the write of `record` is confirmed.
+    ///
+    /// The write may take effect at any time, even after a timeout. A delayed in-sync record would
+    /// not cover the entries acknowledged meanwhile, and the other server could be elected without
+    /// them.
+    fn begin_write(&mut self, record: Record) {
         self.state = State::Unknown;
         self.unconfirmed = Some(record);
         self.last_read = None;
-        Some(Operation::Replace { tag, record })
     }
 
     /// Handles the result of a read or compare-and-swap of the witness's record in shared storage.
@@ -459,12 +466,7 @@ impl WitnessProxy {
             return Decision::Keep;
         };
 
-        // The other server may have committed any number of entries alone, which this one lacks.
-        let is_solo_for_other = old.is_solo && old.server != Some(self.own_id);
-        // Raft's election restriction: the candidate's log must be at least as up to date as the
-        // witness's, or its election would lose committed entries.
-        let is_behind = request.log_id < old.end;
-        let may_lack_entries = is_solo_for_other || is_behind;
+        let may_lack_entries = self.may_lack_committed_entries(request.log_id, old);
         self.refusal = may_lack_entries.then_some(*old);
 
         // The witness votes once per term, because a second vote could elect a second leader.
@@ -481,15 +483,31 @@ impl WitnessProxy {
         if is_granted {
             self.respond(kind, request.term);
         } else {
-            let response = self.respond(kind, old.term.max(view.term));
-            response.reject = true;
-
-            // Read the record again for the next request, after a pause.
-            self.last_read = None;
-            self.pause = self.pause_ticks();
+            self.reject_candidate(kind, old.term.max(view.term));
         }
         self.request = None;
         Decision::Keep
+    }
+
+    /// Returns whether the stored record `old` shows that this server, whose log ends at
+    /// `last_entry`, may lack committed entries.
+    fn may_lack_committed_entries(&self, last_entry: LogId, old: &Record) -> bool {
+        // The other server may have committed any number of entries alone, which this one lacks.
+        let is_solo_for_other = old.is_solo && old.server != Some(self.own_id);
+        // Raft's election restriction: the candidate's log must be at least as up to date as the
+        // witness's, or its election would lose committed entries.
+        let is_behind = last_entry < old.end;
+        is_solo_for_other || is_behind
+    }
+
+    /// Queues the rejection of a vote or pre-vote, as a response of this `kind`.
+    fn reject_candidate(&mut self, kind: RaftKind, term: u64) {
+        let response = self.respond(kind, term);
+        response.reject = true;
+
+        // Read the record again for the next request, after a pause.
+        self.last_read = None;
+        self.pause = self.pause_ticks();
     }
 
     /// Gives up the right to commit alone with the witness, after this server has left the voters.
