@@ -158,7 +158,13 @@ impl Raft {
             }
         }
 
-        // Let the state machine check the upload before it replaces the old state.
+        self.validate_upload(upload).await?;
+
+        self.continue_upload(&InternalEntry::Replace { upload }).await
+    }
+
+    /// Lets the local state machine check a complete upload before it replaces the old state.
+    async fn validate_upload(&self, upload: u64) -> Result<(), RestoreError> {
         let (responder, local_check) = Responder::local();
         let overloaded = |limit| ProposeError::Overloaded { limit };
         self.send(Call::CheckUpload(responder), overloaded)?;
@@ -175,8 +181,7 @@ impl Raft {
             self.send_part(upload, Bytes::new()).await?;
             return Err(RestoreError::Rejected { reason });
         }
-
-        self.continue_upload(&InternalEntry::Replace { upload }).await
+        Ok(())
     }
 
     async fn send_part(&self, upload: u64, data: Bytes) -> Result<LogId, RestoreError> {

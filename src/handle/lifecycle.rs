@@ -89,17 +89,21 @@ impl Raft {
         };
         let raft = Self { handle: Arc::new(handle) };
 
-        // A state machine may have a companion, a component that talks to the other servers.
-        if let Some(companion) = &raft.shared().companion {
-            companion.start(Peers { raft: raft.for_task() });
-
-            // A server with imported data must not form a new cluster with other servers. Fail the
-            // start if they have no cluster to join, because all of them would wait forever.
-            if companion.has_imported_state() && !config.discard_existing_data {
-                raft.require_cluster(&config).await?;
-            }
-        }
+        raft.start_companion(&config).await?;
         Ok(raft)
+    }
+
+    /// Starts the state machine's companion, if any: a component that talks to the other servers.
+    async fn start_companion(&self, config: &Config) -> Result<(), StartError> {
+        let Some(companion) = &self.shared().companion else { return Ok(()) };
+        companion.start(Peers { raft: self.for_task() });
+
+        // A server with imported data must not form a new cluster with other servers. Fail the
+        // start if they have no cluster to join, because all of them would wait forever.
+        if companion.has_imported_state() && !config.discard_existing_data {
+            self.require_cluster(config).await?;
+        }
+        Ok(())
     }
 
     /// Stops a server with imported content if the listed servers have no cluster that it can join.

@@ -119,18 +119,21 @@ impl Peers {
 
         // Wait until all have responded, the time is up, or the node begins to stop.
         let deadline = runtime.now() + shared.with_config(|config| config.election_timeout);
-        // Unlike `Raft::stopped`, this does not wait for `apply`, which may be the caller.
-        let stopping = pin!(async {
-            let mut watch = self.raft.watch();
-            while !self.is_stopping() {
-                watch.next_state().await;
-            }
-        });
+        let stopping = pin!(self.wait_until_stopping());
         self.raft.until(deadline, select(&mut pending.completion, stopping)).await;
 
         match shared.stop_reason() {
             Some(reason) => Err(reason),
             None => Ok(pending.take_responses()),
+        }
+    }
+
+    /// Waits until the node begins to stop. Unlike `Raft::stopped`, this does not wait for `apply`,
+    /// which may be the caller.
+    async fn wait_until_stopping(&self) {
+        let mut watch = self.raft.watch();
+        while !self.is_stopping() {
+            watch.next_state().await;
         }
     }
 

@@ -95,27 +95,21 @@ impl Raft {
                 return Err(self.stop_reason().into());
             }
 
-            // Find the index to wait for. `progress.applied` means that the state is fresh enough.
+            // Find the index to wait for, unless the state is fresh enough already.
             let required_index = match freshness {
                 Freshness::AtIndex(index) => index,
-                Freshness::MaxAge(max_age)
-                    if self.handle.last_read.is_recent(self.runtime().now(), max_age) =>
-                {
-                    progress.applied
+                Freshness::MaxAge(max_age) if self.has_read_within(max_age) => {
+                    return Ok(progress.applied);
                 }
                 Freshness::Current | Freshness::MaxAge(_) => {
                     return self.ensure_linearizable().await;
                 }
-                Freshness::MaxLag(max_lag) if progress.has_leader && progress.lag <= max_lag => {
-                    progress.applied
-                }
-                // The lag counts commands, and each command raises the applied index by at least
-                // one. So wait for the excess lag, and then check again.
-                Freshness::MaxLag(max_lag) if progress.has_leader => {
-                    self.with_state(|node| node.applied + node.lag.saturating_sub(max_lag))
-                }
                 // Without a leader, no index is sufficient, so wait for a change of the status.
-                Freshness::MaxLag(_) => u64::MAX,
+                Freshness::MaxLag(_) if !progress.has_leader => u64::MAX,
+                Freshness::MaxLag(max_lag) if progress.lag <= max_lag => {
+                    return Ok(progress.applied);
+                }
+                Freshness::MaxLag(max_lag) => self.earliest_index_with_lag(max_lag),
             };
             if progress.applied >= required_index {
                 return Ok(progress.applied);
@@ -138,6 +132,17 @@ impl Raft {
                 return self.advise(Err(error));
             }
         }
+    }
+
+    /// Returns whether a successful linearizable read began less than `max_age` ago.
+    fn has_read_within(&self, max_age: Duration) -> bool {
+        self.handle.last_read.is_recent(self.runtime().now(), max_age)
+    }
+
+    /// Returns the applied index at which the lag may have fallen to `max_lag`. The lag counts
+    /// commands, and each command raises the index by at least one, so the caller must check again.
+    fn earliest_index_with_lag(&self, max_lag: u64) -> u64 {
+        self.with_state(|node| node.applied + node.lag.saturating_sub(max_lag))
     }
 }
 

@@ -347,7 +347,11 @@ impl Formation {
             return Some(FormationProblem::DifferentLists { addresses: disagreeing });
         }
 
-        // Each server must respond at only one address.
+        self.duplicate_server()
+    }
+
+    /// Returns a problem if one server responds at several of the listed addresses.
+    fn duplicate_server(&self) -> Option<FormationProblem> {
         let mut addresses_by_id: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         addresses_by_id.insert(self.id, vec![self.address.clone()]);
         for (address, response) in &self.responses {

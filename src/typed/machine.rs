@@ -124,12 +124,8 @@ impl<S: State> Machine<S> {
                 respond(response);
                 self.state.progress().command_applied(command.log_id);
 
-                // Reading the clock after each command would cost more than a small command itself.
-                // Read it often at first, to notice slow commands, and then at a fixed interval.
                 let applied = total - commands.len();
-                let is_check_due =
-                    applied.is_power_of_two() || applied.is_multiple_of(COMMANDS_PER_CLOCK_READ);
-                if is_check_due
+                if is_clock_read_due(applied)
                     && let Some((runtime, deadline)) = time_limit
                     && runtime.now() >= deadline
                 {
@@ -157,6 +153,15 @@ impl<S: State> Machine<S> {
         self.has_panicked = false;
         Ok(())
     }
+}
+
+/// Returns whether to check the time limit after `applied` commands.
+///
+/// Reading the clock after each command would cost more than a small command itself. It is read
+/// often at first, to notice slow commands, and then at a fixed interval.
+#[inline]
+fn is_clock_read_due(applied: usize) -> bool {
+    applied.is_power_of_two() || applied.is_multiple_of(COMMANDS_PER_CLOCK_READ)
 }
 
 #[async_trait]

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -72,14 +72,8 @@ impl Raft {
         let runtime = self.runtime();
         let mut watch = self.watch();
 
-        // Limit the wait, because the command itself needs a part of the request timeout.
-        let max_wait = (MAX_WAIT_ELECTION_TIMEOUTS * self.election_timeout())
-            .min(self.handle.request_timeout / 2);
-
-        // In a multi-group server, the members of a new Raft group may seem to lack support only
-        // because they have not announced their own versions yet.
-        let may_be_new_group =
-            envelopes.replica_since.is_some_and(|started| runtime.now() < started + max_wait);
+        let max_wait = self.max_envelope_wait();
+        let may_be_new_group = self.is_replica_younger_than(max_wait);
 
         if self.are_envelopes_pending() {
             // Catch up with the leader first. A server that has just restarted or joined may not
@@ -98,18 +92,38 @@ impl Raft {
                 self.wait_for_change(&mut watch, wait_end.min(request_deadline)).await;
 
             // Reaching `wait_end` is no error. An earlier end means that the node has stopped or
-            // the request has timed out. `NoLeader` tells the caller that it can safely retry.
+            // the request has timed out.
             if !may_continue && runtime.now() < wait_end {
-                return Err(match self.shared().stop_reason() {
-                    Some(reason) => reason.into(),
-                    None => NoLeader::default().into(),
-                });
+                return Err(self.interrupted_wait_error());
             }
         }
 
         // Later commands skip this function.
         envelopes.has_waited.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns how long a command may wait for envelopes. Its proposal needs a part of the request
+    /// timeout, too.
+    fn max_envelope_wait(&self) -> Duration {
+        (MAX_WAIT_ELECTION_TIMEOUTS * self.election_timeout()).min(self.handle.request_timeout / 2)
+    }
+
+    /// Returns whether this node has started in a multi-group server less than `age` ago. The
+    /// members of a new Raft group may seem to lack support for envelopes only because they have
+    /// not announced their own versions yet.
+    fn is_replica_younger_than(&self, age: Duration) -> bool {
+        let Some(started) = self.handle.envelopes.replica_since else { return false };
+        self.runtime().now() < started + age
+    }
+
+    /// Returns the error for a command that was not proposed, because the node has stopped or the
+    /// request has timed out. `NoLeader` tells the caller that it can safely retry.
+    fn interrupted_wait_error(&self) -> ProposeError {
+        match self.shared().stop_reason() {
+            Some(reason) => reason.into(),
+            None => NoLeader::default().into(),
+        }
     }
 
     /// Returns whether the first commands should still wait, for envelopes or for the companion.

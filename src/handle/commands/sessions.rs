@@ -179,8 +179,7 @@ impl Raft {
         mut first_results: Option<Results>,
     ) -> AtomicBatchAttempts {
         let mut attempts = AtomicBatchAttempts { results: Results::new(), may_be_applied: false };
-        let mut backoff = self.handle.tick;
-        let mut last_immediate_retry_term = None;
+        let mut backoff = RetryBackoff::new(self.handle.tick);
         loop {
             // The node enforces the deadline instead of a timer here, because only the node knows
             // whether entries that time out may still be applied.
@@ -200,14 +199,9 @@ impl Raft {
                 attempts.may_be_applied = true;
             }
 
-            // These errors usually mean that there is a new leader. Once in each term, they are
-            // retried without a pause.
             let term = self.with_state(|node| node.term);
-            let retries_at_once = matches!(error, ProposeError::Superseded | ProposeError::Unknown)
-                && last_immediate_retry_term != Some(term);
-            let pause = if retries_at_once { Duration::ZERO } else { backoff };
-
-            let retry_at = self.runtime().now() + pause;
+            let pause = backoff.take_pause(error, term);
+            let retry_at = self.runtime().now() + pause.unwrap_or_default();
             let may_retry = attempts.may_retry_after(error) && retry_at < deadline;
             if !may_retry || self.node_state().stop_reason.is_some() {
                 return attempts;
@@ -216,14 +210,36 @@ impl Raft {
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
             attempts.results.truncate(applied);
-            if retries_at_once {
-                last_immediate_retry_term = Some(term);
-            } else {
-                // Back off, because the leader may be overloaded.
+            if pause.is_some() {
                 self.runtime().timer(retry_at).await;
-                backoff = (2 * backoff).min(MAX_PAUSE);
             }
         }
+    }
+}
+
+/// The pauses between attempts. They grow, because the leader may be overloaded.
+struct RetryBackoff {
+    next_pause: Duration,
+    last_immediate_retry_term: Option<u64>,
+}
+
+impl RetryBackoff {
+    fn new(first_pause: Duration) -> Self {
+        Self { next_pause: first_pause, last_immediate_retry_term: None }
+    }
+
+    /// Returns the pause after an attempt that has failed with `error`, or `None` to retry at once.
+    /// That happens once in each term, for errors that usually mean that there is a new leader.
+    fn take_pause(&mut self, error: &ProposeError, term: u64) -> Option<Duration> {
+        let suggests_new_leader = matches!(error, ProposeError::Superseded | ProposeError::Unknown);
+        if suggests_new_leader && self.last_immediate_retry_term != Some(term) {
+            self.last_immediate_retry_term = Some(term);
+            return None;
+        }
+
+        let pause = self.next_pause;
+        self.next_pause = pause.saturating_mul(2).min(MAX_PAUSE);
+        Some(pause)
     }
 }
 

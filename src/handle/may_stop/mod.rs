@@ -129,14 +129,22 @@ impl Raft {
             return Ok(());
         }
 
-        // Test the remaining voters, and the witness (the tiebreaker of two servers) if there is
-        // one.
+        self.test_remaining_quorum(server, &confirmed).await
+    }
+
+    /// Tests the voters of the `confirmed` membership other than `server`, and the witness (the
+    /// tiebreaker of two servers) if there is one.
+    async fn test_remaining_quorum(
+        &self,
+        server: NodeId,
+        confirmed: &Membership,
+    ) -> Result<(), MayStopError> {
         let before_tests = self.node_state();
         let leader = before_tests.leader.ok_or(MayStopError::NoLeader)?;
-        self.check_voters(server, &confirmed, leader).await?;
+        self.check_voters(server, confirmed, leader).await?;
         if let Some(witness) = confirmed.witness() {
             let object = ObjectId { cluster: before_tests.cluster, witness };
-            self.check_witness(server, &confirmed, object, before_tests.term).await?;
+            self.check_witness(server, confirmed, object, before_tests.term).await?;
         }
 
         // The results are valid only if the leader and the voters have stayed the same.
@@ -145,7 +153,7 @@ impl Raft {
             return Err(MayStopError::NoLeader);
         }
         let voters_changed = after_tests.membership.index() > confirmed.index()
-            && !after_tests.membership.has_voters_of(&confirmed);
+            && !after_tests.membership.has_voters_of(confirmed);
         if voters_changed { Err(MayStopError::ChangeInProgress) } else { Ok(()) }
     }
 

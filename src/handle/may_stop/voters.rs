@@ -1,6 +1,6 @@
 //! Collects evidence that the voters that remain after a stop work.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::common::id::{NodeId, RaftId};
 use crate::handle::Raft;
@@ -51,7 +51,7 @@ impl Raft {
         let (progress, survey) = self.ask_leader(&request).await?;
         let began = self.runtime().now();
         request.since = survey.since;
-        let mut evidence = Evidence {
+        let evidence = Evidence {
             members,
             server,
             leader,
@@ -62,7 +62,17 @@ impl Raft {
             survey,
         };
 
-        // Poll until the evidence is sufficient. How long that may take depends on what is missing.
+        self.poll_until_proven(evidence, request, began).await
+    }
+
+    /// Repeats `request` until the evidence shows a working quorum. The timeout counts from
+    /// `began`, and depends on what is still missing.
+    async fn poll_until_proven(
+        &self,
+        mut evidence: Evidence<'_>,
+        mut request: SurveyRequest,
+        began: Instant,
+    ) -> Result<(), MayStopError> {
         loop {
             self.pause_for_heartbeat().await;
             let (progress, survey) = self.ask_leader(&request).await?;

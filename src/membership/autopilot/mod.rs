@@ -290,15 +290,7 @@ impl Observations {
             return None;
         }
 
-        // A quorum of the current voters is still a quorum after the removal of a failed voter.
-        // With a witness (a tiebreaker), the leader needs no other voter for its quorum.
-        let voters = membership.voters().count();
-        let usable_voters = membership.voters().filter(|voter| self.is_usable(voter.id)).count();
-        let has_quorum = membership.has_witness() || usable_voters > voters / 2;
-        let may_change_voters = has_quorum && membership.vacant.is_none();
-
-        // `min_quorum` is the fewest voters to keep. A witness needs exactly two.
-        let has_spare_voter = voters as u64 > config.min_quorum.max(1) && !membership.has_witness();
+        let may_change_voters = self.has_usable_quorum(membership) && membership.vacant.is_none();
 
         for failed in membership.members().filter(|member| self.is_dead(membership, member)) {
             if failed.role == Role::Learner {
@@ -312,11 +304,19 @@ impl Observations {
             if let Some(standby) = self.replacement(membership, failed) {
                 return Some(Change::Replace { old: failed.id, new: standby });
             }
-            if has_spare_voter {
+            if has_spare_voter(membership) {
                 return Some(Change::Remove(failed.id));
             }
         }
         None
+    }
+
+    /// Returns whether the usable voters are a quorum, which they remain after the removal of a
+    /// failed voter. With a witness (a tiebreaker), the leader needs no other voter for its quorum.
+    fn has_usable_quorum(&self, membership: &Membership) -> bool {
+        let voters = membership.voters().count();
+        let usable_voters = membership.voters().filter(|voter| self.is_usable(voter.id)).count();
+        membership.has_witness() || usable_voters > voters / 2
     }
 
     /// Returns whether a member has permanently failed. Members that have not joined yet are
@@ -335,6 +335,13 @@ impl Observations {
         }
         observed.latest.silent_for > timeout
     }
+}
+
+/// Returns whether a voter may be removed without a replacement. `min_quorum` is the fewest voters
+/// to keep, and a witness needs exactly two.
+fn has_spare_voter(membership: &Membership) -> bool {
+    let voters = membership.voters().count() as u64;
+    voters > membership.autopilot.min_quorum.max(1) && !membership.has_witness()
 }
 
 /// How many times as long a server may be silent after it has announced its shutdown.

@@ -382,22 +382,29 @@ impl Membership {
             slot.is_outgoing = !after.outgoing.is_empty() && self.has_witness();
         }
 
-        // Fill in the index of the entry, which was unknown when the change was planned.
-        after.index = index;
-        for removed in after.pending_tombstones() {
+        after.fill_in_index(index);
+        after.inherit_batches_start(self);
+        Some(after)
+    }
+
+    /// Fills in the index of a change's entry, which was unknown when the change was planned.
+    fn fill_in_index(&mut self, index: u64) {
+        self.index = index;
+        for removed in self.pending_tombstones() {
             removed.index = index;
         }
-        if after.autopilot_index == Self::PENDING_INDEX {
-            after.autopilot_index = index;
+        if self.autopilot_index == Self::PENDING_INDEX {
+            self.autopilot_index = index;
         }
+    }
 
-        // Remember the first change whose version permits log entries with several commands
-        // (batches), because commands are numbered differently after it.
-        after.batches_after = self.batches_after;
-        if after.batches_after.is_none() && after.version.kontiki >= Version::BATCHES {
-            after.batches_after = Some(index);
+    /// Remembers the first change whose version permits log entries with several commands
+    /// (batches), because commands are numbered differently after it.
+    fn inherit_batches_start(&mut self, previous: &Self) {
+        self.batches_after = previous.batches_after;
+        if self.batches_after.is_none() && self.version.kontiki >= Version::BATCHES {
+            self.batches_after = Some(self.index);
         }
-        Some(after)
     }
 
     /// Returns whether `record` is a valid change of this membership.
@@ -409,30 +416,13 @@ impl Membership {
             return false;
         }
 
-        // Execute the steps as the engine would.
-        let mut roles = self.engine_roles();
-        for step in &record.steps {
-            match step.kind {
-                StepKind::Learner => roles.insert(step.id, Role::Learner),
-                StepKind::Remove => roles.remove(&step.id),
-                StepKind::Voter => roles.insert(step.id, Role::Voter),
-            };
-        }
+        let roles = self.engine_roles_after(&record.steps);
         let after = &record.after;
         if roles != after.engine_roles() {
             return false;
         }
 
-        // A witness (tiebreaker) has a role, but is no member.
-        let witnesses = if after.has_witness() { 1 } else { 0 };
-
-        // raft-rs identifies a server by a prefix of its id. That prefix must neither be shared,
-        // nor pass from one server to another.
-        let shares_raft_id = roles.len() != after.members.len() + witnesses;
-        let reuses_raft_id = after.members().any(|member| {
-            self.by_raft_id(member.id.to_raft()).is_some_and(|known| known.id != member.id)
-        });
-        if shares_raft_id || reuses_raft_id {
+        if after.has_shared_raft_id(&roles) || self.passes_on_raft_id(after) {
             return false;
         }
 
@@ -443,6 +433,34 @@ impl Membership {
         let has_voter = after.voters().next().is_some();
         let is_downgrade = !after.version.includes(self.version);
         keeps_witness_id && has_voter && !is_downgrade
+    }
+
+    /// Returns the roles that result if raft-rs executes `steps`.
+    fn engine_roles_after(&self, steps: &[Step]) -> BTreeMap<RaftId, Role> {
+        let mut roles = self.engine_roles();
+        for step in steps {
+            match step.kind {
+                StepKind::Learner => roles.insert(step.id, Role::Learner),
+                StepKind::Remove => roles.remove(&step.id),
+                StepKind::Voter => roles.insert(step.id, Role::Voter),
+            };
+        }
+        roles
+    }
+
+    /// Returns whether two servers have the same Raft id, the prefix of their ids by which raft-rs
+    /// identifies them. They then share an entry in `roles`, the engine's view of this membership.
+    fn has_shared_raft_id(&self, roles: &BTreeMap<RaftId, Role>) -> bool {
+        // A witness (tiebreaker) has a role, but is no member.
+        let witnesses = if self.has_witness() { 1 } else { 0 };
+        roles.len() != self.members.len() + witnesses
+    }
+
+    /// Returns whether the Raft id of a current member belongs to another server `after` a change.
+    fn passes_on_raft_id(&self, after: &Self) -> bool {
+        after.members().any(|member| {
+            self.by_raft_id(member.id.to_raft()).is_some_and(|known| known.id != member.id)
+        })
     }
 
     /// Returns the roles as the Raft engine sees them: a witness is a voter.
