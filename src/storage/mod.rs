@@ -161,6 +161,12 @@ impl WriteBatch {
             return Err(invalid_batch("the index of the base is too high"));
         }
 
+        self.check_entries(base, last)
+    }
+
+    /// Checks that the entries have consecutive, valid indexes, and fit a log that begins after
+    /// `base` and ends with `last`.
+    fn check_entries(&self, base: u64, last: u64) -> Result<(), StorageError> {
         // The first entry must replace an entry of the log, or directly follow the last one.
         if let Some(first) = self.entries.first()
             && !(base + 1..=last + 1).contains(&first.log_id.index)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
@@ -20,7 +20,7 @@ use super::unfinished::UnfinishedSnapshots;
 use super::watermark::Watermark;
 use crate::common::flag::Flag;
 use crate::common::lock::lock;
-use crate::runtime::{BoxFuture, Files, Runtime};
+use crate::runtime::{BoxFuture, Files, Runtime, Timer};
 use crate::storage::{Claim, Maintain, Maintenance, Pace, Room, StorageError};
 
 pub(crate) struct LogMaintenance {
@@ -129,32 +129,15 @@ impl LogMaintenance {
         let mut pressure = Pressure::default();
 
         while !self.stopped.is_set() {
-            // Wait for a new watermark, the stop, or the time of the next measurement. A full disk
-            // is measured more often, because writes may be waiting for space.
+            // A full disk is measured more often, because writes may be waiting for space.
             let pause = if self.space().is_full() { WATERMARK_DELAY } else { MEASURE_INTERVAL };
             let mut timer = runtime.timer(runtime.now() + pause);
-            poll_fn(|cx| {
-                let changed = has_changed.poll_set(cx);
-                let stopped = self.stopped.poll_set(cx);
-                if changed.is_ready() || stopped.is_ready() {
-                    return Poll::Ready(());
-                }
-                timer.as_mut().poll(cx)
-            })
-            .await;
+            self.wait_for_watermark_or_stop(&mut timer).await;
 
-            // Delay the fsync, so that it covers several writes. The flag is cleared before the
-            // delay. A watermark that is written just too late for this fsync therefore causes
-            // another one.
+            // Delay the fsync, so that it covers several writes.
             if has_changed.take() {
                 timer.as_mut().reset(runtime.now() + WATERMARK_DELAY);
-                select(timer, pin!(self.stopped.wait())).await;
-                if self.stopped.is_set() {
-                    // Leave the fsync to the flush after the loop.
-                    has_changed.set();
-                } else {
-                    self.watermark.sync().await?;
-                }
+                self.sync_watermark_after(timer).await?;
             }
 
             // Wake idle nodes to compact their logs, if space has become short or a segment
@@ -165,6 +148,34 @@ impl LogMaintenance {
 
         if has_changed.take() {
             self.watermark.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the watermark has changed, the log is stopped, or `timeout` fires.
+    async fn wait_for_watermark_or_stop(&self, timeout: &mut Pin<Box<dyn Timer>>) {
+        poll_fn(|cx| {
+            let changed = self.watermark.has_changed.poll_set(cx);
+            let stopped = self.stopped.poll_set(cx);
+            if changed.is_ready() || stopped.is_ready() {
+                return Poll::Ready(());
+            }
+            timeout.as_mut().poll(cx)
+        })
+        .await;
+    }
+
+    /// Fsyncs the watermark after `delay`, unless the log is stopped by then.
+    ///
+    /// The caller must have cleared `has_changed`. A watermark that is written just too late for
+    /// this fsync sets that flag again, and therefore causes another fsync.
+    async fn sync_watermark_after(&self, delay: Pin<Box<dyn Timer>>) -> Result<(), StorageError> {
+        select(delay, pin!(self.stopped.wait())).await;
+        if self.stopped.is_set() {
+            // Leave the fsync to the final flush in `run`.
+            self.watermark.has_changed.set();
+        } else {
+            self.watermark.sync().await?;
         }
         Ok(())
     }

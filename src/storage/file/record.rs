@@ -269,25 +269,34 @@ pub(super) fn find(
         let Some(head) = unverified_head(segment, offset) else { continue };
 
         if head.sequence >= expected.sequence {
-            // The sequence number cannot have advanced by more records than fit in between. This
-            // rejects most arbitrary bytes before `read` verifies the checksum.
-            let max_between = max_lost + ((offset - expected.offset) / LEN_MIN) as u64;
-            let is_plausible = head.sequence - expected.sequence <= max_between;
-            if is_plausible && read(segment, number, offset).is_some() {
-                return Some(RecordPosition { offset, sequence: head.sequence });
+            let candidate = RecordPosition { offset, sequence: head.sequence };
+            if can_follow(candidate, expected, max_lost) && read(segment, number, offset).is_some()
+            {
+                return Some(candidate);
             }
-        } else if is_guessable {
-            // Segment files are recycled, so this may be an old record, whose inside must be
-            // skipped too. Its checksum covers the former segment number and cannot be verified, so
-            // recognize it by decoding its entries, which have their own checksums.
-            let is_old_record = unverified_payload(segment, offset).and_then(decode).is_some();
-            if is_old_record {
-                skipped = offset..offset + head.record_len() as usize;
-            }
+        } else if is_guessable && is_recycled_record(segment, offset) {
+            skipped = offset..offset + head.record_len() as usize;
         }
     }
 
     None
+}
+
+/// Returns whether the bytes at `offset` decode as a record, which an earlier use of this recycled
+/// file may have left.
+///
+/// The checksum of such a record covers the former segment number and cannot be verified. Its
+/// entries have their own checksums, which decoding verifies.
+fn is_recycled_record(segment: &Bytes, offset: usize) -> bool {
+    unverified_payload(segment, offset).and_then(decode).is_some()
+}
+
+/// Returns whether the sequence number of `later` is plausible: since `expected`, it can have
+/// advanced only by the records that fit in between, and by `max_lost` more. This rejects most
+/// arbitrary bytes without computing a checksum.
+fn can_follow(later: RecordPosition, expected: RecordPosition, max_lost: u64) -> bool {
+    let max_between = max_lost + ((later.offset - expected.offset) / LEN_MIN) as u64;
+    later.sequence - expected.sequence <= max_between
 }
 
 /// Returns the offsets from `from` on at which a record may begin.

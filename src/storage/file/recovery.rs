@@ -7,7 +7,9 @@ use super::config::FileStoreConfig;
 use super::index::{EntryLocation, Index};
 use super::metadata::Metadata;
 use super::reader::{LogFileReader, OpenSegments, read_each};
-use super::scan::{self, LastSegment, NextRecord, Record, Repaired, SegmentScan, corrupt};
+use super::scan::{
+    self, LastSegment, NextRecord, Record, Repaired, SegmentEnd, SegmentScan, corrupt,
+};
 use super::segment::{CurrentSegment, Format, SegmentStart};
 use super::usage::SegmentUse;
 use super::writer::SegmentWriter;
@@ -51,12 +53,7 @@ pub(super) async fn open(
     // The watermark file names a record that was fsynced, so the log must not end before it.
     scan::check_watermark(&*files, log.next_record()).await?;
 
-    // Each record (one write, with any number of entries) has a sequence number. A new log begins
-    // at a random one, so that clients cannot forge records.
-    let next_sequence = match &log.last {
-        Some(last) => last.end.sequence,
-        None => record::first_sequence(files.random()),
-    };
+    let next_sequence = log.choose_next_sequence(&*files);
     log.check_entries()?;
 
     // Remove the `unfinished` segment and any torn write. The repaired `last` segment becomes the
@@ -80,13 +77,22 @@ pub(super) async fn open(
         writer.create(&first_record).await?;
     }
 
-    // Summarize the log for the starting node. The summary includes all membership changes, which
-    // must be read from the segments.
-    let (mut recovered, change_indexes) = reader.lock().recovered(&metadata);
-    recovered.changes = read_each(&reader, change_indexes).await?;
-    recovered.dropped_bytes = dropped_bytes;
+    let recovered = summarize(&reader, &metadata, dropped_bytes).await?;
 
     Ok(OpenedLog { reader, metadata, recovered, writer, segments: usage })
+}
+
+/// Summarizes the log for the starting node. The summary includes all membership changes, which
+/// must be read from the segments.
+async fn summarize(
+    reader: &LogFileReader,
+    metadata: &Metadata,
+    dropped_bytes: u64,
+) -> Result<Recovered, StorageError> {
+    let (mut recovered, change_indexes) = reader.lock().recovered(metadata);
+    recovered.changes = read_each(reader, change_indexes).await?;
+    recovered.dropped_bytes = dropped_bytes;
+    Ok(recovered)
 }
 
 /// Completes an interrupted renaming of segments, and returns the names and lengths of all files.
@@ -128,14 +134,7 @@ impl LogScan {
         segment: SegmentScan,
         start: SegmentStart,
     ) -> Result<(), StorageError> {
-        // Records are numbered across segments, so a gap means that records were lost.
-        let expected = self.next_record();
-        if self.last.is_some() && start.sequence != expected.sequence {
-            // If a corrupt record is the cause, report that record instead.
-            self.check_end()?;
-            let reason = "records before the next segment are missing";
-            return Err(corrupt(expected.segment, expected.offset, reason));
-        }
+        self.check_no_gap_before(start)?;
 
         // Only the last segment stays open.
         if let Some(previous) = self.last.take() {
@@ -144,23 +143,47 @@ impl LogScan {
             self.closed.push(previous.segment);
         }
 
+        let mut end = self.apply_records(&segment, start)?;
+
+        // `check_end` reports a valid record after `end` as corruption. Exempt the bytes of an old
+        // command in a recycled file, which may merely look like a record.
+        end.ignore_lookalike(files).await?;
+        self.last = Some(segment.into_last(end));
+        Ok(())
+    }
+
+    /// Checks that a segment with the header `start` continues the previous one, if any. Records
+    /// are numbered across segments, so a gap means that records were lost.
+    fn check_no_gap_before(&self, start: SegmentStart) -> Result<(), StorageError> {
+        let expected = self.next_record();
+        if self.last.is_some() && start.sequence != expected.sequence {
+            // If a corrupt record is the cause, report that record instead.
+            self.check_end()?;
+            let reason = "records before the next segment are missing";
+            return Err(corrupt(expected.segment, expected.offset, reason));
+        }
+        Ok(())
+    }
+
+    /// Applies the valid records of `segment`, and returns where they end. All earlier segments
+    /// must have been closed.
+    ///
+    /// The entries before the oldest segment were in deleted files, and are marked as missing. A
+    /// later record may compact or replace them. `check_entries` reports those that remain.
+    fn apply_records(
+        &mut self,
+        segment: &SegmentScan,
+        start: SegmentStart,
+    ) -> Result<SegmentEnd, StorageError> {
         let is_oldest = self.usage.older.is_empty();
-        let mut end = segment.replay(start, |record| {
+        segment.replay(start, |record| {
             self.apply(&record, segment.number)?;
-            // The entries before the oldest segment were in deleted files, so mark them as missing.
-            // That is fine if a later record compacts or replaces them. `check_entries` reports
-            // those that remain.
+            // Only the first record tells at which index the log, and thus the gap, begins.
             if is_oldest && record.is_first {
                 self.index.mark_missing_until(start.last_index);
             }
             Ok(())
-        })?;
-
-        // A valid record after the end normally means corruption. But in a recycled file, the bytes
-        // of an old command may merely look like a record.
-        end.ignore_lookalike(files).await?;
-        self.last = Some(segment.into_last(end));
-        Ok(())
+        })
     }
 
     /// Notes a segment without a valid start for removal, if a crash has interrupted its creation.
@@ -197,6 +220,15 @@ impl LogScan {
 
     fn next_record(&self) -> NextRecord {
         NextRecord::after(self.last.as_ref())
+    }
+
+    /// Returns the sequence number for the next record (one write, with any number of entries). A
+    /// new log begins at a random number, so that clients cannot forge records.
+    fn choose_next_sequence(&self, files: &dyn Files) -> u64 {
+        match &self.last {
+            Some(last) => last.end.sequence,
+            None => record::first_sequence(files.random()),
+        }
     }
 
     /// Returns an error if the last segment has a valid record after an invalid one.

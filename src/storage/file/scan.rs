@@ -212,11 +212,8 @@ impl SegmentScan {
         let later = record::find(&self.bytes, self.number, end, max_lost);
         let dropped_bytes = record::incomplete_len(&self.bytes, self.number, end).unwrap_or(0);
 
-        // The exception is a lookalike: a recycled file may still contain old commands, and a
-        // client that can guess sequence numbers can make a command look like a record.
-        let rest = self.bytes.get(end.offset..).unwrap_or_default();
-        let rest_may_have_lookalikes =
-            record::is_guessable(end.sequence) && !segment::is_zeros(rest);
+        // The exception is a lookalike: a part of an old command that only looks like a record.
+        let rest_may_have_lookalikes = self.may_have_lookalikes_after(end);
 
         // `later` is real if a torn record precedes it, or if only records and zeros follow it.
         let has_torn_record = dropped_bytes > 0;
@@ -236,6 +233,14 @@ impl SegmentScan {
             later_may_be_lookalike,
             rest_may_have_lookalikes,
         }
+    }
+
+    /// Returns whether bytes after `end` could be mistaken for records. A recycled file may still
+    /// contain old commands, and a client that can guess sequence numbers can make a command look
+    /// like a record.
+    fn may_have_lookalikes_after(&self, end: RecordPosition) -> bool {
+        let rest = self.bytes.get(end.offset..).unwrap_or_default();
+        record::is_guessable(end.sequence) && !segment::is_zeros(rest)
     }
 
     /// Returns whether only consecutive records, perhaps an incomplete one, and zeros follow from
@@ -311,8 +316,22 @@ pub(crate) async fn repair(
         current = Some(segment);
     }
 
-    // A failed removal is harmless: the file is replaced when the log needs its name, or removed at
-    // the next start. The writer also retries the spare files if space gets tight.
+    let leftover_files = remove_unused_files(files, listed, unfinished).await;
+
+    files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))?;
+    Ok(Repaired { current, dropped_bytes, leftover_files })
+}
+
+/// Removes the spare files among the `listed` ones, and the segment `unfinished`. Returns the names
+/// of the spare files that remain.
+///
+/// A failed removal is harmless: the file is replaced when the log needs its name, or removed at
+/// the next start. The writer also retries the spare files if space gets tight.
+async fn remove_unused_files(
+    files: &dyn Files,
+    listed: &[(String, u64)],
+    unfinished: Option<u64>,
+) -> Vec<String> {
     let spares = listed.iter().map(|(name, _)| name).filter(|name| segment::is_spare_name(name));
     let mut leftover_files = Vec::new();
     for file in spares.cloned().chain(unfinished.map(segment::name)) {
@@ -323,9 +342,7 @@ pub(crate) async fn repair(
             }
         }
     }
-
-    files.run(vec![FileOp::SyncDir]).await.map_err(StorageError::io("repairing the log"))?;
-    Ok(Repaired { current, dropped_bytes, leftover_files })
+    leftover_files
 }
 
 /// Writes the last record again, and erases an incomplete record after it.
@@ -356,7 +373,13 @@ async fn repair_end(
     let truncate = FileOp::SetLen { file, len: current.offset };
     files.run(vec![rewrite, truncate, FileOp::SyncData { file }]).await?;
 
-    // Restore the length of the segment. On a full disk, the segment stays short.
+    restore_length(files, current).await
+}
+
+/// Durably extends a segment that was truncated after its last record to its former length. On a
+/// full disk, the segment stays short.
+async fn restore_length(files: &dyn Files, current: &mut CurrentSegment) -> io::Result<()> {
+    let file = current.file;
     match files.run(vec![FileOp::SetLen { file, len: current.len }]).await {
         Ok(()) => {}
         Err(error) if is_disk_full(&error) => current.len = current.offset,

@@ -120,27 +120,7 @@ impl Scrubber {
         };
         window.advance(segment::HEADER_LEN as u64);
 
-        let mut expected_sequence = start.sequence;
-        while window.at < end {
-            // Load the header of the record to learn its length, and then the whole record.
-            if window.load(record::RECORD_HEAD as u64).await? == Load::Cancelled {
-                return Ok(());
-            }
-            let len = record::unverified_head(&window.bytes, 0).map_or(0, |head| head.record_len());
-            if window.load(len).await? == Load::Cancelled {
-                return Ok(());
-            }
-
-            let sequence = record::read(&window.bytes, number, 0).map(|(sequence, _)| sequence);
-            if sequence != Some(expected_sequence) {
-                return Err(corrupt(number, window.at, "a record fails its checksum"));
-            }
-            window.advance(len);
-            expected_sequence += 1;
-        }
-
-        // A start reads the whole file, so the bytes after the records must be readable, too.
-        window.read_rest().await
+        window.verify_to_end(start.sequence).await
     }
 }
 
@@ -188,6 +168,32 @@ impl Window<'_> {
 
         self.bytes = bytes.into();
         Ok(Load::Complete)
+    }
+
+    /// Verifies the remaining records, which must be numbered from `first_sequence` on, and reads
+    /// the rest of the file. Also returns `Ok` if scrubbing is cancelled.
+    async fn verify_to_end(&mut self, first_sequence: u64) -> Result<(), StorageError> {
+        let mut expected_sequence = first_sequence;
+        while self.at < self.end {
+            // Load the header of the record to learn its length, and then the whole record.
+            if self.load(record::RECORD_HEAD as u64).await? == Load::Cancelled {
+                return Ok(());
+            }
+            let len = record::unverified_head(&self.bytes, 0).map_or(0, |head| head.record_len());
+            if self.load(len).await? == Load::Cancelled {
+                return Ok(());
+            }
+
+            let sequence = record::read(&self.bytes, self.number, 0).map(|(sequence, _)| sequence);
+            if sequence != Some(expected_sequence) {
+                return Err(corrupt(self.number, self.at, "a record fails its checksum"));
+            }
+            self.advance(len);
+            expected_sequence += 1;
+        }
+
+        // A start reads the whole file, so the bytes after the records must be readable, too.
+        self.read_rest().await
     }
 
     /// Reads what follows the records, because a bad sector there would also prevent a start.

@@ -22,7 +22,7 @@ use crate::common::codec::{self, Encoder};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
-use crate::runtime::{BoxFuture, ByteReader, FileOp, Files, OpenMode};
+use crate::runtime::{BoxFuture, ByteReader, FileId, FileOp, Files, OpenMode};
 use crate::storage::{SnapshotMeta, SnapshotSink, SnapshotStore, StorageError};
 
 /// A snapshot store that uses a separate directory.
@@ -77,6 +77,28 @@ impl FileSnapshotStore {
             recycled_segments: Mutex::default(),
             log_directory: Mutex::default(),
         })
+    }
+
+    /// Deletes failed snapshots, and the old segment files that the log keeps for reuse, because a
+    /// new snapshot may need their disk space. The compaction after that snapshot gives the log
+    /// other files to reuse.
+    async fn free_space_for_snapshot(&self) -> Result<(), StorageError> {
+        let recycled = lock(&self.recycled_segments).upgrade();
+        if let Some(recycled) = recycled {
+            recycled.discard().await;
+        }
+        let removed = self.unfinished.remove_abandoned().await;
+        removed.map_err(StorageError::io("removing an unfinished snapshot"))
+    }
+
+    /// Creates the file `name`, and also the directory if another program has deleted it.
+    async fn create_file(&self, name: &str) -> Result<FileId, StorageError> {
+        let mut opened = self.files.open(name, OpenMode::Create).await;
+        if opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            self.create_directory_again().await?;
+            opened = self.files.open(name, OpenMode::Create).await;
+        }
+        opened.map_err(StorageError::io("creating a snapshot"))
     }
 
     /// Lets the log that owns `list` discard the unfinished snapshots of this store.
@@ -261,24 +283,10 @@ impl fmt::Debug for FileSnapshotStore {
 impl SnapshotStore for FileSnapshotStore {
     /// Begins a snapshot in a temporary file, and returns the sink that writes and commits it.
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        // This snapshot may need the disk space of failed snapshots, and of the old segment files
-        // that the log keeps for reuse. Delete both. The compaction after this snapshot gives the
-        // log other files to reuse.
-        let recycled = lock(&self.recycled_segments).upgrade();
-        if let Some(recycled) = recycled {
-            recycled.discard().await;
-        }
-        let removed = self.unfinished.remove_abandoned().await;
-        removed.map_err(StorageError::io("removing an unfinished snapshot"))?;
+        self.free_space_for_snapshot().await?;
 
-        // Create the file, and also the directory if another program has deleted it.
         let tmp = self.temporary_name(&file_name(meta.log_id));
-        let mut opened = self.files.open(&tmp, OpenMode::Create).await;
-        if opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            self.create_directory_again().await?;
-            opened = self.files.open(&tmp, OpenMode::Create).await;
-        }
-        let id = opened.map_err(StorageError::io("creating a snapshot"))?;
+        let id = self.create_file(&tmp).await?;
 
         let unfinished = self.unfinished.add(tmp, id);
         let file = Arc::new(OpenFile { files: Arc::clone(&self.files), id });

@@ -169,19 +169,11 @@ impl SegmentWriter {
     ) -> Result<(), StorageError> {
         let previous = self.current;
 
-        // A large payload needs a longer segment. On a full disk, `extend` frees space or waits for
-        // it, and then requests a retry.
+        // A large payload needs a longer segment.
         let records_len = record::framed_len(first_record.len()) + record::framed_len(payload_len);
         let min_len = segment::HEADER_LEN as u64 + records_len;
         if min_len > spare.len {
-            let extra_bytes = 0;
-            loop {
-                match self.extend(spare.file, min_len, extra_bytes).await? {
-                    Extension::Done { .. } => break,
-                    Extension::Retry => {}
-                }
-            }
-            spare.filled = min_len;
+            self.extend_spare(&mut spare, min_len).await?;
         }
 
         self.start_segment(spare, last_index, first_record).await?;
@@ -195,6 +187,24 @@ impl SegmentWriter {
         if previous.len > self.segment_bytes {
             self.leave_space_for_checkpoint(3 * records_len).await;
         }
+        Ok(())
+    }
+
+    /// Extends the file of `spare` to `len` bytes. On a full disk, retries for as long as space can
+    /// be freed or awaited.
+    async fn extend_spare(
+        &mut self,
+        spare: &mut SpareSegment,
+        len: u64,
+    ) -> Result<(), StorageError> {
+        let extra_bytes = 0;
+        loop {
+            match self.extend(spare.file, len, extra_bytes).await? {
+                Extension::Done { .. } => break,
+                Extension::Retry => {}
+            }
+        }
+        spare.filled = len;
         Ok(())
     }
 

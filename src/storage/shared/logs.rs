@@ -124,7 +124,20 @@ impl GroupLog {
     /// `batch_at` of `segment`. All groups share the segment files, so `usage` counts the bytes
     /// that each group still needs in each segment.
     pub(super) fn apply(&self, change: &LogChange, batch_at: u64, segment: u64, usage: &mut Usage) {
-        // Update the locations of the entries, and the bytes that this log uses in each segment.
+        self.update_locations(change, batch_at, segment, usage);
+
+        let mut metadata = lock(&self.metadata);
+        match change {
+            LogChange::Batch(batch) => metadata.apply(batch),
+            LogChange::Copy(_) => {}
+            LogChange::Removal => *metadata = Metadata::default(),
+        }
+    }
+
+    /// Updates where this group's entries are stored, after `change` was written at the offset
+    /// `batch_at` of `segment`. Keeps `usage`, the bytes that each group needs in each segment
+    /// file, in step.
+    fn update_locations(&self, change: &LogChange, batch_at: u64, segment: u64, usage: &mut Usage) {
         let mut index = self.reader.lock();
         match change {
             LogChange::Batch(batch) => {
@@ -154,14 +167,6 @@ impl GroupLog {
                 }
                 *index = Index::default();
             }
-        }
-        drop(index);
-
-        let mut metadata = lock(&self.metadata);
-        match change {
-            LogChange::Batch(batch) => metadata.apply(batch),
-            LogChange::Copy(_) => {}
-            LogChange::Removal => *metadata = Metadata::default(),
         }
     }
 

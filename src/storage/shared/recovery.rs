@@ -50,14 +50,9 @@ pub(super) async fn open(
     let listed = files.list().await.map_err(StorageError::io("listing the log"))?;
     let lengths = segment_lengths(&listed);
 
-    // Check the whole log before anything is changed. The last segment comes first: it has the
-    // state of all groups, and so tells which older segments are needed.
-    let mut scanned = SharedLogScan::default();
-    scanned.read_last(&*files, &lengths).await?;
+    // Check the whole log before anything is changed.
+    let scanned = SharedLogScan::read(&*files, &lengths).await?;
     let next_record = NextRecord::after(scanned.last.as_ref());
-    // The watermark file names a record that was fsynced, so the log must not end before it.
-    scan::check_watermark(&*files, next_record).await?;
-    scanned.read_older(&*files, &lengths).await?;
 
     // Remove the `unfinished` segment and any torn write. The repaired `last` segment becomes the
     // `current` one, to which the writer appends.
@@ -94,6 +89,18 @@ pub(super) async fn open(
 }
 
 impl SharedLogScan {
+    /// Reads and checks the log, without changing it. The last segment comes first: it has the
+    /// state of all groups, and so tells which older segments are needed.
+    async fn read(files: &dyn Files, lengths: &BTreeMap<u64, u64>) -> Result<Self, StorageError> {
+        let mut scanned = Self::default();
+        scanned.read_last(files, lengths).await?;
+        let next_record = NextRecord::after(scanned.last.as_ref());
+        // The watermark file names a record that was fsynced, so the log must not end before it.
+        scan::check_watermark(files, next_record).await?;
+        scanned.read_older(files, lengths).await?;
+        Ok(scanned)
+    }
+
     /// Replays the newest segment file, whose first record has the state of the logs of all groups.
     /// `lengths` has the length of each segment file, by number.
     async fn read_last(
@@ -201,7 +208,12 @@ impl SharedLogScan {
             segment.close(files);
         }
 
-        // An entry that was not found in its segment still has the length zero.
+        self.check_all_entries_found()
+    }
+
+    /// Checks that each entry was found in its segment. An entry that was not still has the length
+    /// zero.
+    fn check_all_entries_found(&self) -> Result<(), StorageError> {
         for (index, location) in self.locations() {
             if location.len == 0 {
                 return Err(corrupt(location.segment, 0, &format!("entry {index} is missing")));

@@ -230,15 +230,18 @@ impl SharedWriter {
                 }
                 // A lack of file descriptors is temporary, so retry after the next write.
                 Err(error) if error.is_out_of_files() => return,
-                // Stop copying this log from this segment. Other logs may still be readable.
-                Err(error) => {
-                    self.segments.maintenance.note_corruption(segment, &error);
-                    let error = Chain(&error);
-                    tracing::warn!(log = %key, %error, "a segment of the log cannot be removed");
-                    self.usage.set_unreadable(segment, key);
-                }
+                Err(error) => self.give_up_copying(segment, key, &error),
             }
         }
+    }
+
+    /// Stops copying the entries of the log `key` out of `segment`, after reading them has failed.
+    /// The entries of other logs may still be readable.
+    fn give_up_copying(&mut self, segment: u64, key: LogKey, error: &StorageError) {
+        self.segments.maintenance.note_corruption(segment, error);
+        let error = Chain(error);
+        tracing::warn!(log = %key, %error, "a segment of the log cannot be removed");
+        self.usage.set_unreadable(segment, key);
     }
 
     /// Returns the older segment whose entries are copied next, if there is space for them.

@@ -22,45 +22,50 @@ impl SegmentWriter {
         &mut self,
         payload_len: usize,
     ) -> Result<Option<SpareSegment>, StorageError> {
-        // On a nearly full disk, a spare may fit only after the current segment has given up the
-        // preallocated space after its last record.
-        let ends_early = payload_len == 0;
-        if ends_early && self.spare.is_none() && self.space().fits_only_in_unused_end() {
-            self.free_space_for_next().await;
+        if payload_len == 0 {
+            return self.end_segment_early().await;
         }
 
         // On a full disk, the extension below frees space or waits for it, and requests a retry.
         // Each retry tries the spare first, because that file may be holding the last free space.
         loop {
-            let request = SpareRequest {
-                max_fill_bytes: u64::MAX,
-                batch_bytes: payload_len as u64,
-                is_urgent: true,
-            };
-            self.prepare_spare(request).await?;
+            self.prepare_spare(SpareRequest::whole(payload_len as u64)).await?;
             let extra_bytes = self.space().segment_len().min(EXTEND_BYTES);
-            let needs_unused_end = self.space().needs_unused_end(payload_len as u64);
+            let is_space_short = self.space().needs_unused_end(payload_len as u64);
 
-            // Usually, the log continues in the spare. If space is short or the current segment
-            // ends early, truncate that segment after its last record.
+            // Usually, the log continues in the spare.
             if let Some(spare) = self.rename_spare().await {
-                if needs_unused_end || ends_early {
-                    let unused_bytes_to_keep = 0;
-                    self.shorten_current(unused_bytes_to_keep).await;
+                if is_space_short {
+                    self.truncate_after_last_record().await;
                 }
                 return Ok(Some(spare));
             }
 
             // Without a spare segment, the current one continues, and must grow for the payload.
-            if ends_early {
-                return Ok(None);
-            }
             let min_len = self.current.offset + record::framed_len(payload_len);
             match self.extend_current(min_len, extra_bytes).await? {
                 Extension::Done { .. } => return Ok(None),
                 Extension::Retry => {}
             }
         }
+    }
+
+    /// Prepares to end the current segment before it is full, and returns the file for the next
+    /// one. Returns `None` if there is no such file, so that the current segment must continue.
+    async fn end_segment_early(&mut self) -> Result<Option<SpareSegment>, StorageError> {
+        // On a nearly full disk, a spare may fit only after the current segment has given up the
+        // preallocated space after its last record.
+        if self.spare.is_none() && self.space().fits_only_in_unused_end() {
+            self.free_space_for_next().await;
+        }
+
+        let batch_bytes = 0;
+        self.prepare_spare(SpareRequest::whole(batch_bytes)).await?;
+        self.publish_usage();
+
+        let Some(spare) = self.rename_spare().await else { return Ok(None) };
+        self.truncate_after_last_record().await;
+        Ok(Some(spare))
     }
 
     /// Extends the current segment, if possible, so that `bytes` more fit.
@@ -90,19 +95,7 @@ impl SegmentWriter {
         let has_files_to_remove = self.release_failed || !self.leftover_files.is_empty();
         self.maintenance.set_may_remove_files(has_files_to_remove);
 
-        // The spare is due when the current segment is half full or has less room than is reserved
-        // for votes and compactions, or if the last attempt found the disk full.
-        let lacks_reserve = self.free_bytes() < self.space().reserve();
-        let is_half_full = self.current.offset > self.current.len / 2;
-        let is_due = is_half_full || lacks_reserve || self.hit_disk_full;
-        let is_ready = self.spare.as_ref().is_some_and(SpareSegment::is_ready);
-        if is_due && !is_ready {
-            // Fill the spare at least twice as fast as the log grows, so that it is ready in time.
-            let request = SpareRequest {
-                max_fill_bytes: (2 * written_bytes).max(FILL_BYTES_PER_WRITE),
-                batch_bytes: written_bytes,
-                is_urgent: lacks_reserve,
-            };
+        if let Some(request) = self.due_spare_request(written_bytes) {
             self.prepare_spare(request).await?;
         } else if written_bytes == 0 {
             // On a full disk, the node writes empty batches to learn whether there is space again.
@@ -114,6 +107,27 @@ impl SegmentWriter {
             self.return_space().await;
         }
         Ok(())
+    }
+
+    /// Returns the work on the spare that is due after a write of `written_bytes`, if any.
+    ///
+    /// The spare is due when the current segment is half full or has less room than is reserved for
+    /// votes and compactions, or if the last attempt found the disk full.
+    fn due_spare_request(&self, written_bytes: u64) -> Option<SpareRequest> {
+        let lacks_reserve = self.free_bytes() < self.space().reserve();
+        let is_half_full = self.current.offset > self.current.len / 2;
+        let is_due = is_half_full || lacks_reserve || self.hit_disk_full;
+        let is_ready = self.spare.as_ref().is_some_and(SpareSegment::is_ready);
+        if !is_due || is_ready {
+            return None;
+        }
+
+        // Fill the spare at least twice as fast as the log grows, so that it is ready in time.
+        Some(SpareRequest {
+            max_fill_bytes: (2 * written_bytes).max(FILL_BYTES_PER_WRITE),
+            batch_bytes: written_bytes,
+            is_urgent: lacks_reserve,
+        })
     }
 
     /// Returns whether the current segment should end before it is full, so that it can be removed:
@@ -287,8 +301,13 @@ impl SegmentWriter {
         let freed = unused_before - self.free_bytes();
         let is_returned = self.space().free.is_some_and(|free| free >= freed.max(1));
         if is_returned && self.space().fits_only_in_unused_end() {
-            self.shorten_current(0).await;
+            self.truncate_after_last_record().await;
         }
+    }
+
+    /// Frees all preallocated space of the current segment, if possible.
+    async fn truncate_after_last_record(&mut self) {
+        self.shorten_current(0).await;
     }
 
     /// Leaves at most `unused` bytes after the last record. A failure or a crash only undoes this.
@@ -391,6 +410,13 @@ struct SpareRequest {
     batch_bytes: u64,
     /// Whether the segment is so urgent that it may use the space of the next snapshot.
     is_urgent: bool,
+}
+
+impl SpareRequest {
+    /// Requests the whole segment at once, because the log needs it now.
+    fn whole(batch_bytes: u64) -> Self {
+        Self { max_fill_bytes: u64::MAX, batch_bytes, is_urgent: true }
+    }
 }
 
 /// The minimum number of bytes that one write fills in the next segment, once the current one is

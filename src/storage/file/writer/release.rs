@@ -33,6 +33,15 @@ impl SegmentWriter {
             return Ok(false);
         }
 
+        self.release_some().await?;
+        self.measure().await;
+
+        let may_continue = is_urgent || !self.release_failed;
+        Ok(may_continue && !self.unused.is_empty())
+    }
+
+    /// Releases the oldest unused segments, and stops at the first one that cannot be removed.
+    async fn release_some(&mut self) -> Result<(), StorageError> {
         // Each release needs an fsync, which delays commands. So release only a few segments at a
         // time, if a running node will call again for the rest.
         let limit = if self.maintenance.is_running() { MAX_SEGMENTS_PER_WRITE } else { usize::MAX };
@@ -48,26 +57,20 @@ impl SegmentWriter {
         if self.unused.is_empty() {
             self.has_large_batches = false;
         }
-        self.measure().await;
-
-        let may_continue = is_urgent || !self.release_failed;
-        Ok(may_continue && !self.unused.is_empty())
+        Ok(())
     }
 
     /// Recycles or removes the oldest unused segment. Returns `false` if there is none, or if its
     /// file cannot be removed now.
     pub(super) async fn release_oldest(&mut self, reuse: Reuse) -> Result<bool, StorageError> {
         let Some(&unused) = self.unused.front() else { return Ok(false) };
-        let UnusedSegment { number, len } = unused;
+        let number = unused.number;
 
         // The scrubber verifies segments in the background, and would report a renamed or
         // overwritten file as corrupt.
         let records_end = self.maintenance.scrubber.exclude(number);
 
-        // Reuse only files of the usual length, and no corrupt ones, whose sectors may be bad.
-        let is_reusable = reuse == Reuse::Allowed
-            && len == self.segment_bytes
-            && !self.maintenance.scrubber.is_corrupt(number);
+        let is_reusable = reuse == Reuse::Allowed && self.is_fit_for_reuse(unused);
         let result = self.rename_or_remove(unused, is_reusable).await;
         let failed_before = std::mem::replace(&mut self.release_failed, result.is_err());
         let new_name = match result {
@@ -85,26 +88,43 @@ impl SegmentWriter {
             }
         };
 
-        // Make the rename or removal durable now. A crash could otherwise bring this segment back
-        // after later ones are gone, which leaves a gap in the log, or after its file was
-        // overwritten or truncated.
-        let synced = self.files.run(vec![FileOp::SyncDir]).await;
-        synced.map_err(StorageError::io("releasing segments"))?;
-        self.unused.pop_front();
-        self.maintenance.scrubber.removed(number);
-        self.closed_bytes -= len;
+        self.commit_release(unused).await?;
 
-        // If the file was only renamed, add it to the pool for reuse. Delete it if it is not to be
-        // reused, or if the pool is full.
         if let Some(name) = new_name {
-            let recycled = &self.maintenance.recycled;
-            let should_keep = is_reusable && self.keeps_segments;
-            let is_kept = if should_keep { recycled.keep(&name) } else { false };
-            if !is_kept {
-                recycled.remove(name).await;
-            }
+            self.recycle_or_remove(name, is_reusable).await;
         }
         Ok(true)
+    }
+
+    /// Returns whether a segment file has the usual length, and is not known to be corrupt. The
+    /// sectors of a corrupt file may be bad.
+    fn is_fit_for_reuse(&self, unused: UnusedSegment) -> bool {
+        unused.len == self.segment_bytes && !self.maintenance.scrubber.is_corrupt(unused.number)
+    }
+
+    /// Makes the rename or removal of the `oldest` unused segment durable, and forgets the segment.
+    ///
+    /// Without the fsync, a crash could bring this segment back after later ones are gone, which
+    /// leaves a gap in the log, or after its file was overwritten or truncated.
+    async fn commit_release(&mut self, oldest: UnusedSegment) -> Result<(), StorageError> {
+        let synced = self.files.run(vec![FileOp::SyncDir]).await;
+        synced.map_err(StorageError::io("releasing segments"))?;
+
+        self.unused.pop_front();
+        self.maintenance.scrubber.removed(oldest.number);
+        self.closed_bytes -= oldest.len;
+        Ok(())
+    }
+
+    /// Adds the renamed file of a released segment to the pool for reuse. Deletes the file instead
+    /// if it is not to be reused, or if the pool is full.
+    async fn recycle_or_remove(&self, name: String, is_reusable: bool) {
+        let recycled = &self.maintenance.recycled;
+        let should_keep = is_reusable && self.keeps_segments;
+        let is_kept = if should_keep { recycled.keep(&name) } else { false };
+        if !is_kept {
+            recycled.remove(name).await;
+        }
     }
 
     /// Retries to remove the leftovers of an earlier process, which may hold the last free bytes.
@@ -132,20 +152,12 @@ impl SegmentWriter {
     ) -> io::Result<Option<String>> {
         let name = segment::name(unused.number);
 
-        // If the next segment has no file (the spare) yet, reuse this one. After a failure, fall
-        // through to the other options.
-        if self.spare.is_none()
-            && is_reusable
-            && let Ok(file) = self.files.open(&name, OpenMode::Write).await
-        {
-            let spare_name = segment::spare_name(self.current.number + 1);
-            let rename = FileOp::Rename { from: name.clone(), to: spare_name.clone() };
-            if self.files.run(vec![rename]).await.is_ok() {
-                self.spare =
-                    Some(SpareSegment::recycled(spare_name, file, unused.len, self.sequence));
+        // If the next segment has no file (the spare) yet, try to reuse this one.
+        if self.spare.is_none() && is_reusable {
+            self.spare = self.convert_to_spare(&name, unused.len).await;
+            if self.spare.is_some() {
                 return Ok(None);
             }
-            self.files.close(file);
         }
 
         // Deleting a file and creating another one delays commands if the file or the recent writes
@@ -162,6 +174,20 @@ impl SegmentWriter {
 
         remove_file(&*self.files, name).await?;
         Ok(None)
+    }
+
+    /// Opens the unused segment file `name` of `len` bytes, and renames it to the spare for the
+    /// next segment. Returns `None` if either step fails.
+    async fn convert_to_spare(&self, name: &str, len: u64) -> Option<SpareSegment> {
+        let file = self.files.open(name, OpenMode::Write).await.ok()?;
+
+        let spare_name = segment::spare_name(self.current.number + 1);
+        let rename = FileOp::Rename { from: name.to_owned(), to: spare_name.clone() };
+        if self.files.run(vec![rename]).await.is_err() {
+            self.files.close(file);
+            return None;
+        }
+        Some(SpareSegment::recycled(spare_name, file, len, self.sequence))
     }
 }
 
