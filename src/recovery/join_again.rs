@@ -78,9 +78,6 @@ pub(crate) async fn former_cluster(directory: &DataDir) -> Result<Option<Cluster
 
 /// Moves the log and the snapshots of a removed server to the subdirectory [`REPLACED`], so that
 /// the server starts empty and can rejoin under a new id.
-///
-/// If the server has rejoined before, that subdirectory may still hold the stores of the id before
-/// the current one. They are called the old data here.
 async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
     // A server that has detected data loss may have the only copy of a committed command, and
     // rejoining would eventually delete that copy.
@@ -106,7 +103,19 @@ async fn prepare_rejoin(directory: &DataDir) -> Result<(), RecoveryError> {
         return nothing_to_move;
     };
 
-    // Decide what happens to the old data of an earlier call.
+    clear_stores(directory, &current_log, old_cluster).await
+}
+
+/// Moves the locked stores of a removed server to [`REPLACED`], or discards them, without losing
+/// the last copy of a command.
+///
+/// If the server has rejoined before, that subdirectory may still hold the stores of its previous
+/// id (the old data), which belong to `old_cluster`.
+async fn clear_stores(
+    directory: &DataDir,
+    current_log: &LogSummary,
+    old_cluster: Option<Cluster>,
+) -> Result<(), RecoveryError> {
     let is_same_cluster = old_cluster.is_some_and(|cluster| cluster.id == current_log.cluster.id);
     if is_same_cluster && !current_log.is_host {
         if !current_log.has_caught_up {

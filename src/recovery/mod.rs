@@ -200,16 +200,7 @@ impl StoppedServer {
         let membership =
             membership_at(&recovered, end_of_log).map_err(RecoveryError::Inconsistent)?;
         let skipped = Skipped::new(membership.positions());
-
-        // The last membership may have removed the witness without being committed. The other
-        // server could then still use the witness, so fall back to the committed membership.
-        let committed = membership_at(&recovered, recovered.hard_state.commit());
-        let mut witness = membership.witness();
-        if witness.is_none()
-            && let Ok(committed) = committed
-        {
-            witness = committed.witness();
-        }
+        let witness = witness_in_use(&recovered, &membership);
 
         Ok(Self {
             log: Mutex::new(log),
@@ -394,30 +385,7 @@ impl StoppedServer {
             });
         }
 
-        // Continue in a new term. The operator may have requested a bump: a jump over the terms and
-        // log positions that the old cluster may have used. Empty entries fill these positions.
-        let id = self.identity.node;
-        let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
-        let mut entries = self.empty_entries(term);
-
-        // Remove all other members. The state machine sees the positions of these membership
-        // changes, so they must follow the empty entries.
-        let last_bumped_index = self.recovered.last.index + entries.len() as u64;
-        let changes = removals(self.membership, id, last_bumped_index, term)
-            .map_err(|_| RecoveryError::NotMember { id })?;
-        entries.extend(changes);
-
-        // The same batch sets the id of the cluster, and commits the whole log.
-        let is_group_of_host = self.servers.is_some();
-        let cluster = if is_group_of_host { self.identity.cluster } else { cluster };
-        let last = entries.last().map_or(self.recovered.last, Entry::log_id);
-        let batch = WriteBatch {
-            identity: Some(Identity { cluster, ..self.identity }),
-            entries,
-            hard_state: Some(HardState::new(term, None, last.index)),
-            sync: true,
-            ..WriteBatch::default()
-        };
+        let batch = self.sole_voter_batch(cluster)?;
 
         // Usually, no command is to be skipped, and the batch is simply appended.
         let mut log = self.log.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -432,9 +400,48 @@ impl StoppedServer {
         log.replace_end(suffix, batch).await
     }
 
+    /// Returns the write batch of a disaster recovery, which makes this server the only member of
+    /// `cluster`. A group of a multi-group server keeps its cluster id instead.
+    fn sole_voter_batch(&self, cluster: ClusterId) -> Result<WriteBatch, RecoveryError> {
+        // Continue in a new term. The operator may have requested a bump: a jump over the terms and
+        // log positions that the old cluster may have used. Empty entries fill these positions.
+        let id = self.identity.node;
+        let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
+        let mut entries = self.empty_entries(term);
+
+        // Remove all other members. The state machine sees the positions of these membership
+        // changes, so they must follow the empty entries.
+        let last_bumped_index = self.recovered.last.index + entries.len() as u64;
+        let changes = removals(self.membership.clone(), id, last_bumped_index, term)
+            .map_err(|_| RecoveryError::NotMember { id })?;
+        entries.extend(changes);
+
+        // The same batch sets the id of the cluster, and commits the whole log.
+        let is_group_of_host = self.servers.is_some();
+        let cluster = if is_group_of_host { self.identity.cluster } else { cluster };
+        let last = entries.last().map_or(self.recovered.last, Entry::log_id);
+        Ok(WriteBatch {
+            identity: Some(Identity { cluster, ..self.identity }),
+            entries,
+            hard_state: Some(HardState::new(term, None, last.index)),
+            sync: true,
+            ..WriteBatch::default()
+        })
+    }
+
     fn positions(&self) -> Positions {
         self.membership.positions()
     }
+}
+
+/// Returns the witness that the cluster may still use, which is normally the one in `membership`,
+/// the last membership of the log.
+///
+/// The last membership may have removed the witness without being committed. The other server could
+/// then still use the witness, so fall back to the committed membership.
+fn witness_in_use(recovered: &Recovered, membership: &Membership) -> Option<RaftId> {
+    let committed = membership_at(recovered, recovered.hard_state.commit());
+    membership.witness().or_else(|| committed.ok()?.witness())
 }
 
 /// Returns the membership changes with which a disaster recovery makes `survivor` the only member,
@@ -455,15 +462,7 @@ fn removals(
         changes.append(None);
     }
 
-    // Remove the witness (the tiebreaker of two servers). Also clear `witness_slot`, which
-    // remembers a removed witness, so that the new cluster is like one that never had a witness.
-    if let Some(record) = changes.membership.plan(&Change::RemoveWitness)? {
-        changes.append(Some(record));
-    }
-    if changes.membership.witness_slot.is_some() {
-        let record = changes.membership.plan_without_witness_slot()?;
-        changes.append(record);
-    }
+    remove_witness(&mut changes)?;
 
     // The survivor must be a voter before the other voters can leave.
     if changes.membership.member(survivor).is_some_and(|member| member.role == Role::Learner) {
@@ -483,6 +482,20 @@ fn removals(
         return Err(MembershipError::NotFound { id: survivor });
     }
     Ok(changes.entries)
+}
+
+/// Appends the changes that remove the witness (the tiebreaker of two servers), if any. They also
+/// clear `witness_slot`, which remembers a removed witness, so that the new cluster is like one
+/// that never had a witness.
+fn remove_witness(changes: &mut PlannedChanges) -> Result<(), MembershipError> {
+    if let Some(record) = changes.membership.plan(&Change::RemoveWitness)? {
+        changes.append(Some(record));
+    }
+    if changes.membership.witness_slot.is_some() {
+        let record = changes.membership.plan_without_witness_slot()?;
+        changes.append(record);
+    }
+    Ok(())
 }
 
 /// Membership changes that a recovery will append to the log.

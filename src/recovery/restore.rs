@@ -139,15 +139,9 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     let retired = retire(backup.servers()).await?;
     let meta = snapshot.commit().await?;
 
-    // This write creates the cluster: it stores the identity, and begins the log at the snapshot.
+    // This write creates the cluster.
     let cluster = ClusterId::from_random(runtime.random(), runtime.random());
-    let batch = WriteBatch {
-        identity: Some(Identity { cluster, node, group: GroupId::default() }),
-        reset_to: Some(Base { log_id, system: encoded_membership }),
-        hard_state: Some(HardState::new(log_id.term, None, log_id.index)),
-        sync: true,
-        ..WriteBatch::default()
-    };
+    let batch = first_batch(cluster, node, Base { log_id, system: encoded_membership });
     if let Err(error) = log.write(batch).await {
         // The next attempt needs empty stores again.
         snapshots.remove(&meta).await?;
@@ -155,6 +149,19 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     }
 
     Ok(retired)
+}
+
+/// Returns the batch that stores the identity of a restored server, and begins its log after
+/// `base`, the position of its snapshot.
+fn first_batch(cluster: ClusterId, node: NodeId, base: Base) -> WriteBatch {
+    let log_id = base.log_id;
+    WriteBatch {
+        identity: Some(Identity { cluster, node, group: GroupId::default() }),
+        reset_to: Some(base),
+        hard_state: Some(HardState::new(log_id.term, None, log_id.index)),
+        sync: true,
+        ..WriteBatch::default()
+    }
 }
 
 /// Returns an error if one of the stores has data of a server.

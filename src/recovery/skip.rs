@@ -135,19 +135,7 @@ impl StoppedServer {
         let reader = log.store().reader();
         let max_bytes = 0; // A read returns at least one entry.
         let entries = reader.read(entry_index..entry_index + 1, max_bytes).await?;
-        let contents = match entries.first() {
-            Some(entry) => contents(entry, positions),
-            None => Vec::new(),
-        };
-        let Some((_, content)) = contents.into_iter().find(|(position, _)| *position == at) else {
-            return Err(SkipError::Missing { at, last: self.last() });
-        };
-
-        let (kind, data) = match content {
-            Content::Command(kind, data) => (kind, data),
-            Content::Other(kind) => return Err(SkipError::NotCommand { at, kind }),
-            Content::Skipped => return Err(SkipError::AlreadySkipped { at }),
-        };
+        let (kind, data) = self.find_command(entries.first(), at)?;
 
         // Report later commands with the same content, because they may fail, too. The restore of a
         // backup has no content to compare.
@@ -163,6 +151,28 @@ impl StoppedServer {
         self.skipped.insert(at.index, kind);
         let is_committed = entry_index <= self.recovered.hard_state.commit();
         Ok(SkippedCommand { log_id: at, kind, data, is_committed, repetitions })
+    }
+
+    /// Returns the kind and the bytes of the command at the position `at` in `entry`, or the reason
+    /// why there is no such command.
+    fn find_command(
+        &self,
+        entry: Option<&Entry>,
+        at: LogId,
+    ) -> Result<(SkippedKind, Bytes), SkipError> {
+        let contents = match entry {
+            Some(entry) => contents(entry, self.positions()),
+            None => Vec::new(),
+        };
+        let Some((_, content)) = contents.into_iter().find(|(position, _)| *position == at) else {
+            return Err(SkipError::Missing { at, last: self.last() });
+        };
+
+        match content {
+            Content::Command(kind, data) => Ok((kind, data)),
+            Content::Other(kind) => Err(SkipError::NotCommand { at, kind }),
+            Content::Skipped => Err(SkipError::AlreadySkipped { at }),
+        }
     }
 
     /// Checks that the command `at` can still be dropped: the log must contain it, and no snapshot

@@ -7,12 +7,13 @@ use super::skip::{Content, SkippedKind, contents};
 use super::{LogSuffix, RecoveryError, Skipped, StoppedServer};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
-use crate::common::position::EntryIndex;
+use crate::common::position::{EntryIndex, Positions};
 use crate::core::committed_membership;
 use crate::driver::read_sessions;
 use crate::membership::Membership;
 use crate::state::machine::{BoxError, Command, StateMachine};
-use crate::storage::StorageError;
+use crate::state::sessions::CommandId;
+use crate::storage::{Entry, StorageError};
 
 impl StoppedServer {
     /// Rebuilds the state of a stopped server in `machine`, which keeps its state in memory:
@@ -29,40 +30,27 @@ impl StoppedServer {
             return Err(RecoveryError::Inconsistent(reason));
         }
 
-        // Read the log from the first entry after the snapshot on. One entry can hold several
-        // commands, so `positions` maps between the numbers of commands and of entries.
         let positions = self.positions();
-        let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let EntryIndex(first) = positions.entry(snapshot_end.index).next();
-        let rest = first..self.recovered.last.index + 1;
-        let skip_nothing = Skipped::new(positions);
-        let mut suffix = LogSuffix { reader: log.store().reader(), rest, skipped: skip_nothing };
+        let mut suffix = self.entries_after(snapshot_end);
 
         let mut seen_ids = BTreeSet::new();
         while let Some(entries) = suffix.next().await? {
-            let mut commands = Vec::new();
-            for (log_id, content) in entries.iter().flat_map(|entry| contents(entry, positions)) {
-                match content {
-                    // This entry replaces the whole state by a backup, which is not replayed here.
-                    Content::Command(SkippedKind::Restoration, _) => {
-                        let reason = format!("it contains a restored backup at {log_id}");
-                        return Err(RecoveryError::Inconsistent(reason));
-                    }
-                    Content::Command(SkippedKind::Session(id), data) => {
-                        // A client may retry a command, but only the first attempt has an effect.
-                        let is_first_attempt = seen_ids.insert(id);
-                        if is_first_attempt {
-                            commands.push(Command { log_id, data });
-                        }
-                    }
-                    Content::Command(_, data) => commands.push(Command { log_id, data }),
-                    Content::Other(_) | Content::Skipped => {}
-                }
-            }
+            let commands = commands_to_apply(&entries, positions, &mut seen_ids)?;
             machine.apply_without_responses(commands).await.map_err(unreadable)?;
         }
 
         Ok(())
+    }
+
+    /// Returns a reader for the log entries after the entry that contains `position`. Positions
+    /// number commands, of which one entry can hold several.
+    fn entries_after(&mut self, position: LogId) -> LogSuffix {
+        let positions = self.positions();
+        let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let EntryIndex(first) = positions.entry(position.index).next();
+        let rest = first..self.recovered.last.index + 1;
+        let skip_nothing = Skipped::new(positions);
+        LogSuffix { reader: log.store().reader(), rest, skipped: skip_nothing }
     }
 
     /// Returns the newest membership that is known to be committed.
@@ -85,6 +73,35 @@ impl StoppedServer {
         machine.restore(&meta, state).await.map_err(unreadable)?;
         Ok(meta.log_id)
     }
+}
+
+/// Extracts the application's commands from `entries`. `seen_ids` collects the ids of the commands
+/// of client sessions across calls, so that their retries are left out.
+fn commands_to_apply(
+    entries: &[Entry],
+    positions: Positions,
+    seen_ids: &mut BTreeSet<CommandId>,
+) -> Result<Vec<Command>, RecoveryError> {
+    let mut commands = Vec::new();
+    for (log_id, content) in entries.iter().flat_map(|entry| contents(entry, positions)) {
+        match content {
+            // This entry replaces the whole state by a backup, which is not replayed here.
+            Content::Command(SkippedKind::Restoration, _) => {
+                let reason = format!("it contains a restored backup at {log_id}");
+                return Err(RecoveryError::Inconsistent(reason));
+            }
+            Content::Command(SkippedKind::Session(id), data) => {
+                // A client may retry a command, but only the first attempt has an effect.
+                let is_first_attempt = seen_ids.insert(id);
+                if is_first_attempt {
+                    commands.push(Command { log_id, data });
+                }
+            }
+            Content::Command(_, data) => commands.push(Command { log_id, data }),
+            Content::Other(_) | Content::Skipped => {}
+        }
+    }
+    Ok(commands)
 }
 
 fn unreadable(error: BoxError) -> RecoveryError {
