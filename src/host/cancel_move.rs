@@ -76,14 +76,21 @@ impl SharedHost {
         let size = plan.size.max(replicas.len());
         let reversed = GroupPlan { replicas, leaving, size, ..plan.clone() };
 
+        let is_done = self.try_replace_plan(group, plan, reversed).await;
+
+        self.is_replacing_catalog.store(false, Ordering::Release);
+        is_done
+    }
+
+    /// Makes one attempt to [replace the plan](Self::replace_plan) of a group, and returns whether
+    /// it has succeeded. After a failure, aborts the upload and backs off.
+    async fn try_replace_plan(&self, group: GroupId, expected: &GroupPlan, new: GroupPlan) -> bool {
         // `| 1` avoids the id 0, which the entry that aborts an upload would decode as `None`.
         let upload_id = self.runtime.random() | 1;
-        let is_done = self.replace_plan(upload_id, group, plan, reversed).await.is_ok();
+        let is_done = self.replace_plan(upload_id, group, expected, new).await.is_ok();
         if !is_done {
             self.abort_upload(upload_id).await;
         }
-
-        self.is_replacing_catalog.store(false, Ordering::Release);
         is_done
     }
 
@@ -117,8 +124,13 @@ impl SharedHost {
         catalog.groups.insert(group.0, Arc::new(GroupPlan { placed_at: begin_index, ..new }));
         catalog.revision = begin_index;
 
-        // Encode the copy as a snapshot, which begins with the table of client sessions. That table
-        // is empty, because the commands of the catalog are idempotent.
+        self.upload_catalog(upload, catalog).await
+    }
+
+    /// Replaces the state of all servers with `catalog`, through an `upload` that has begun.
+    async fn upload_catalog(&self, upload: u64, catalog: Catalog) -> Result<(), BoxError> {
+        // Encode the catalog as a snapshot, which begins with the table of client sessions. That
+        // table is empty, because the commands of the catalog are idempotent.
         let (mut machine, _) = typed::machine(catalog);
         machine.attach(Arc::clone(&self.runtime));
         let mut bytes = InternalEntry::no_sessions();
@@ -126,6 +138,7 @@ impl SharedHost {
         snapshot.write_to(&mut bytes).await?;
 
         // Replicate the snapshot in parts, and let all servers switch to it.
+        let raft = self.catalog.raft();
         let max_part_bytes = self.config.max_command_bytes.div_ceil(2);
         for chunk in bytes.chunks(max_part_bytes) {
             let part = InternalEntry::Part { upload, data: chunk.to_vec().into() };

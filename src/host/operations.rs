@@ -191,13 +191,7 @@ impl SharedHost {
             .map(|server| PlannedReplica { id: self.new_id(), server })
             .collect();
 
-        // Each server derives the group's first membership from this command, and the group's
-        // cluster id from that membership. A server that does not know the field `version` would
-        // drop it and derive another id, so set it only if all servers know it.
-        let active_version = self.catalog.raft().active_version().kontiki;
-        let all_know_field = active_version >= Version::TIME;
-        let version = all_know_field.then_some(active_version);
-
+        let version = self.version_for_new_group();
         let kind = kind.to_owned();
         let command =
             CatalogCommand::Create { group: group.0, kind, token, replicas, size, version };
@@ -211,6 +205,17 @@ impl SharedHost {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the data version for the command that creates a group, or `None` unless all servers
+    /// know that field.
+    ///
+    /// Each server derives the group's first membership from the command, and the group's cluster
+    /// id from that membership. A server that dropped the field would derive another id.
+    fn version_for_new_group(&self) -> Option<u32> {
+        let active_version = self.catalog.raft().active_version().kontiki;
+        let all_know_field = active_version >= Version::TIME;
+        all_know_field.then_some(active_version)
     }
 
     /// Returns the command that moves a group to `servers`. Existing replicas keep their ids.

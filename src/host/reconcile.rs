@@ -80,22 +80,8 @@ async fn watch_catalog(shared: Arc<SharedHost>) {
 /// Shuts down a multi-group server: first its groups, then the Raft node that replicates the list
 /// of groups (the catalog), and finally the stores and the transport that they share.
 async fn stop(shared: &Arc<SharedHost>) {
-    // Wait for the replicas that are being opened or deleted, because they use the stores.
-    while shared.replicas().values().any(|replica| replica.state.is_busy()) {
-        shared.work.wait_and_clear().await;
-    }
-
     // Stop the groups first. Their messages travel through the transport of the catalog.
-    let running: Vec<Raft> = shared
-        .replicas()
-        .values()
-        .filter_map(|replica| Some(replica.running()?.raft.clone()))
-        .collect();
-    let stopping = stream::iter(running).for_each_concurrent(MAX_STOPPING, |raft| async move {
-        // The host reports only its own failure.
-        let _ = raft.shutdown().await;
-    });
-    stopping.await;
+    stop_groups(shared).await;
 
     // Stop the catalog, whose stop reason becomes the reason of the host.
     let raft = shared.catalog.raft().clone();
@@ -109,6 +95,25 @@ async fn stop(shared: &Arc<SharedHost>) {
     shared.stores.close().await;
     shared.close_link();
     shared.end(reason);
+}
+
+/// Shuts down this server's replicas of all groups.
+async fn stop_groups(shared: &SharedHost) {
+    // Wait for the replicas that are being opened or deleted, because they use the stores.
+    while shared.replicas().values().any(|replica| replica.state.is_busy()) {
+        shared.work.wait_and_clear().await;
+    }
+
+    let running: Vec<Raft> = shared
+        .replicas()
+        .values()
+        .filter_map(|replica| Some(replica.running()?.raft.clone()))
+        .collect();
+    let stopping = stream::iter(running).for_each_concurrent(MAX_STOPPING, |raft| async move {
+        // The host reports only its own failure.
+        let _ = raft.shutdown().await;
+    });
+    stopping.await;
 }
 
 impl HostState {
@@ -183,12 +188,7 @@ impl SharedHost {
     fn open_replicas(self: &Arc<Self>, catalog: &Catalog, is_current: bool) {
         let this_server = self.id();
         let now = self.runtime.now();
-
-        // An outdated catalog may list a replica that this server has deleted since. If it were
-        // opened again, it would have forgotten its votes, and could even bootstrap its group anew,
-        // without the data. So until the catalog has caught up, open only replicas that have a log.
-        let stored = if is_current { BTreeSet::new() } else { self.stores.keys() };
-        let may_open = |id| is_current || stored.contains(&LogKey::from(id));
+        let may_open = self.safe_to_open(is_current);
 
         let mut replicas = self.replicas();
         let mut opening = replicas.values().filter(|replica| replica.state.is_opening()).count();
@@ -215,6 +215,17 @@ impl SharedHost {
             let task = Arc::clone(self).run_replica(group, Arc::clone(plan), *replica, attempts);
             self.runtime.spawn(Box::pin(task));
         }
+    }
+
+    /// Returns a predicate for the replicas that this server may open. `is_current` says whether
+    /// the local copy of the catalog has caught up.
+    ///
+    /// An outdated catalog may list a replica that this server has deleted since. If it were opened
+    /// again, it would have forgotten its votes, and could even bootstrap its group anew, without
+    /// the data. So until the catalog has caught up, open only replicas that have a log.
+    fn safe_to_open(&self, is_current: bool) -> impl Fn(NodeId) -> bool {
+        let stored = if is_current { BTreeSet::new() } else { self.stores.keys() };
+        move |id: NodeId| is_current || stored.contains(&LogKey::from(id))
     }
 
     /// Begins to delete the replicas of this server that have left their groups.
@@ -251,19 +262,7 @@ impl SharedHost {
     /// Confirms to the catalog (the replicated list of groups) that this server has deleted the
     /// data of replicas. The catalog lists a replica as `discarded` until this confirmation.
     fn report_deleted(self: &Arc<Self>, catalog: &Catalog) {
-        // Remember a deleted replica for as long as the catalog lists it as discarded. This server
-        // would otherwise delete it again.
-        let discarded: BTreeSet<NodeId> =
-            catalog.discarded.iter().map(|replica| replica.id).collect_tree();
-        let mut unreported = Vec::new();
-        self.replicas().retain(|id, replica| match replica.state {
-            HostState::Deleted if discarded.contains(id) => {
-                unreported.push(*id);
-                true
-            }
-            HostState::Deleted => false,
-            _ => true,
-        });
+        let unreported = self.forget_confirmed_deletions(catalog);
         if unreported.is_empty() {
             return;
         }
@@ -284,6 +283,24 @@ impl SharedHost {
             let pause = if result.is_ok() { Duration::ZERO } else { REPORT_PAUSE };
             shared.work_after(pause);
         }));
+    }
+
+    /// Forgets the deleted replicas that `catalog` no longer lists as discarded, and returns the
+    /// ids of the other deleted ones. These must be remembered, or this server would delete them
+    /// again.
+    fn forget_confirmed_deletions(&self, catalog: &Catalog) -> Vec<NodeId> {
+        let discarded: BTreeSet<NodeId> =
+            catalog.discarded.iter().map(|replica| replica.id).collect_tree();
+        let mut unreported = Vec::new();
+        self.replicas().retain(|id, replica| match replica.state {
+            HostState::Deleted if discarded.contains(id) => {
+                unreported.push(*id);
+                true
+            }
+            HostState::Deleted => false,
+            _ => true,
+        });
+        unreported
     }
 
     /// Lets the preferred replica of each group lead.
@@ -369,18 +386,26 @@ impl SharedHost {
         }
         self.is_executing_plan.store(true, Ordering::Release);
 
-        // A plan could undo a newer placement, so it is normally dropped if the log has grown since
-        // `applied`. `outdated_plans` counts these drops in a row. After too many, force a plan
-        // that repairs a group, so that a busy catalog cannot starve repairs.
-        let is_repair_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
-            && commands.iter().any(|command| !catalog.only_changes_leader(command));
-        let execution = if is_repair_overdue {
-            Execution::Unconditional
-        } else {
-            Execution::IfLogEndsAt(applied)
-        };
+        let execution = self.choose_execution(catalog, &commands, applied);
         let task = Arc::clone(self).execute(commands, execution);
         self.runtime.spawn(Box::pin(task));
+    }
+
+    /// Decides whether `commands`, which were planned at the log index `applied`, may still be
+    /// proposed after the log has grown.
+    ///
+    /// A plan could undo a newer placement, so it is normally dropped if the log has grown since
+    /// `applied`. `outdated_plans` counts these drops in a row. After too many, force a plan that
+    /// repairs a group, so that a busy catalog cannot starve repairs.
+    fn choose_execution(
+        &self,
+        catalog: &Catalog,
+        commands: &[CatalogCommand],
+        applied: u64,
+    ) -> Execution {
+        let is_repair_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
+            && commands.iter().any(|command| !catalog.only_changes_leader(command));
+        if is_repair_overdue { Execution::Unconditional } else { Execution::IfLogEndsAt(applied) }
     }
 
     /// Proposes the commands of a plan. After a failure, it pauses, and leaves the retry to the

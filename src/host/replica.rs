@@ -60,18 +60,22 @@ impl SharedHost {
             return;
         }
 
-        // An idle group sends no heartbeats, so its other members would not notice the failure.
-        // Wake them.
-        if let Some(link) = self.link() {
-            let node = raft.node_state();
-            let local = Local { cluster: node.cluster, group, node: replica.id };
-            link.replica_stopped(local, node.membership.all_members());
-        }
+        self.wake_other_members(group, replica.id, &raft);
 
         // The backoff begins anew if the replica has run for long.
         let has_lasted = self.runtime.now() >= opened_at + MAX_PAUSE;
         let attempts = if has_lasted { 0 } else { attempts };
         self.record_failure(replica.id, Chain(&reason).to_string(), attempts);
+    }
+
+    /// Wakes the other members of `group` after the node `raft` of `replica` has failed. An idle
+    /// group sends no heartbeats, so they would not notice the failure.
+    fn wake_other_members(&self, group: GroupId, replica: NodeId, raft: &Raft) {
+        if let Some(link) = self.link() {
+            let node = raft.node_state();
+            let local = Local { cluster: node.cluster, group, node: replica };
+            link.replica_stopped(local, node.membership.all_members());
+        }
     }
 
     /// Records that a replica does not run, and opens it again later. A failure of the disk or of

@@ -217,25 +217,15 @@ fn next_membership_step(node: &NodeState, plan: &GroupPlan, lost: &[NodeId]) -> 
         return None;
     }
 
-    // A change is in progress during joint consensus, and while members wait for their promotion
-    // (`staging`) or for their removal or demotion (`leaving`).
     let membership = &node.membership;
-    let is_changing =
-        membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty();
 
     // Once the members are as planned, report that to the catalog, which sets `is_settled`.
-    if matches_plan(membership, plan) && !is_changing {
+    if matches_plan(membership, plan) && !is_changing(membership) {
         return (!plan.is_settled).then_some(NextStep::Report);
     }
 
-    // Give up the new replicas (not yet voters) on lost servers, if a majority of the plan remains.
-    // Waiting would be a deadlock: such a replica never catches up, and its server is replaced only
-    // after the group has settled.
-    let mut viable = plan.replicas.clone();
-    viable.retain(|replica| !lost.contains(&replica.server) || membership.is_voter(replica.id));
-    let has_lost_some = viable.len() < plan.replicas.len();
-    let has_majority = viable.len() > plan.replicas.len() / 2;
-    if has_lost_some && has_majority {
+    // Give up the new replicas that can never catch up.
+    if let Some(viable) = without_lost_new_replicas(membership, plan, lost) {
         return Some(NextStep::GiveUp(viable));
     }
 
@@ -244,6 +234,31 @@ fn next_membership_step(node: &NodeState, plan: &GroupPlan, lost: &[NodeId]) -> 
         return None;
     }
     Some(NextStep::Change(planned_members(membership, plan)))
+}
+
+/// Returns the replicas of `plan` without the new ones (not yet voters) on `lost` servers. Returns
+/// `None` if there are no such replicas, or if no majority of the plan would remain.
+///
+/// Waiting for such a replica would be a deadlock: it never catches up, and its server is replaced
+/// only after the group has settled.
+fn without_lost_new_replicas(
+    membership: &Membership,
+    plan: &GroupPlan,
+    lost: &[NodeId],
+) -> Option<Vec<PlannedReplica>> {
+    let mut viable = plan.replicas.clone();
+    viable.retain(|replica| !lost.contains(&replica.server) || membership.is_voter(replica.id));
+    let has_lost_some = viable.len() < plan.replicas.len();
+    let has_majority = viable.len() > plan.replicas.len() / 2;
+    (has_lost_some && has_majority).then_some(viable)
+}
+
+/// Returns whether the members of a group are changing.
+///
+/// A change is in progress during joint consensus, and while members wait for their promotion
+/// (`staging`) or for their removal or demotion (`leaving`).
+fn is_changing(membership: &Membership) -> bool {
+    membership.is_joint() || !membership.staging.is_empty() || !membership.leaving.is_empty()
 }
 
 /// Returns whether a node is a replica of `group`. If not, it belongs to an earlier group with the

@@ -153,14 +153,7 @@ impl SharedHost {
                 .max_by_key(|&server| (can_check(server, group.id), server == self.id()))
                 .expect("a fault-tolerant group has other servers");
 
-            // A server accepts at most `MAX_CHECKS` groups in one request.
-            let with_room = assignments.iter_mut().find(|assignment| {
-                assignment.checker == checker && assignment.groups.len() < MAX_CHECKS
-            });
-            match with_room {
-                Some(assignment) => assignment.groups.push(group.id),
-                None => assignments.push(Assignment { checker, groups: vec![group.id] }),
-            }
+            assign(&mut assignments, checker, group.id);
         }
         Ok(assignments)
     }
@@ -202,6 +195,18 @@ impl SharedHost {
             None => (groups[0], "does not check it; its release may be too old".to_owned()),
         };
         Err((group, MayStopError::NotWorking { server: checker.to_string(), reason }))
+    }
+}
+
+/// Adds `group` to an assignment of `checker`, or begins a new assignment if none has room. A
+/// server accepts at most `MAX_CHECKS` groups in one request.
+fn assign(assignments: &mut Vec<Assignment>, checker: NodeId, group: GroupId) {
+    let with_room = assignments
+        .iter_mut()
+        .find(|assignment| assignment.checker == checker && assignment.groups.len() < MAX_CHECKS);
+    match with_room {
+        Some(assignment) => assignment.groups.push(group),
+        None => assignments.push(Assignment { checker, groups: vec![group] }),
     }
 }
 

@@ -116,14 +116,7 @@ fn repair(
     failed: &[NodeId],
     new_id: &mut dyn FnMut() -> NodeId,
 ) -> Option<Vec<PlannedReplica>> {
-    // A group needs new replicas if the cluster has removed one of its servers, or if it is too
-    // small. It grows only when it is settled, which means that its last membership change is
-    // complete.
-    let remaining = group.replicas.iter().filter(|replica| load.has_server(replica.server));
-    let remaining_count = remaining.clone().count();
-    let has_lost_some = remaining_count < group.replicas.len();
-    let can_grow = group.is_settled && remaining_count < group.size;
-    if !has_lost_some && !can_grow {
+    if !needs_replicas(group, load) {
         return None;
     }
 
@@ -136,6 +129,7 @@ fn repair(
 
     // Add replicas on the servers with the lowest load. A server can have only one replica of a
     // group, even while that replica is leaving.
+    let remaining = group.replicas.iter().filter(|replica| load.has_server(replica.server));
     let mut replicas: Vec<PlannedReplica> = remaining.copied().collect();
     let members = group.members().map(|replica| replica.server);
     let mut excluded: Vec<NodeId> = members.chain(failed.iter().copied()).collect();
@@ -150,6 +144,16 @@ fn repair(
         return None;
     }
     Some(replicas)
+}
+
+/// Returns whether the cluster has removed a server of `group`, or the group can grow. A group that
+/// is too small grows only when it is settled: its last membership change is complete.
+fn needs_replicas(group: &GroupPlan, load: &Load) -> bool {
+    let remaining = group.replicas.iter().filter(|replica| load.has_server(replica.server));
+    let remaining_count = remaining.count();
+    let has_lost_some = remaining_count < group.replicas.len();
+    let can_grow = group.is_settled && remaining_count < group.size;
+    has_lost_some || can_grow
 }
 
 fn place(number: u64, group: &GroupPlan, replicas: Vec<PlannedReplica>) -> CatalogCommand {
