@@ -54,6 +54,19 @@ impl Comparison {
         self.different.is_empty() && self.missing.is_empty()
     }
 
+    fn has_difference(&self) -> bool {
+        !self.different.is_empty()
+    }
+
+    fn has_responses(&self) -> bool {
+        self.has_difference() || !self.equal.is_empty()
+    }
+
+    /// Returns whether this server and the members that are equal to it form a quorum.
+    fn has_agreeing_quorum(&self, peers: &Peers) -> bool {
+        peers.is_quorum(|id| id == peers.raft().id() || self.equal.contains(&id))
+    }
+
     /// Returns whether this comparison has already found all the divergence that `later` shows.
     fn covers(&self, later: &Self) -> bool {
         let is_newly_outvoted = later.is_outvoted && !self.is_outvoted;
@@ -120,10 +133,7 @@ impl ComparisonHistory {
     }
 
     /// Records how this server's database compares with those of its peers, updates the metrics,
-    /// and reports a new divergence.
-    ///
-    /// This server is outvoted if a quorum agrees on a state that differs from its own. With
-    /// `stop_on_divergence`, it then stops.
+    /// and reports a new divergence. If so configured, stops this server when it is outvoted.
     pub(crate) fn record(
         &self,
         options: &Options,
@@ -131,45 +141,17 @@ impl ComparisonHistory {
         kind: ComparisonKind,
         new: &Comparison,
     ) {
-        let mut comparisons = lock(&self.0);
-        let last = comparisons.remove(&kind);
-        let has_difference = !new.different.is_empty();
-        let is_repeated = last.as_ref().is_some_and(|last| last.comparison == *new);
+        let previous = self.replace_results(peers, kind, new);
 
-        // Once outvoted, this server counts as diverged until a quorum agrees with it.
-        let was_diverged = last.as_ref().is_some_and(|last| last.is_outvoted);
-        let agrees = |id| id == peers.raft().id() || new.equal.contains(&id);
-        let is_diverged = new.is_outvoted || (was_diverged && !peers.is_quorum(agrees));
-
-        // Remember the latest comparison with a difference, to report that difference only once.
-        let old_divergence = last.and_then(|last| last.divergence);
-        let is_already_reported = old_divergence.as_ref().is_some_and(|old| old.covers(new));
-        let divergence = if has_difference {
-            Some(new.clone())
-        } else {
-            // Keep an earlier divergence while a diverged peer is missing from the new comparison:
-            // silence does not prove that the peer was repaired.
-            old_divergence.filter(|old| old.different.iter().any(|id| new.missing.contains(id)))
-        };
-
-        let results = LastResults { comparison: new.clone(), divergence, is_outvoted: is_diverged };
-        comparisons.insert(kind, results);
-        if is_diverged != was_diverged {
-            peers.set_diverged(comparisons.values().any(|last| last.is_outvoted));
+        let is_repeated = previous.as_ref().is_some_and(|previous| previous.comparison == *new);
+        if new.has_responses() && !is_repeated {
+            peers.count_comparison(new.has_difference());
         }
-        drop(comparisons);
 
-        let has_responses = has_difference || !new.equal.is_empty();
-        if has_responses && !is_repeated {
-            peers.count_comparison(has_difference);
-        }
-        if has_difference && !is_already_reported {
-            let advice = if new.is_outvoted {
-                format!("a quorum agrees against this server; {RESET_ADVICE}")
-            } else {
-                "run `kontiki data reset` for each server that is outvoted".to_owned()
-            };
-            peers.report(format!("replicas have diverged: {new}; {advice}"));
+        let known_divergence = previous.and_then(|previous| previous.divergence);
+        let is_already_reported = known_divergence.is_some_and(|known| known.covers(new));
+        if new.has_difference() && !is_already_reported {
+            peers.report(divergence_message(new));
         }
 
         // Both sides see a difference, so stopping without a quorum against this server would also
@@ -178,4 +160,48 @@ impl ComparisonHistory {
             peers.stop(StopReason::DifferentState { at: new.at });
         }
     }
+
+    /// Stores `new` as the latest comparison of its kind, and returns the previous results. Marks
+    /// the node as diverged while it is outvoted in any kind of comparison.
+    fn replace_results(
+        &self,
+        peers: &Peers,
+        kind: ComparisonKind,
+        new: &Comparison,
+    ) -> Option<LastResults> {
+        let mut comparisons = lock(&self.0);
+        let previous = comparisons.remove(&kind);
+
+        // Once outvoted, this server stays so until a quorum agrees with it.
+        let was_outvoted = previous.as_ref().is_some_and(|previous| previous.is_outvoted);
+        let is_outvoted = new.is_outvoted || (was_outvoted && !new.has_agreeing_quorum(peers));
+
+        let divergence = unresolved_divergence(previous.as_ref(), new);
+        comparisons.insert(kind, LastResults { comparison: new.clone(), divergence, is_outvoted });
+        if is_outvoted != was_outvoted {
+            peers.set_diverged(comparisons.values().any(|results| results.is_outvoted));
+        }
+        previous
+    }
+}
+
+/// Returns the divergence that remains after the comparison `new`. An earlier one remains while a
+/// diverged peer is missing from `new`, because silence does not prove that the peer was repaired.
+fn unresolved_divergence(previous: Option<&LastResults>, new: &Comparison) -> Option<Comparison> {
+    if new.has_difference() {
+        return Some(new.clone());
+    }
+
+    let earlier = previous?.divergence.as_ref()?;
+    let is_diverged_peer_missing = earlier.different.iter().any(|id| new.missing.contains(id));
+    is_diverged_peer_missing.then(|| earlier.clone())
+}
+
+fn divergence_message(comparison: &Comparison) -> String {
+    let advice = if comparison.is_outvoted {
+        format!("a quorum agrees against this server; {RESET_ADVICE}")
+    } else {
+        "run `kontiki data reset` for each server that is outvoted".to_owned()
+    };
+    format!("replicas have diverged: {comparison}; {advice}")
 }

@@ -20,6 +20,7 @@ use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
 use crate::history::History;
 use crate::machine::SqliteMachine;
+use crate::progress::ApplyProgress;
 use crate::writer::{ApplyFn, Writer};
 use crate::{Comparison, Error, Options, position, schema};
 
@@ -270,18 +271,7 @@ impl Database {
     /// must have matching migrations, and the SQL functions that the schema uses.
     fn check_schema(&self) -> Result<(), BoxError> {
         let server = &self.files.server;
-        // `user_version` counts the migrations that have run. Refuse a user-supplied (imported)
-        // file that claims more migrations than this release has.
-        match server.options.check_imported_version(self.schema_version()) {
-            Err(reason) if server.progress().is_imported() => return Err(reason.into()),
-            // The file is already replicated, so only a command can change its `user_version`. The
-            // server must be able to start for that.
-            Err(_) => tracing::warn!(
-                user_version = self.schema_version(),
-                "the schema is newer than the migrations of this release"
-            ),
-            Ok(()) => {}
-        }
+        self.check_user_version()?;
 
         // Find the tables and views that need a missing function, collation or module.
         let reader = Reader::new(&self.files, ReaderKind::Scan, Arc::default())?;
@@ -295,28 +285,28 @@ impl Database {
         for fault in unusable {
             // Start despite a fault that the other servers may have, too, because only a running
             // cluster can repair it.
-            let may_be_everywhere = if progress.history.functions.is_some() {
-                // The cluster has recorded its SQL functions. The fault is local if it names one of
-                // them that this release lacks.
-                !progress.missing_functions().is_named_in(&fault.error)
-            } else {
-                // The cluster has not recorded its functions, so judge by the kind of fault, and by
-                // whether a pending migration may still repair it.
-                let awaits_migration = !progress.is_imported()
-                    && progress.schema_version < server.options.schema_version();
-                views.contains(&fault.name)
-                    || fault.error.contains(WRONG_ARGUMENTS)
-                    || awaits_migration
-            };
-
-            // A virtual table cannot be created without its module or tokenizer. So an earlier
-            // release had it, and this release is at fault.
-            let lacks_module =
-                ["module:", "tokenizer"].iter().any(|kind| fault.error.contains(kind));
-            if lacks_module || !may_be_everywhere {
+            let is_view = views.contains(&fault.name);
+            if is_caused_by_release(&fault, is_view, &progress, &server.options) {
                 return Err(fault.into());
             }
             tracing::warn!("{fault}, or remove its use in a migration");
+        }
+        Ok(())
+    }
+
+    /// Refuses a user-supplied (imported) file whose `user_version`, the number of migrations that
+    /// have run, exceeds the migrations of this release.
+    fn check_user_version(&self) -> Result<(), BoxError> {
+        let server = &self.files.server;
+        match server.options.check_imported_version(self.schema_version()) {
+            Err(reason) if server.progress().is_imported() => return Err(reason.into()),
+            // The file is already replicated, so only a command can change its `user_version`. The
+            // server must be able to start for that.
+            Err(_) => tracing::warn!(
+                user_version = self.schema_version(),
+                "the schema is newer than the migrations of this release"
+            ),
+            Ok(()) => {}
         }
         Ok(())
     }
@@ -326,6 +316,32 @@ impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Database").field(&self.files.path()).finish()
     }
+}
+
+/// Returns whether this release of the application is to blame for an unusable table or view.
+/// Otherwise, all servers may have the same fault.
+fn is_caused_by_release(
+    fault: &schema::Unusable,
+    is_view: bool,
+    progress: &ApplyProgress,
+    options: &Options,
+) -> bool {
+    // A virtual table cannot be created without its module or tokenizer, so an earlier release had
+    // it.
+    if ["module:", "tokenizer"].iter().any(|kind| fault.error.contains(kind)) {
+        return true;
+    }
+
+    // If the cluster has recorded its SQL functions, the record shows which this release lacks.
+    if progress.history.functions.is_some() {
+        return progress.missing_functions().is_named_in(&fault.error);
+    }
+
+    // Otherwise, judge by the kind of fault, and by whether a pending migration may repair it.
+    let awaits_migration =
+        !progress.is_imported() && progress.schema_version < options.schema_version();
+    let may_be_everywhere = is_view || fault.error.contains(WRONG_ARGUMENTS) || awaits_migration;
+    !may_be_everywhere
 }
 
 /// Turns an import into an async reader, which reads each chunk on a thread that may block.

@@ -44,22 +44,8 @@ impl Schema {
     /// that cannot be queried, for example because a column name is not valid UTF-8, so that
     /// commands on the other tables still work.
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
-        // Collect the `CREATE` statements of each table. A virtual table has no root page.
-        let select = format!(
-            "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
-             FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_APP}"
-        );
-        let mut definitions = BTreeMap::<_, Vec<_>>::new();
-        let mut virtual_definitions = BTreeMap::new();
-        let mut select = connection.prepare(&select)?;
-        for row in select.query_map([], |row| Ok((text(row, 0)?, row.get(1)?, text(row, 2)?)))? {
-            let (name, is_virtual, sql) = row?;
-            if is_virtual {
-                virtual_definitions.insert(name, sql.to_lowercase());
-            } else {
-                definitions.entry(name).or_default().push(sql);
-            }
-        }
+        let Definitions { ordinary_definitions, virtual_definitions } =
+            Definitions::load(connection)?;
 
         // Find the shadow tables, in which the virtual tables store their data. SQLite may also
         // report a table of the application as one, because of its name.
@@ -72,7 +58,7 @@ impl Schema {
         // Describe each table. Skip full-text indexes, whose rows depend on how each server has
         // batched commands into transactions.
         let mut tables = BTreeMap::new();
-        for (name, definitions) in definitions {
+        for (name, definitions) in ordinary_definitions {
             let is_shadow = shadows.contains(&name);
             if is_shadow && FTS_INDEX_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
                 continue;
@@ -100,26 +86,12 @@ impl Table {
             return Err(rusqlite::Error::QueryReturnedNoRows);
         }
 
-        // Given a table name, this pragma returns the primary key of a `WITHOUT ROWID` table, and
-        // no rows for other tables.
-        let mut index_info =
-            connection.prepare(&format!("PRAGMA main.index_xinfo({})", quote(name)))?;
-        let mut rows = index_info.query([])?;
-        let mut key = Vec::new();
-        let mut collations = Vec::new();
-        while let Some(row) = rows.next()? {
-            if row.get("key")? {
-                key.push(quote(&row.get::<_, String>("name")?));
-                collations.push(quote(&row.get::<_, String>("coll")?));
-            }
-        }
+        let PrimaryKey { columns: mut key, collations } = PrimaryKey::load(connection, name)?;
 
-        // Any other table is keyed by its rowid, under a name that no column hides.
+        // Only a `WITHOUT ROWID` table has such a key. Any other table is keyed by its rowid.
         let has_rowid = key.is_empty();
-        let is_free =
-            |alias: &&str| !declared.iter().any(|column| column.name.eq_ignore_ascii_case(alias));
         let mut columns = Vec::new();
-        if has_rowid && let Some(alias) = ["rowid", "_rowid_", "oid"].into_iter().find(is_free) {
+        if has_rowid && let Some(alias) = rowid_alias(&declared) {
             key.push(alias.to_owned());
             columns.push(alias.to_owned());
         }
@@ -141,6 +113,70 @@ impl Table {
             definitions,
         })
     }
+}
+
+/// The `CREATE` statements of the application's tables, by table name.
+struct Definitions {
+    /// The statements of each ordinary table and its indexes.
+    ordinary_definitions: BTreeMap<String, Vec<String>>,
+    /// The statement of each virtual table, in lower case.
+    virtual_definitions: BTreeMap<String, String>,
+}
+
+impl Definitions {
+    fn load(connection: &Connection) -> Result<Self> {
+        // A virtual table has no root page.
+        let select = format!(
+            "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
+             FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_APP}"
+        );
+        let mut ordinary_definitions = BTreeMap::<_, Vec<_>>::new();
+        let mut virtual_definitions = BTreeMap::new();
+        let mut select = connection.prepare(&select)?;
+        for row in select.query_map([], |row| Ok((text(row, 0)?, row.get(1)?, text(row, 2)?)))? {
+            let (name, is_virtual, sql) = row?;
+            if is_virtual {
+                virtual_definitions.insert(name, sql.to_lowercase());
+            } else {
+                ordinary_definitions.entry(name).or_default().push(sql);
+            }
+        }
+
+        Ok(Self { ordinary_definitions, virtual_definitions })
+    }
+}
+
+/// The quoted columns and collations of a `WITHOUT ROWID` table's key. Empty for other tables.
+struct PrimaryKey {
+    columns: Vec<String>,
+    collations: Vec<String>,
+}
+
+impl PrimaryKey {
+    fn load(connection: &Connection, table: &str) -> Result<Self> {
+        // Given a table name, this pragma returns the primary key of a `WITHOUT ROWID` table, and
+        // no rows for other tables.
+        let mut index_info =
+            connection.prepare(&format!("PRAGMA main.index_xinfo({})", quote(table)))?;
+        let mut rows = index_info.query([])?;
+        let mut columns = Vec::new();
+        let mut collations = Vec::new();
+        while let Some(row) = rows.next()? {
+            if row.get("key")? {
+                columns.push(quote(&row.get::<_, String>("name")?));
+                collations.push(quote(&row.get::<_, String>("coll")?));
+            }
+        }
+
+        Ok(Self { columns, collations })
+    }
+}
+
+/// Returns the first of SQLite's names for the rowid that no declared column hides.
+fn rowid_alias(declared: &[Column]) -> Option<&'static str> {
+    ["rowid", "_rowid_", "oid"]
+        .into_iter()
+        .find(|alias| !declared.iter().any(|column| column.name.eq_ignore_ascii_case(alias)))
 }
 
 struct Column {

@@ -49,28 +49,12 @@ pub(crate) async fn resolve(
             // Peers that have not reached the command get a grace period to contradict the error.
             let is_grace_period_over = runtime.now() >= began + LAGGING_PEER_TIMEOUT;
 
-            // If the error is about a SQL function that the cluster uses but this server lacks, a
-            // quorum is not enough: a member that is down may have the function, and would later
-            // apply the command.
-            let needs_all = server.progress().missing_functions().is_named_in(&reason);
+            let needs_all = needs_all_members(server, &error);
             let is_shared = is_error_shared(&peers, &outcomes, error.code, needs_all);
 
             match evaluate_outcomes(&outcomes, is_shared, is_grace_period_over) {
                 Verdict::Confirmed => return Ok(Resolution::Reject(error)),
-                // The command has exceeded its limit of SQLite VM steps here, but a peer has
-                // finished it within the limit. So this server must finish it, too.
-                Verdict::Contradicted(_) if error.code == STEP_LIMIT_EXCEEDED => {
-                    // Withdraw the error, so that peers no longer count it.
-                    server.progress().blocked_command = None;
-                    return Ok(Resolution::IgnoreStepLimit);
-                }
-                Verdict::Contradicted(peer) => {
-                    return Err(format!(
-                        "{reason}; server {peer} did not get this error, so start this server \
-                         with the same release, functions and version of SQLite; if it has these, \
-                         its database is corrupt: {RESET_ADVICE}"
-                    ));
-                }
+                Verdict::Contradicted(peer) => return resolve_contradiction(server, peer, &error),
                 Verdict::Forgotten => {
                     return Err(format!(
                         "{reason}; the others have forgotten this command; {RESET_ADVICE}"
@@ -92,6 +76,35 @@ pub(crate) async fn resolve(
         runtime.timer(runtime.now() + backoff).await;
         backoff = MAX_BACKOFF.min(2 * backoff);
     }
+}
+
+/// Returns whether all members must confirm `error`, instead of a quorum. That is so if it names a
+/// SQL function that the cluster uses but this server lacks: a member that is down may have the
+/// function, and would later apply the command.
+fn needs_all_members(server: &Server, error: &Rejection) -> bool {
+    server.progress().missing_functions().is_named_in(&error.reason)
+}
+
+/// Handles an `error` that `peer` did not get. Returns the reason why this server must stop, unless
+/// the command has only exceeded its limit of SQLite VM steps. The peer has then finished it within
+/// the limit, so this server must finish it, too.
+fn resolve_contradiction(
+    server: &Server,
+    peer: NodeId,
+    error: &Rejection,
+) -> Result<Resolution, String> {
+    if error.code == STEP_LIMIT_EXCEEDED {
+        // Withdraw the error, so that peers no longer count it.
+        server.progress().blocked_command = None;
+        return Ok(Resolution::IgnoreStepLimit);
+    }
+
+    let reason = &error.reason;
+    Err(format!(
+        "{reason}; server {peer} did not get this error, so start this server with the same \
+         release, functions and version of SQLite; if it has these, its database is corrupt: \
+         {RESET_ADVICE}"
+    ))
 }
 
 /// Returns whether a quorum, counting this server, has the ambiguous error `code`. With

@@ -203,35 +203,52 @@ async fn propose_due(
         releases = Some(Releases::compare(server, peers, script_count).await?);
     }
 
-    while let Some(Attempt { number, failed_attempts }) = next_due() {
+    while let Some(attempt) = next_due() {
         // The data format may have been upgraded since the check above. Leave the migration to the
         // next call, which compares the releases first.
         if releases.is_none() && keeps_history(peers) {
             break;
         }
 
-        // Wait while the members have different releases, and keep the reason for the status.
-        let is_retry = failed_attempts > 0;
-        let obstacle = releases.as_ref().and_then(|releases| releases.obstacle(is_retry));
-        *lock(&server.migrations.obstacle) = obstacle.clone().map(|reason| (number, reason));
+        // Wait until the members' releases permit the migration.
+        let obstacle = update_obstacle(server, releases.as_ref(), attempt);
         if obstacle.is_some() {
             break;
         }
 
-        let sql = &server.options.migrations[number as usize - 1];
-        match server.propose(Operation::Migrate { number, failed_attempts, sql }).await {
-            Ok(_) if server.progress().schema_version >= number => {
-                tracing::info!(number, "a migration has run")
-            }
-            // The migration has failed, or the proposal was a duplicate. The state machine has
-            // recorded any failure, and `next_due` sees it.
-            Ok(_) | Err(Error::Constraint { .. } | Error::Rejected(_)) => {}
-            // The script never reaches the log, so only this process can remember the failure.
-            Err(Error::Propose(ProposeError::TooLarge { .. })) => {
-                server.progress().unrecorded_failure = Some((number, too_large(sql)));
-            }
-            Err(error) => return Err(error),
+        propose_attempt(server, attempt).await?;
+    }
+    Ok(())
+}
+
+/// Returns why the members' releases do not permit `attempt` now, and stores that for the status.
+fn update_obstacle(
+    server: &Server,
+    releases: Option<&Releases>,
+    attempt: Attempt,
+) -> Option<String> {
+    let is_retry = attempt.failed_attempts > 0;
+    let obstacle = releases.and_then(|releases| releases.obstacle(is_retry));
+    *lock(&server.migrations.obstacle) = obstacle.clone().map(|reason| (attempt.number, reason));
+    obstacle
+}
+
+/// Proposes one run of a migration. A failure of the script is recorded, and not returned.
+async fn propose_attempt(server: &Server, attempt: Attempt) -> Result<(), Error> {
+    let Attempt { number, failed_attempts } = attempt;
+    let sql = &server.options.migrations[number as usize - 1];
+    match server.propose(Operation::Migrate { number, failed_attempts, sql }).await {
+        Ok(_) if server.progress().schema_version >= number => {
+            tracing::info!(number, "a migration has run")
         }
+        // The migration has failed, or the proposal was a duplicate. The state machine has
+        // recorded any failure, and `due_attempt` sees it.
+        Ok(_) | Err(Error::Constraint { .. } | Error::Rejected(_)) => {}
+        // The script never reaches the log, so only this process can remember the failure.
+        Err(Error::Propose(ProposeError::TooLarge { .. })) => {
+            server.progress().unrecorded_failure = Some((number, too_large(sql)));
+        }
+        Err(error) => return Err(error),
     }
     Ok(())
 }

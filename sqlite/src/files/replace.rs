@@ -78,21 +78,30 @@ impl DatabaseFiles {
                 .into());
         }
 
-        // Copying in place needs equal page sizes, because WAL mode cannot change the page size.
         let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
-        if connect::page_size(old)? == connect::page_size(&Connection::open(new)?)? {
-            match self.copy_in_place(new) {
-                // SQLite cannot write to a corrupt old file, so fall back to the rename.
-                Err(error) if integrity::is_corruption(&error) => {}
-                Err(error) => return Err(error.into()),
-                Ok(()) => {
-                    close_writer(writer);
-                    return self.open_writer(writer);
-                }
-            }
+        let is_copied = self.try_copy_in_place(new, old)?;
+        if is_copied {
+            close_writer(writer);
+            return self.open_writer(writer);
         }
 
         self.cancel_reads_and_rename(new, writer)
+    }
+
+    /// Copies the file `new` into the database that `old` has open. Returns `false` if that
+    /// database cannot take the pages, so that its file must be replaced.
+    fn try_copy_in_place(&self, new: &Path, old: &Connection) -> Result<bool, BoxError> {
+        // WAL mode cannot change the page size.
+        if connect::page_size(old)? != connect::page_size(&Connection::open(new)?)? {
+            return Ok(false);
+        }
+
+        match self.copy_in_place(new) {
+            Ok(()) => Ok(true),
+            // SQLite cannot write to a corrupt file.
+            Err(error) if integrity::is_corruption(&error) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Cancels all reads of this process, and renames `new` over the database. Fails if another
@@ -150,13 +159,7 @@ impl DatabaseFiles {
         // Keep our handle of the old file open, because closing it would release the POSIX lock.
         old_file_lock.handles.extend(lock(&self.file).take());
 
-        // Only Unix needs the lock during the rename. Windows refuses to replace an open file.
-        let old_file_lock = if cfg!(unix) {
-            Some(old_file_lock)
-        } else {
-            drop(old_file_lock);
-            None
-        };
+        let old_file_lock = release_unless_unix(old_file_lock);
 
         // After a failure, the path may name the old file, the new file or none, so reads must
         // fail.
@@ -166,20 +169,24 @@ impl DatabaseFiles {
         }
         self.reopen_writer_or_fail_reads(writer, pause)?;
 
-        // Unlock an imported file for the user. Any other old file stays locked: a process that
-        // opened it just before the rename would corrupt the WAL of the new file.
-        let retired = if is_imported {
+        if is_imported {
+            // Unlock the file for the user.
             drop(old_file_lock);
-            None
+            *lock(&self.retired) = None;
         } else {
-            old_file_lock
-        };
-        if let Some(retired) = &retired {
-            // The file stays open, so only a truncation frees its disk space.
-            retired.shrink();
+            self.keep_locked(old_file_lock);
         }
-        *lock(&self.retired) = retired;
         Ok(())
+    }
+
+    /// Keeps a replaced file locked, because a process that opened it just before the rename would
+    /// corrupt the WAL of the new file. Releases the file of the previous replacement.
+    fn keep_locked(&self, old_file_lock: Option<RetiredFileLock>) {
+        if let Some(old_file_lock) = &old_file_lock {
+            // The file stays open, so only a truncation frees its disk space.
+            old_file_lock.shrink();
+        }
+        *lock(&self.retired) = old_file_lock;
     }
 
     /// Reopens the writer. If that fails, all reads after the `pause` fail, too.
@@ -241,4 +248,10 @@ impl DatabaseFiles {
 /// Closes the connection that applies commands.
 fn close_writer(writer: &mut Option<Writer>) {
     *writer = None;
+}
+
+/// Returns the lock on Unix, which needs it during a rename. Elsewhere, releases it, because
+/// Windows refuses to replace an open file.
+fn release_unless_unix(file_lock: RetiredFileLock) -> Option<RetiredFileLock> {
+    if cfg!(unix) { Some(file_lock) } else { None }
 }

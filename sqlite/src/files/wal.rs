@@ -23,17 +23,10 @@ impl DatabaseFiles {
     pub(crate) fn limit_wal(&self, connection: &Connection) -> Result<()> {
         let max_bytes = self.server.options.max_wal_bytes;
         let bytes = self.wal_bytes();
-        let threshold = WAL_TRUNCATE_BYTES.min(max_bytes / 2);
-        if bytes <= threshold {
-            self.next_truncation_bytes.store(0, Ordering::Relaxed);
+        let is_due = self.schedule_truncation(bytes);
+        if !is_due {
             return Ok(());
         }
-
-        // After an attempt, let the WAL grow by another `threshold` before the next one.
-        if bytes < self.next_truncation_bytes.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        self.next_truncation_bytes.store(bytes + threshold, Ordering::Relaxed);
 
         // A scan reads the whole database, for example for a snapshot. As long as it makes
         // progress, it may finish, however large the WAL becomes.
@@ -57,6 +50,23 @@ impl DatabaseFiles {
             );
         }
         Ok(())
+    }
+
+    /// Returns whether an attempt to truncate a WAL of `bytes` is due, and updates the size at
+    /// which the next one is.
+    fn schedule_truncation(&self, bytes: u64) -> bool {
+        let threshold = WAL_TRUNCATE_BYTES.min(self.server.options.max_wal_bytes / 2);
+        if bytes <= threshold {
+            self.next_truncation_bytes.store(0, Ordering::Relaxed);
+            return false;
+        }
+
+        // After an attempt, let the WAL grow by another `threshold` before the next one.
+        if bytes < self.next_truncation_bytes.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.next_truncation_bytes.store(bytes + threshold, Ordering::Relaxed);
+        true
     }
 
     pub(crate) fn wal_bytes(&self) -> u64 {

@@ -89,6 +89,18 @@ struct StateBeforeCommand<'a> {
     violations: Option<ForeignKeyViolations>,
 }
 
+impl StateBeforeCommand<'_> {
+    /// Checks the foreign keys after the command, if SQLite has not enforced them during it.
+    fn check_foreign_keys(&self, db: &Connection) -> rusqlite::Result<()> {
+        if let Some(old_violations) = &self.violations {
+            // Since version 8 of the format, old violations in a renamed table do not count as new.
+            let follows_renames = self.is_version_8;
+            old_violations.check(db, follows_renames)?;
+        }
+        Ok(())
+    }
+}
+
 /// The unchecked result of an operation, and the rules and the step limit under which it has run.
 struct SandboxRun {
     result: Result<Vec<u8>, Error>,
@@ -146,14 +158,7 @@ impl<'a> Attempt<'a> {
         transaction: Transaction<'_>,
         commands: &[Command],
     ) -> Result<AttemptOutcome, BoxError> {
-        // With deferred foreign keys, commit after each command. Only the commit checks them, so
-        // the next command could repair a violation on just those servers that batch both commands.
-        self.must_commit = if self.context.has_envelopes {
-            self.schema_cache.has_deferred_keys
-        } else {
-            // The schema cache is not kept current for legacy commands, which have no envelope.
-            commands.len() > 1 && has_deferred_keys(connection)?
-        };
+        self.must_commit = self.needs_commit_per_command(connection, commands.len())?;
 
         let mut responses = Vec::with_capacity(commands.len());
         let mut row_queries = RowQueries::new(connection);
@@ -173,14 +178,11 @@ impl<'a> Attempt<'a> {
             };
             match executed? {
                 Ok(response) => responses.push(response::applied(&response)),
-                // Autocommit mode shows that SQLite has rolled back the whole batch during this
-                // command. The command may then have read a state without its predecessors, so
-                // retry it after they are committed.
-                Err(_) if connection.is_autocommit() && !responses.is_empty() => {
-                    let retry = Failure::Retry(Retry::FirstInTransaction);
-                    return Ok(self.failed_at(responses.len(), retry));
+                Err(failure) => {
+                    let offset = responses.len();
+                    let failure = retry_if_predecessors_are_lost(connection, offset, failure);
+                    return Ok(self.failed_at(offset, failure));
                 }
-                Err(failure) => return Ok(self.failed_at(responses.len(), failure)),
             }
 
             // Executing the command may have set either flag.
@@ -191,6 +193,20 @@ impl<'a> Attempt<'a> {
         drop((row_queries, counter_reset));
 
         self.commit(connection, transaction, commands, responses)
+    }
+
+    /// Returns whether deferred foreign keys forbid batching. Only the commit checks them, so the
+    /// next command could repair a violation on just those servers that batch both commands.
+    fn needs_commit_per_command(
+        &self,
+        connection: &Connection,
+        command_count: usize,
+    ) -> rusqlite::Result<bool> {
+        if self.context.has_envelopes {
+            return Ok(self.schema_cache.has_deferred_keys);
+        }
+        // The schema cache is not kept current for legacy commands, which have no envelope.
+        Ok(command_count > 1 && has_deferred_keys(connection)?)
     }
 
     /// Makes the next command set the connection's flags again, if the previous one may have
@@ -308,13 +324,8 @@ impl<'a> Attempt<'a> {
             return Ok(Err(failure));
         }
 
-        // In a table that contains the largest rowid, SQLite picks new rowids at random, so an
-        // insert would make the servers diverge.
-        let has_inserts = |table: &&String| self.sandbox.execution().rows.has_inserts(table);
-        if let Some(table) = before.max_rowid_tables.iter().find(has_inserts) {
-            let reason =
-                format!("the table {table} has the largest rowid, so {RANDOM_ROWID_MESSAGE}");
-            return Ok(Err(Failure::Rejected(Rejection::new(reason))));
+        if let Some(rejection) = self.random_rowid_rejection(&before) {
+            return Ok(Err(Failure::Rejected(rejection)));
         }
 
         let response = match check_result(db, result, &rules, &effects)? {
@@ -324,13 +335,7 @@ impl<'a> Attempt<'a> {
 
         if let Err(error) = self.check_and_hash_changes(db, command, &effects, &before, row_queries)
         {
-            // A migration first runs with foreign keys off, as in earlier releases, so deletes do
-            // not cascade. If that leaves a violation, and the script has `PRAGMA foreign_keys =
-            // ON`, retry it with that pragma in effect.
-            let needs_cascades = error.is_constraint()
-                && !self.mode.cascades
-                && before.migration.is_some_and(|migration| migration.asks_for_cascades());
-            let failure = if needs_cascades {
+            let failure = if self.needs_cascading_deletes(&error, &before) {
                 Failure::Retry(Retry::WithCascades)
             } else {
                 classify(error, &rules, &effects)?
@@ -341,6 +346,23 @@ impl<'a> Attempt<'a> {
         // Record a successful migration, or a change of the SQL functions that commands may use.
         self.extend_history(db, envelope.operation, &before)?;
         Ok(Ok(response))
+    }
+
+    /// Returns a rejection if the command has inserted into a table that contains the largest
+    /// rowid. SQLite picks new rowids at random there, so the servers would diverge.
+    fn random_rowid_rejection(&self, before: &StateBeforeCommand<'_>) -> Option<Rejection> {
+        let has_inserts = |table: &&String| self.sandbox.execution().rows.has_inserts(table);
+        let table = before.max_rowid_tables.iter().find(has_inserts)?;
+        let reason = format!("the table {table} has the largest rowid, so {RANDOM_ROWID_MESSAGE}");
+        Some(Rejection::new(reason))
+    }
+
+    /// Returns whether a migration must be retried with its `PRAGMA foreign_keys = ON` in effect.
+    /// It first runs with foreign keys off, as in earlier releases, so its deletes do not cascade,
+    /// and may leave a violation.
+    fn needs_cascading_deletes(&self, error: &Error, before: &StateBeforeCommand<'_>) -> bool {
+        let Some(migration) = &before.migration else { return false };
+        error.is_constraint() && !self.mode.cascades && migration.asks_for_cascades()
     }
 
     /// Runs a command or a migration with the settings that its proposer has put into `envelope`.
@@ -355,42 +377,62 @@ impl<'a> Attempt<'a> {
     ) -> rusqlite::Result<SandboxRun> {
         let Envelope { operation, inputs } = *envelope;
         let is_migration = before.migration.is_some();
-        let checks_keys_afterwards = is_migration || self.mode.is_without_foreign_keys;
-        let has_foreign_keys = inputs.has_foreign_keys && !checks_keys_afterwards;
+        let has_foreign_keys =
+            inputs.has_foreign_keys && !self.checks_keys_afterwards(is_migration);
 
         // Statements of earlier commands may still be cached. But a retry in its own transaction
         // begins with empty caches, and a migration bypasses the cache.
         let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
         let rules = Rules::Envelope { inputs, is_migration, has_foreign_keys, has_warm_cache };
 
-        // Step counts vary slightly with each server's caches. So the first attempt gets only half
-        // of the limit, and a command that exceeds it is retried with empty caches and the full
-        // limit. Otherwise, one server could accept a command that another one interrupts.
-        let max_steps =
-            if self.mode.has_own_transaction { inputs.max_steps } else { inputs.max_steps / 2 };
+        let max_steps = self.step_budget(&inputs);
         // A `max_steps` of 0 means no limit.
         let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
 
         self.set_flags(db, has_foreign_keys)?;
         self.sandbox.install_hooks(db);
         self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
-        let (result, effects) = self.sandbox.run(rules, || match (operation, &before.migration) {
-            (Operation::Command(data), _) => {
-                (self.context.apply)(db, log_id, data, inputs.is_version_8)
-            }
-            (_, Some(migration)) => {
-                migration.run(db, self.mode.cascades)?;
-                Ok(Vec::new())
-            }
-            // A metadata update, or a duplicate proposal of a migration, executes no SQL here.
-            _ => Ok(Vec::new()),
-        });
+        let execute = || self.execute_operation(db, log_id, operation, before);
+        let (result, effects) = self.sandbox.run(rules, execute);
 
         // Remove the progress handler even without a step limit. The command may have installed its
         // own handler, which would interrupt later statements.
         self.sandbox.limit_steps(db, None);
         self.record_effects(db, &effects, is_migration);
         Ok(SandboxRun { result, rules, effects, max_steps })
+    }
+
+    /// Returns whether an operation runs without SQLite's enforcement of foreign keys, so that
+    /// violations can only be found afterwards.
+    fn checks_keys_afterwards(&self, is_migration: bool) -> bool {
+        is_migration || self.mode.is_without_foreign_keys
+    }
+
+    /// Returns the step limit for this attempt.
+    ///
+    /// Step counts vary slightly with each server's caches. So the first attempt gets only half of
+    /// the limit, and a command that exceeds it is retried with empty caches and the full limit.
+    /// Otherwise, one server could accept a command that another one interrupts.
+    fn step_budget(&self, inputs: &ProposerInputs) -> u64 {
+        if self.mode.has_own_transaction { inputs.max_steps } else { inputs.max_steps / 2 }
+    }
+
+    /// Calls the application's `apply`, or runs the prepared migration. Returns the response. A
+    /// metadata update, or a duplicate proposal of a migration, executes no SQL here.
+    fn execute_operation(
+        &self,
+        db: &Transaction<'_>,
+        log_id: LogId,
+        operation: Operation<'_>,
+        before: &StateBeforeCommand<'_>,
+    ) -> Result<Vec<u8>, Error> {
+        if let Operation::Command(data) = operation {
+            return (self.context.apply)(db, log_id, data, before.is_version_8);
+        }
+        if let Some(migration) = &before.migration {
+            migration.run(db, self.mode.cascades)?;
+        }
+        Ok(Vec::new())
     }
 
     /// Captures the state before an operation, against which its changes are checked afterwards. If
@@ -402,33 +444,48 @@ impl<'a> Attempt<'a> {
         inputs: &ProposerInputs,
     ) -> rusqlite::Result<StateBeforeCommand<'b>> {
         let is_version_8 = inputs.is_version_8;
-        let mut migration = None;
-
-        // Several servers may propose the same migration, so ignore all but the next one. Since
-        // version 8 of the format, a proposal also counts the failed attempts before it, so that
-        // its duplicates do not repeat a failed migration.
-        if let Operation::Migrate { number, failed_attempts, sql } = operation
-            && schema::user_version(db)?.checked_add(1) == Some(number)
-            && (!is_version_8
-                || self.server.progress().history.failed_attempts(number) == failed_attempts)
-        {
-            self.has_migrated = true;
-            self.is_version_8_migration = is_version_8;
-            // `Migration::new` notes which tables and views are already unusable. That must not
-            // depend on the connection flags that the previous command has left.
-            let has_foreign_keys = false;
-            self.set_flags(db, has_foreign_keys)?;
-            migration = Some(Migration::new(db, number, sql, is_version_8)?);
-        }
+        let migration = self.prepare_migration(db, operation, is_version_8)?;
 
         // Tables that contain the rowid `i64::MAX` get random rowids, so inserts must be rejected.
         let max_rowid_tables = self.schema_cache.max_rowid_tables(db)?;
 
         // If SQLite does not enforce the foreign keys, the violations are counted before and after.
         let checks_keys =
-            inputs.has_foreign_keys && (migration.is_some() || self.mode.is_without_foreign_keys);
+            inputs.has_foreign_keys && self.checks_keys_afterwards(migration.is_some());
         let violations = if checks_keys { Some(ForeignKeyViolations::count(db)?) } else { None };
         Ok(StateBeforeCommand { is_version_8, max_rowid_tables, migration, violations })
+    }
+
+    /// Prepares `operation` if it is the next schema migration. Several servers may propose the
+    /// same migration, so this returns `None` for duplicates, as for other kinds of operations.
+    fn prepare_migration<'b>(
+        &mut self,
+        db: &Connection,
+        operation: Operation<'b>,
+        is_version_8: bool,
+    ) -> rusqlite::Result<Option<Migration<'b>>> {
+        let Operation::Migrate { number, failed_attempts, sql } = operation else {
+            return Ok(None);
+        };
+        if schema::user_version(db)?.checked_add(1) != Some(number) {
+            return Ok(None);
+        }
+
+        // Since version 8 of the format, a proposal counts the failed attempts before it, so that
+        // its duplicates do not repeat a failed migration.
+        if is_version_8 && self.server.progress().history.failed_attempts(number) != failed_attempts
+        {
+            return Ok(None);
+        }
+
+        self.has_migrated = true;
+        self.is_version_8_migration = is_version_8;
+
+        // `Migration::new` notes which tables and views are already unusable. That must not depend
+        // on the connection flags that the previous command has left.
+        let has_foreign_keys = false;
+        self.set_flags(db, has_foreign_keys)?;
+        Migration::new(db, number, sql, is_version_8).map(Some)
     }
 
     fn set_flags(&mut self, db: &Connection, has_foreign_keys: bool) -> rusqlite::Result<()> {
@@ -521,22 +578,15 @@ impl<'a> Attempt<'a> {
             migration.finish(db)?;
         }
 
-        // Read the schema again if the command has changed it.
-        let has_new_schema =
-            self.has_prepared_ddl && schema_cookie(db)? != self.schema_cache.schema_cookie;
-        self.has_changed_connection |= has_new_schema;
-        let new_schema = if has_new_schema { Some(Schema::load(db)?) } else { None };
+        let new_schema = self.load_schema_if_changed(db)?;
+        let has_new_schema = new_schema.is_some();
         let schema = new_schema.as_ref().unwrap_or(&self.schema_cache.schema);
 
         if !schema.virtual_tables.is_empty() {
             flush_full_text_indexes(db)?;
         }
 
-        if let Some(old_violations) = &before.violations {
-            // Since version 8 of the format, old violations in a renamed table do not count as new.
-            let follows_renames = before.is_version_8;
-            old_violations.check(db, follows_renames)?;
-        }
+        before.check_foreign_keys(db)?;
 
         // Take the keys of the changed rows out of their mutex until they are hashed, because the
         // queries below may call SQL functions that lock it.
@@ -563,6 +613,16 @@ impl<'a> Attempt<'a> {
         let outcome = [index, change_count, rows_hash, schema_hash].map(u64::to_le_bytes);
         self.extend_running_hash(index, outcome.as_flattened());
         Ok(())
+    }
+
+    /// Returns the new schema if the command has changed it, and then marks the connection for a
+    /// reset.
+    fn load_schema_if_changed(&mut self, db: &Connection) -> rusqlite::Result<Option<Schema>> {
+        if !self.has_prepared_ddl || schema_cookie(db)? == self.schema_cache.schema_cookie {
+            return Ok(None);
+        }
+        self.has_changed_connection = true;
+        Schema::load(db).map(Some)
     }
 
     /// Adds the `outcome` of the command at `index` to the running hash.
@@ -601,17 +661,34 @@ fn check_result(
         Err(error) => classify(error, rules, effects)?,
     };
 
-    // A constraint violation can roll back the transaction, and does so on all servers. If the
-    // transaction is gone after any other rejection, `apply` has ignored an earlier error, which
-    // may be local. Legacy commands are rejected anyway, as older releases do.
-    let is_rolled_back = db.is_autocommit();
+    // Legacy commands keep their failure even after a rollback, as in older releases.
+    if db.is_autocommit() && !rules.is_legacy() {
+        return Ok(Err(reclassify_after_rollback(failure)));
+    }
+    Ok(Err(failure))
+}
+
+/// Makes a rejection ambiguous if it does not explain why SQLite has rolled back the transaction.
+///
+/// A constraint violation can cause a rollback, and does so on all servers. With any other
+/// rejection, `apply` has ignored an earlier error, which may be local.
+fn reclassify_after_rollback(failure: Failure) -> Failure {
     match failure {
-        Failure::Rejected(Rejection { reason, code })
-            if is_rolled_back && !rules.is_legacy() && !is_constraint_violation(code) =>
-        {
-            Ok(Err(ambiguous_error(ENDED_TRANSACTION, reason)))
+        Failure::Rejected(Rejection { reason, code }) if !is_constraint_violation(code) => {
+            ambiguous_error(ENDED_TRANSACTION, reason)
         }
-        failure => Ok(Err(failure)),
+        failure => failure,
+    }
+}
+
+/// Replaces the `failure` of the command at `offset` by a retry if SQLite has rolled back earlier
+/// commands of the batch, which autocommit mode shows. The command may then have read a state
+/// without them, so it must run again after they are committed.
+fn retry_if_predecessors_are_lost(db: &Connection, offset: usize, failure: Failure) -> Failure {
+    if db.is_autocommit() && offset > 0 {
+        Failure::Retry(Retry::FirstInTransaction)
+    } else {
+        failure
     }
 }
 

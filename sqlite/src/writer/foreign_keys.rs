@@ -13,7 +13,7 @@ use crate::schema::{self, quote};
 
 pub(super) struct ForeignKeyViolations {
     /// The sorted rowids of the violating rows, by a message that names child and parent table.
-    rows: BTreeMap<String, Vec<Option<i64>>>,
+    groups: BTreeMap<String, Vec<Option<i64>>>,
     tables: Vec<String>,
 }
 
@@ -21,10 +21,10 @@ impl ForeignKeyViolations {
     /// Collects the rows that violate a foreign key, grouped by a description that names the child
     /// and the parent table. A malformed foreign key counts as one violation without a rowid.
     pub(super) fn count(db: &Connection) -> Result<Self> {
-        let mut rows = BTreeMap::<_, Vec<_>>::new();
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
         let tables = schema::names(db, "main", "type = 'table' AND rootpage > 0")?;
         for table in &tables {
-            let mut add = |description, rowid| rows.entry(description).or_default().push(rowid);
+            let mut add = |description, rowid| groups.entry(description).or_default().push(rowid);
             let mut check = || {
                 let mut pragma =
                     db.prepare(&format!("PRAGMA main.foreign_key_check({})", quote(table)))?;
@@ -42,53 +42,68 @@ impl ForeignKeyViolations {
             }
         }
 
-        for rowids in rows.values_mut() {
+        for rowids in groups.values_mut() {
             rowids.sort_unstable();
         }
-        Ok(Self { rows, tables })
+        Ok(Self { groups, tables })
     }
 
-    /// Returns an error if a command has added foreign key violations. `self` has the violations
-    /// from before the command, which are tolerated.
+    /// Returns an error if a group of foreign key violations is new or has grown. `self` has the
+    /// groups from before the command, which are tolerated.
     ///
     /// Violations are grouped by a description that names the child and the parent table, so
     /// renaming a table makes old violations look new. `follows_renames` tolerates those, too.
     pub(super) fn check(&self, db: &Connection, follows_renames: bool) -> Result<()> {
         let current = Self::count(db)?;
+        let mut vanished = VanishedGroups::between(self, &current);
 
-        // Violations whose description has vanished may belong to a renamed table. Try the smallest
-        // group first, so that a larger one stays for its own table.
-        let mut vanished: Vec<_> = self
-            .rows
-            .iter()
-            .filter(|(description, _)| !current.rows.contains_key(*description))
-            .map(|(_, rowids)| rowids)
-            .collect();
-        vanished.sort_by_key(|rowids| rowids.len());
-
-        for (description, rowids) in &current.rows {
-            if let Some(old_rowids) = self.rows.get(description) {
-                if rowids.len() > old_rowids.len() {
-                    return Err(violation(description));
+        for (description, rowids) in &current.groups {
+            let is_tolerated = match self.groups.get(description) {
+                Some(old_rowids) => rowids.len() <= old_rowids.len(),
+                None if follows_renames && current.mentions_new_table(description, self) => {
+                    vanished.remove_superset_of(rowids)
                 }
-                continue;
-            }
-
-            // The description is new. It is a rename only if it names a new table, and if its rows
-            // were all in one vanished group. Each vanished group can explain only one new group.
-            let names_new_table = current
-                .tables
-                .iter()
-                .any(|table| description.contains(table) && !self.tables.contains(table));
-            if !follows_renames || !names_new_table {
-                return Err(violation(description));
-            }
-            let Some(renamed) = vanished.iter().position(|old| is_subset(rowids, old)) else {
-                return Err(violation(description));
+                None => false,
             };
-            vanished.remove(renamed);
+            if !is_tolerated {
+                return Err(violation(description));
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether `description` contains the name of a table that did not exist `before`.
+    fn mentions_new_table(&self, description: &str, before: &Self) -> bool {
+        self.tables
+            .iter()
+            .any(|table| description.contains(table) && !before.tables.contains(table))
+    }
+}
+
+/// The groups of violations whose descriptions have vanished, perhaps because a table was renamed.
+/// The smallest group comes first.
+struct VanishedGroups<'a>(Vec<&'a [Option<i64>]>);
+
+impl<'a> VanishedGroups<'a> {
+    fn between(before: &'a ForeignKeyViolations, after: &ForeignKeyViolations) -> Self {
+        let mut groups: Vec<_> = before
+            .groups
+            .iter()
+            .filter(|(description, _)| !after.groups.contains_key(*description))
+            .map(|(_, rowids)| rowids.as_slice())
+            .collect();
+        groups.sort_by_key(|rowids| rowids.len());
+        Self(groups)
+    }
+
+    /// Removes a group that contains all `rowids`, and returns whether there was one. Each group
+    /// explains only one rename, so this takes the smallest, and leaves larger ones for others.
+    fn remove_superset_of(&mut self, rowids: &[Option<i64>]) -> bool {
+        let Some(index) = self.0.iter().position(|group| is_subset(rowids, group)) else {
+            return false;
+        };
+        self.0.remove(index);
+        true
     }
 }
 

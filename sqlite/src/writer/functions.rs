@@ -162,24 +162,28 @@ impl DeterministicFunctions {
             replace_now(name, &mut arguments, time_arguments, now);
         }
 
-        // Always refuse the local time zone. A command with the proposer's `inputs` gets a more
-        // specific message.
-        let uses_zone =
-            arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"]));
-        if uses_zone && self.sandbox.execution().inputs().is_some() {
-            let reason = "'localtime' and 'utc' depend on the time zone of each server";
-            return Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()));
-        }
+        self.refuse_time_zone(name, &arguments)?;
 
-        // Also refuse the clock if there is no proposer's time: between commands, and for commands
-        // in the legacy format.
-        if uses_zone || (uses_clock && now.is_none()) {
-            return Err(nondeterministic_error(&format!(
-                "{name} with the current time or the time zone"
-            )));
+        // There is no proposer's time between commands, and for commands in the legacy format.
+        if uses_clock && now.is_none() {
+            return Err(clock_or_zone_error(name));
         }
 
         self.call_builtin(name, arguments)
+    }
+
+    /// Fails if the arguments of the time function `name` ask for this server's time zone. A
+    /// command in an envelope gets a more specific message.
+    fn refuse_time_zone(&self, name: &str, arguments: &[ValueRef<'_>]) -> Result<()> {
+        if !arguments.iter().any(|modifier| matches_any(modifier, &["localtime", "utc"])) {
+            return Ok(());
+        }
+        if self.sandbox.execution().inputs().is_none() {
+            return Err(clock_or_zone_error(name));
+        }
+
+        let reason = "'localtime' and 'utc' depend on the time zone of each server";
+        Err(Error::UserFunctionError(format!("{name} is refused: {reason}").into()))
     }
 
     /// Returns the time of the envelope as text, or `None` outside of an envelope.
@@ -259,6 +263,10 @@ fn matches_any(argument: &ValueRef<'_>, words: &[&str]) -> bool {
 fn check_arguments(name: &str, context: &Context<'_>, count: usize) -> Result<()> {
     let wrong = || format!("wrong number of arguments to function {name}()");
     if context.len() == count { Ok(()) } else { Err(Error::UserFunctionError(wrong().into())) }
+}
+
+fn clock_or_zone_error(name: &str) -> Error {
+    nondeterministic_error(&format!("{name} with the current time or the time zone"))
 }
 
 fn nondeterministic_error(what: &str) -> Error {

@@ -89,6 +89,46 @@ struct FailedCommand {
     failure: Failure,
 }
 
+/// The commands of one call of [`Writer::apply`], and how far it has processed them.
+struct Batch<'a> {
+    context: ApplyContext<'a>,
+    commands: &'a [Command],
+    responses: &'a mut Vec<Bytes>,
+    /// The number of commands that were applied or rejected.
+    done: usize,
+    /// How the next command runs. A failure may change the mode for a retry.
+    mode: RetryMode,
+    /// A failed command rolls back its whole transaction. So its failure is kept here until the
+    /// commands before it have been executed again and committed.
+    postponed: Option<FailedCommand>,
+}
+
+impl<'a> Batch<'a> {
+    /// Returns the commands that may share the next transaction.
+    fn next_commands(&self) -> &'a [Command] {
+        let end = if self.mode.has_own_transaction {
+            self.done + 1
+        } else if let Some(postponed) = &self.postponed {
+            postponed.offset
+        } else {
+            self.commands.len()
+        };
+        &self.commands[self.done..end]
+    }
+
+    /// Takes the postponed failure, once all commands before the failed one are committed.
+    fn take_failure_of_next(&mut self) -> Option<Failure> {
+        let command = self.postponed.take_if(|command| command.offset == self.done)?;
+        Some(command.failure)
+    }
+
+    /// Moves past `count` finished commands.
+    fn advance(&mut self, count: usize) {
+        self.done += count;
+        self.mode = RetryMode::default();
+    }
+}
+
 impl Writer {
     /// Opens the database of a server, and loads its progress.
     pub(crate) fn open(server: Arc<Server>) -> Result<Self, BoxError> {
@@ -149,79 +189,102 @@ impl Writer {
         resolution: Option<Resolution>,
         responses: &mut Vec<Bytes>,
     ) -> Result<BatchEnd, BoxError> {
-        let mut done = 0;
-        // How `commands[done]` runs next. A failure may change the mode for a retry.
-        let mut mode = RetryMode::default();
-
-        match resolution {
-            Some(Resolution::IgnoreStepLimit) => {
-                mode.has_own_transaction = true;
-                mode.ignores_step_limit = true;
-            }
-            Some(Resolution::Reject(rejection)) => {
-                self.reject(context, &commands[0], &rejection, RejectionKind::ConfirmedByQuorum)?;
-                responses.push(rejection.encode(context.is_typed));
-                done = 1;
-            }
-            None => {}
+        let mut batch = Batch {
+            context,
+            commands,
+            responses,
+            done: 0,
+            mode: RetryMode::default(),
+            postponed: None,
+        };
+        if let Some(resolution) = resolution {
+            self.apply_resolution(&mut batch, resolution)?;
         }
 
-        // A failed command rolls back its whole transaction. So its failure is kept here until the
-        // commands before it have been executed again and committed.
-        let mut postponed: Option<FailedCommand> = None;
-        while done < commands.len() {
-            let due = postponed.take_if(|command| command.offset == done);
-            let Some(FailedCommand { failure, .. }) = due else {
-                // The next command has no failure to handle. Execute as many commands as possible
-                // in one transaction.
-                let end = if mode.has_own_transaction {
-                    done + 1
-                } else if let Some(postponed) = &postponed {
-                    postponed.offset
-                } else {
-                    commands.len()
-                };
-
-                match self.attempt(context, &commands[done..end], mode)? {
-                    AttemptOutcome::Committed(committed) => {
-                        done += committed.len();
-                        mode = RetryMode::default();
-                        responses.extend(committed);
-                    }
-                    AttemptOutcome::Failed { offset, failure } => {
-                        postponed = Some(FailedCommand { offset: done + offset, failure });
+        while batch.done < commands.len() {
+            match batch.take_failure_of_next() {
+                None => self.execute_next(&mut batch)?,
+                Some(failure) => {
+                    let ambiguous_error = self.handle_failure(&mut batch, failure)?;
+                    if let Some(error) = ambiguous_error {
+                        return Ok(BatchEnd::Ambiguous(error));
                     }
                 }
-                continue;
-            };
-
-            // All commands before the failed one are committed, so handle its failure.
-            commands[done].started();
-            match failure {
-                Failure::Ambiguous(ambiguous_error) => {
-                    return Ok(BatchEnd::Ambiguous(ambiguous_error));
-                }
-                Failure::Full { error, has_changed_sequence } => {
-                    // An exhausted AUTOINCREMENT counter has the same result code as a full disk.
-                    // Treating it as local would stop all servers, so the peers must decide.
-                    if has_changed_sequence || self.has_exhausted_sequence()? {
-                        let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
-                        let rejection = Rejection { reason, code: ffi::SQLITE_FULL };
-                        return Ok(BatchEnd::Ambiguous(rejection));
-                    }
-                    mode = self.retry_after_full_disk(mode, error)?;
-                }
-                Failure::Rejected(rejection) => {
-                    let kind = RejectionKind::Deterministic;
-                    self.reject(context, &commands[done], &rejection, kind)?;
-                    responses.push(rejection.encode(context.is_typed));
-                    done += 1;
-                    mode = RetryMode::default();
-                }
-                Failure::Retry(retry) => mode = mode.for_retry(retry),
             }
         }
         Ok(BatchEnd::Complete)
+    }
+
+    /// Follows the peers' decision on the ambiguous error of the next command.
+    fn apply_resolution(
+        &self,
+        batch: &mut Batch<'_>,
+        resolution: Resolution,
+    ) -> rusqlite::Result<()> {
+        match resolution {
+            Resolution::IgnoreStepLimit => {
+                batch.mode.has_own_transaction = true;
+                batch.mode.ignores_step_limit = true;
+                Ok(())
+            }
+            Resolution::Reject(rejection) => {
+                self.reject_next(batch, &rejection, RejectionKind::ConfirmedByQuorum)
+            }
+        }
+    }
+
+    /// Executes as many of the next commands as possible in one transaction.
+    fn execute_next(&mut self, batch: &mut Batch<'_>) -> Result<(), BoxError> {
+        match self.attempt(batch.context, batch.next_commands(), batch.mode)? {
+            AttemptOutcome::Committed(responses) => {
+                batch.advance(responses.len());
+                batch.responses.extend(responses);
+            }
+            AttemptOutcome::Failed { offset, failure } => {
+                batch.postponed = Some(FailedCommand { offset: batch.done + offset, failure });
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the `failure` of the next command: rejects the command, or prepares its retry.
+    /// Returns `Some` for an ambiguous error, which only the peers can tell from a local one.
+    fn handle_failure(
+        &self,
+        batch: &mut Batch<'_>,
+        failure: Failure,
+    ) -> rusqlite::Result<Option<Rejection>> {
+        batch.commands[batch.done].started();
+        match failure {
+            Failure::Ambiguous(error) => return Ok(Some(error)),
+            Failure::Full { error, has_changed_sequence } => {
+                // An exhausted AUTOINCREMENT counter has the same result code as a full disk.
+                // Treating it as local would stop all servers, so the peers must decide.
+                if has_changed_sequence || self.has_exhausted_sequence()? {
+                    let reason = "an AUTOINCREMENT column has no numbers left".to_owned();
+                    return Ok(Some(Rejection { reason, code: ffi::SQLITE_FULL }));
+                }
+                batch.mode = self.retry_after_full_disk(batch.mode, error)?;
+            }
+            Failure::Rejected(rejection) => {
+                self.reject_next(batch, &rejection, RejectionKind::Deterministic)?;
+            }
+            Failure::Retry(retry) => batch.mode = batch.mode.for_retry(retry),
+        }
+        Ok(None)
+    }
+
+    /// Commits the rejection of the next command, and appends it as the response.
+    fn reject_next(
+        &self,
+        batch: &mut Batch<'_>,
+        rejection: &Rejection,
+        kind: RejectionKind,
+    ) -> rusqlite::Result<()> {
+        self.reject(batch.context, &batch.commands[batch.done], rejection, kind)?;
+        batch.responses.push(rejection.encode(batch.context.is_typed));
+        batch.advance(1);
+        Ok(())
     }
 
     /// Advances the applied position, for a log entry that does not change the content.
@@ -252,15 +315,8 @@ impl Writer {
             self.reopen()?;
         }
 
-        // Take the cached schema out, so that an error or a panic forces a reset of the connection.
-        let mut reusable =
-            self.schema_cache.take().filter(|cache| cache.has_envelopes == context.has_envelopes);
-        // A retry in its own transaction needs a freshly reset connection.
-        if context.has_envelopes && mode.has_own_transaction {
-            reusable = None;
-        }
-
         // Begin the transaction. Start over if another process has changed the schema.
+        let mut reusable = self.take_reusable_cache(context, mode);
         let (schema_cache, transaction) = loop {
             let cache = match reusable.take() {
                 Some(cache) => cache,
@@ -282,30 +338,54 @@ impl Writer {
         attempt.has_prepared_ddl = self.has_prepared_ddl;
         let outcome = attempt.run(&self.connection, transaction, commands)?;
         self.has_prepared_ddl = attempt.has_prepared_ddl;
-
-        // Decide whether the next attempt needs a new connection. A reset cannot undo all that a
-        // migration leaves, or change the usable SQL functions, which the history records.
         self.has_migrated |= attempt.has_migrated;
-        // A migration in a format before version 8 keeps the connection, as in older releases.
-        if attempt.is_version_8_migration || attempt.history.is_some() {
-            self.must_reopen = self.has_migrated
-                || *self.server.progress().usable_functions() != self.usable_functions;
-        }
+        self.must_reopen = self.needs_new_connection(&attempt);
 
-        let is_rolled_back = matches!(outcome, AttemptOutcome::Failed { .. });
-        if attempt.has_changed_connection && is_rolled_back && !context.has_envelopes {
-            // For legacy commands, only reload the schema, because the connection keeps the
-            // statistics of an `ANALYZE` that was rolled back. A peer with an older release resets
-            // nothing else, and must get the same results.
+        if attempt.has_changed_connection {
+            if context.has_envelopes {
+                // Leave `self.schema_cache` empty, so that the next attempt resets the connection.
+                return Ok(outcome);
+            }
+            self.clean_up_after_legacy_commands(&outcome)?;
+        }
+        self.schema_cache = Some(schema_cache);
+        Ok(outcome)
+    }
+
+    /// Returns the cached schema, unless the connection must be reset first. Always leaves `None`
+    /// behind, so that an error or a panic in the attempt forces a reset.
+    fn take_reusable_cache(
+        &mut self,
+        context: ApplyContext<'_>,
+        mode: RetryMode,
+    ) -> Option<SchemaCache> {
+        let cache = self.schema_cache.take()?;
+        // A retry in its own transaction needs a freshly reset connection.
+        if context.has_envelopes && mode.has_own_transaction {
+            return None;
+        }
+        (cache.has_envelopes == context.has_envelopes).then_some(cache)
+    }
+
+    /// Returns whether the connection must be replaced after `attempt`. A reset cannot undo all
+    /// that a migration leaves, or change the usable SQL functions, which the history records.
+    fn needs_new_connection(&self, attempt: &Attempt<'_>) -> bool {
+        // Ordinary commands keep the connection. So does a migration in a format before version 8,
+        // as in older releases.
+        if !attempt.is_version_8_migration && attempt.history.is_none() {
+            return false;
+        }
+        self.has_migrated || *self.server.progress().usable_functions() != self.usable_functions
+    }
+
+    /// Reloads the schema after a rollback, because the connection keeps the statistics of an
+    /// `ANALYZE` that was rolled back. A peer with an older release resets nothing else, and must
+    /// get the same results.
+    fn clean_up_after_legacy_commands(&self, outcome: &AttemptOutcome) -> rusqlite::Result<()> {
+        if matches!(outcome, AttemptOutcome::Failed { .. }) {
             self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
         }
-
-        // Put the cache back, unless the next attempt must reset the connection.
-        let needs_reset = attempt.has_changed_connection && context.has_envelopes;
-        if !needs_reset {
-            self.schema_cache = Some(schema_cache);
-        }
-        Ok(outcome)
+        Ok(())
     }
 
     /// Replaces the connection by a new one, with the same setting for automatic WAL checkpoints.
@@ -370,13 +450,7 @@ impl Writer {
         }
 
         if kind == RejectionKind::ConfirmedByQuorum {
-            // The error might have been local, so a quorum had to confirm it. A lagging peer will
-            // get it, too, and query the outcome. Without this record, the peer would learn that
-            // this server had no error, and stop or diverge.
-            position::add_rejection(&transaction, log_id.index)?;
-            if self.server.progress().has_max_rejections() {
-                position::remove_oldest_rejection(&transaction)?;
-            }
+            self.store_rejection_for_lagging_peers(&transaction, log_id.index)?;
         }
 
         if let Some(history) = &history {
@@ -394,6 +468,22 @@ impl Writer {
             progress.add_rejection(log_id.index);
         }
         progress.record_commit(log_id.index, new_hash.as_slice());
+        Ok(())
+    }
+
+    /// Stores that a quorum has confirmed the ambiguous error of the command at `index`.
+    ///
+    /// A lagging peer will get the error, too, and query the outcome. Without this record, the peer
+    /// would learn that this server had no error, and stop or diverge.
+    fn store_rejection_for_lagging_peers(
+        &self,
+        transaction: &Transaction<'_>,
+        index: u64,
+    ) -> rusqlite::Result<()> {
+        position::add_rejection(transaction, index)?;
+        if self.server.progress().has_max_rejections() {
+            position::remove_oldest_rejection(transaction)?;
+        }
         Ok(())
     }
 

@@ -82,17 +82,12 @@ pub(super) fn authorize(
         return if legacy_permits(context) { Authorization::Allow } else { Authorization::Deny };
     };
 
-    // An `Err` denies the action for good, with a reason for the proposer. `ABORT_FOR_RETRY` denies
-    // it only in this attempt, and `IGNORE` turns it into a no-op.
+    // An `Err` denies the action, with a reason for the proposer. `IGNORE` turns it into a no-op.
     let decision = match context.action {
-        // After this schema change, a cached statement would still report its old columns. A server
-        // that has restarted lacks that statement, and would see the new columns, so the replicas
-        // could diverge. The command must therefore run with an empty statement cache.
         AlterTable { .. } | DropTable { .. } | DropView { .. } | DropVtable { .. } => {
             effects.changes_connection = true;
             if has_warm_cache {
-                effects.needs_empty_cache = true;
-                ABORT_FOR_RETRY
+                retry_with_empty_cache(effects)
             } else {
                 authorize_action(context, is_migration)
             }
@@ -100,12 +95,7 @@ pub(super) fn authorize(
         Pragma { pragma_name, pragma_value } => {
             match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
                 ("foreign_keys", Some(value)) => {
-                    if has_foreign_keys && is_off(value) {
-                        effects.disables_foreign_keys = true;
-                    }
-                    // The pragma has no effect inside a transaction. So abort the command, and let
-                    // the writer retry it with foreign keys off.
-                    if effects.disables_foreign_keys { ABORT_FOR_RETRY } else { IGNORE }
+                    intercept_foreign_keys_pragma(value, has_foreign_keys, effects)
                 }
                 // Schema files often set these pragmas, which change no content.
                 ("encoding" | "page_size", Some(_)) if is_migration => IGNORE,
@@ -132,6 +122,28 @@ pub(super) fn authorize(
             Authorization::Deny
         }
     }
+}
+
+/// Aborts an `ALTER` or `DROP`, so that the writer retries its command with no cached statements.
+///
+/// After the schema change, a cached statement would still report its old columns. A server that
+/// has restarted lacks that statement, and would see the new columns, so replicas could diverge.
+fn retry_with_empty_cache(effects: &mut Effects) -> Result<Authorization, String> {
+    effects.needs_empty_cache = true;
+    ABORT_FOR_RETRY
+}
+
+/// Handles `PRAGMA foreign_keys = value`, which has no effect inside a transaction. A command that
+/// switches foreign keys off is aborted, so that the writer retries it without them.
+fn intercept_foreign_keys_pragma(
+    value: &str,
+    has_foreign_keys: bool,
+    effects: &mut Effects,
+) -> Result<Authorization, String> {
+    if has_foreign_keys && is_off(value) {
+        effects.disables_foreign_keys = true;
+    }
+    if effects.disables_foreign_keys { ABORT_FOR_RETRY } else { IGNORE }
 }
 
 /// Records whether a statement may change the schema, or leave state in the connection.
