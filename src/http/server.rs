@@ -24,7 +24,7 @@ use super::stall_timeout::{StallTimeout, TimeoutBody};
 use super::{Body, ClientAddress, Handler, from_http_body};
 use crate::common::flag::Flag;
 use crate::common::lock::lock;
-use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, yield_now};
+use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, Timer, yield_now};
 
 /// Limits of a [`Server`].
 #[derive(Clone, Debug, PartialEq)]
@@ -291,12 +291,7 @@ impl SharedServer {
         let client_host = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
 
-        // Find room for the connection, which may evict another one.
-        let mut state = lock(&self.state);
-        state.accepted += 1;
-        let number = state.accepted;
-        let Some(admitted) = state.connections.open(number, client_host, clock.clone()) else {
-            drop(state);
+        let Some((number, admitted)) = self.register_connection(client_host, &clock) else {
             // Respond with status 429 if the stream is usable at once. If its handshake, such as
             // TLS, would have to wait, close it without a response.
             if let Some(Ok(stream)) = handshake.now_or_never() {
@@ -304,12 +299,6 @@ impl SharedServer {
             }
             return;
         };
-        state.running += 1;
-        let evicted_waker = state.take_evicted(Some(admitted));
-        drop(state);
-        if let Some(waker) = evicted_waker {
-            waker.wake();
-        }
 
         // Dropping the guard undoes the registration above. Create it outside of the task, because
         // the runtime may drop the task before its first poll.
@@ -324,6 +313,27 @@ impl SharedServer {
                 Err(error) => tracing::debug!(%error, "the handshake of a connection failed"),
             }
         }));
+    }
+
+    /// Finds room for a new connection, which may evict another one, and counts its task as
+    /// running. Returns the number of the connection and its admission, or `None` without room.
+    fn register_connection(
+        &self,
+        client_host: String,
+        clock: &RequestClock,
+    ) -> Option<(u64, Admitted)> {
+        let mut state = lock(&self.state);
+        state.accepted += 1;
+        let number = state.accepted;
+        let admitted = state.connections.open(number, client_host, clock.clone())?;
+        state.running += 1;
+
+        let evicted_waker = state.take_evicted(Some(admitted));
+        drop(state);
+        if let Some(waker) = evicted_waker {
+            waker.wake();
+        }
+        Some((number, admitted))
     }
 
     /// Waits for the handshake of the sockets, at most as long as for a header.
@@ -363,12 +373,8 @@ impl SharedServer {
         });
         let mut connection = self.hyper_builder(clock).serve_connection(io, service);
 
-        // A provisional connection must not occupy the reserve for long without a request.
-        let mut first_request_timer = None;
-        if is_reserved {
-            let deadline = self.runtime.now() + RESERVE_HEADER_TIMEOUT;
-            first_request_timer = Some(self.runtime.timer(deadline));
-        }
+        let mut first_request_timer =
+            if is_reserved { Some(self.start_first_request_timer()) } else { None };
 
         // Drive hyper, unless the connection was evicted (`Close`). When the server shuts down
         // (`Finish`), let hyper complete the current request.
@@ -409,15 +415,34 @@ impl SharedServer {
                 let _ = stream.close().now_or_never();
             }
             Ending::Finished(result) => {
-                let is_malformed = result.as_ref().is_err_and(hyper::Error::is_parse);
-                if let Err(error) = result {
-                    tracing::debug!(%error, "a connection failed");
-                }
-                // Closing with unread input would reset the connection, and may lose the response.
-                if is_malformed || has_unread_body.load(Ordering::Relaxed) {
-                    self.drain_input(stream, number).await;
-                }
+                self.close_finished(stream, number, result, &has_unread_body).await;
             }
+        }
+    }
+
+    /// Starts the timer that limits how long a connection may occupy the reserve without a request.
+    fn start_first_request_timer(&self) -> Pin<Box<dyn Timer>> {
+        self.runtime.timer(self.runtime.now() + RESERVE_HEADER_TIMEOUT)
+    }
+
+    /// Closes a connection on which hyper has finished with `result`.
+    ///
+    /// Closing with unread input would reset the connection, and may lose the response. So the rest
+    /// of a malformed request or of an unread body is drained first.
+    async fn close_finished(
+        &self,
+        stream: BoxStream,
+        number: u64,
+        result: hyper::Result<()>,
+        has_unread_body: &AtomicBool,
+    ) {
+        let is_malformed = result.as_ref().is_err_and(hyper::Error::is_parse);
+        if let Err(error) = result {
+            tracing::debug!(%error, "a connection failed");
+        }
+
+        if is_malformed || has_unread_body.load(Ordering::Relaxed) {
+            self.drain_input(stream, number).await;
         }
     }
 
@@ -466,15 +491,8 @@ impl SharedServer {
         number: u64,
         request: http::Request<Body>,
     ) -> impl Future<Output = http::Response<Body>> + use<> {
-        // Find room for the request, which may evict another connection.
         let purpose = self.purpose(&request);
-        let mut state = lock(&self.state);
-        let admitted = state.connections.begin(number, purpose);
-        let evicted_waker = state.take_evicted(admitted);
-        drop(state);
-        if let Some(waker) = evicted_waker {
-            waker.wake();
-        }
+        let admitted = self.register_request(number, purpose);
 
         let shared = Arc::clone(self);
         async move {
@@ -487,16 +505,37 @@ impl SharedServer {
             };
             let mut response = shared.respond(request).await;
 
-            // Connections of other servers are evicted last, but any client can claim to be a
-            // server. The Raft transport sets this header only if it has authenticated the request.
-            if purpose == Purpose::NewServer && response.headers().contains_key(PEER_HEADER) {
-                lock(&shared.state).connections.confirm_server(number);
+            if purpose == Purpose::NewServer {
+                shared.confirm_server_if_authenticated(number, &response);
             }
             if purpose == Purpose::Write && is_reserved {
                 // Close the connection, to make room in the reserve for the next write.
                 response.headers_mut().insert(CONNECTION, CLOSE);
             }
             response
+        }
+    }
+
+    /// Finds room for a request on the connection `number`, which may evict another connection.
+    /// Returns `None` if the request must be rejected.
+    fn register_request(&self, number: u64, purpose: Purpose) -> Option<Admitted> {
+        let mut state = lock(&self.state);
+        let admitted = state.connections.begin(number, purpose);
+        let evicted_waker = state.take_evicted(admitted);
+        drop(state);
+        if let Some(waker) = evicted_waker {
+            waker.wake();
+        }
+        admitted
+    }
+
+    /// Marks a connection as that of another server, if `response` shows that it is one.
+    ///
+    /// Such connections are evicted last, but any client can claim to be a server. The Raft
+    /// transport sets [`PEER_HEADER`] in its response only if it has authenticated the request.
+    fn confirm_server_if_authenticated(&self, number: u64, response: &http::Response<Body>) {
+        if response.headers().contains_key(PEER_HEADER) {
+            lock(&self.state).connections.confirm_server(number);
         }
     }
 

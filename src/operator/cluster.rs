@@ -164,15 +164,7 @@ impl OperatorApi {
     /// the leader has reported it, or no progress if the leader did not respond.
     fn server_states(&self, status: &Status, contacts: &PeerContacts, commit: u64) -> Vec<Value> {
         let transport_peers = self.raft.transport_stats().peers;
-
-        // Lag is normally measured against `commit`. But the commit index of a follower never
-        // exceeds its own log, so a follower that catches up would report no lag for itself. While
-        // this server is not ready, measure against the log of the leader instead.
-        let leader_progress = status.leader.and_then(|id| contacts.progress_of(id));
-        let reference_index = match leader_progress {
-            Some(leader) if status.health() != Health::Ready => leader.matched.max(commit),
-            _ => commit,
-        };
+        let lag_reference = lag_reference(status, contacts, commit);
 
         let mut servers = Vec::new();
         for member in status.membership.members() {
@@ -181,26 +173,13 @@ impl OperatorApi {
             server["KontikiVersion"] = member.version.kontiki.into();
             server["Leader"] = is_leader.into();
 
-            // Report how far the member has replicated the log.
-            let progress = contacts.progress_of(member.id);
-            let matched = match progress {
-                Some(progress) => Some(progress.matched),
-                None if member.id == status.id => Some(status.last.index),
-                None => None,
-            };
-            // The lag is known only with information from the leader, because this server alone
-            // cannot tell what the cluster has committed.
-            let knows_commit = progress.is_some() || is_leader;
-            server["MatchedIndex"] = matched.into();
-            server["MissingEntries"] = match matched {
-                Some(matched) if knows_commit => {
-                    entries_in(matched..reference_index, status).into()
-                }
-                _ => Value::Null,
-            };
+            server["MatchedIndex"] = matched_index(member.id, status, contacts).into();
+            server["MissingEntries"] =
+                missing_entries(member.id, status, contacts, lag_reference).into();
 
             // Report the health of the member. `responds` is `None` if that is unknown. The last
             // round-trip time is omitted only if the member is known to be silent.
+            let progress = contacts.progress_of(member.id);
             let responds = contacts.responds(member.id);
             let round_trip = match transport_peers.iter().find(|peer| peer.id == Some(member.id)) {
                 Some(peer) if responds != Some(false) => peer.round_trip,
@@ -359,6 +338,46 @@ fn entries_in(positions: Range<u64>, status: &Status) -> u64 {
     let first = status.positions.entry(positions.start);
     let last = status.positions.entry(positions.end);
     last.0.saturating_sub(first.0)
+}
+
+/// Returns the log index against which the replication lag of the members is measured.
+///
+/// This is normally `commit`, the commit index of this server. But that never exceeds its own log,
+/// so a follower that catches up would report no lag for itself. While this server is not ready,
+/// the log of the leader is the reference instead.
+fn lag_reference(status: &Status, contacts: &PeerContacts, commit: u64) -> u64 {
+    let leader_progress = status.leader.and_then(|id| contacts.progress_of(id));
+    match leader_progress {
+        Some(leader) if status.health() != Health::Ready => leader.matched.max(commit),
+        _ => commit,
+    }
+}
+
+/// Returns how far a member has replicated the log. Without a report of the leader, this server
+/// knows only its own log.
+fn matched_index(id: NodeId, status: &Status, contacts: &PeerContacts) -> Option<u64> {
+    match contacts.progress_of(id) {
+        Some(progress) => Some(progress.matched),
+        None if id == status.id => Some(status.last.index),
+        None => None,
+    }
+}
+
+/// Returns how many entries a member lacks up to the index `reference`. Returns `None` without
+/// information from the leader, because a follower cannot tell what the cluster has committed.
+fn missing_entries(
+    id: NodeId,
+    status: &Status,
+    contacts: &PeerContacts,
+    reference: u64,
+) -> Option<u64> {
+    let knows_commit = contacts.progress_of(id).is_some() || status.leader == Some(id);
+    if !knows_commit {
+        return None;
+    }
+
+    let matched = matched_index(id, status, contacts)?;
+    Some(entries_in(matched..reference, status))
 }
 
 /// Returns the progress of the snapshot transfer to a member, if there is one.

@@ -187,25 +187,14 @@ impl OperatorApi {
     ) -> Result<(), ApiError> {
         let ApiCall { operation, stale, .. } = call;
 
-        // An address that is not of the form IP:port is accepted only if a member has it.
-        if let Operation::Transfer(Selector::Address { text, malformed: Some(reason) }) = operation
-            && self.status().membership.member_at(text).is_none()
-        {
-            return Err(ApiError::malformed_address(reason));
-        }
-
+        self.check_transfer_address(operation)?;
         self.check_region(call)?;
 
-        // A stale read needs no leader. But if the cluster has removed this server, it fails for
-        // the operations that only a member can serve.
-        if !stale {
+        if *stale {
+            self.check_not_removed(operation)?;
+        } else {
             self.wait_for_leader(deadline).await?;
-        } else if operation.needs_membership()
-            && let Some(removed) = self.raft.status().removed
-        {
-            return Err(ApiError::internal(removed.to_string()));
         }
-
         if let Some(permission) = operation.permission() {
             self.check_token(token, permission)?;
         }
@@ -214,8 +203,39 @@ impl OperatorApi {
             return Ok(());
         }
 
-        // Nomad forwards the request to the leader. This server responds itself, so it must first
-        // apply everything that the leader had committed, such as a member that was just added.
+        self.wait_until_up_to_date(operation, deadline).await
+    }
+
+    /// Rejects a leadership transfer to an address that is not of the form IP:port, unless a member
+    /// has that address.
+    fn check_transfer_address(&self, operation: &Operation) -> Result<(), ApiError> {
+        if let Operation::Transfer(Selector::Address { text, malformed: Some(reason) }) = operation
+            && self.status().membership.member_at(text).is_none()
+        {
+            return Err(ApiError::malformed_address(reason));
+        }
+        Ok(())
+    }
+
+    /// Rejects an operation that only a member can serve, if the cluster has removed this server.
+    fn check_not_removed(&self, operation: &Operation) -> Result<(), ApiError> {
+        if operation.needs_membership()
+            && let Some(removed) = self.raft.status().removed
+        {
+            return Err(ApiError::internal(removed.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Waits until this server can respond in place of the leader.
+    ///
+    /// Nomad forwards a request to the leader. This server responds itself, so it must first apply
+    /// everything that the leader had committed, such as a member that was just added.
+    async fn wait_until_up_to_date(
+        &self,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
         match self.catch_up(operation, deadline).await {
             Some(Ok(_)) => Ok(()),
             Some(Err(error)) => Err(ApiError::read(error)),

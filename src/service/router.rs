@@ -43,12 +43,7 @@ impl Router {
 
     /// Passes a request to a mounted handler, the operator API or the application, in this order.
     async fn route(&self, request: Request) -> HttpResult {
-        // Protect against cross-site request forgery (CSRF).
-        let (head, body) = request.into_parts();
-        if self.rejects_cross_site && !head.method.is_safe() && is_forged(&head) {
-            return Err(HttpError::refused(StatusCode::FORBIDDEN, FORGED));
-        }
-        let request = Request::from_parts(head, body);
+        let request = self.reject_if_cross_site(request)?;
 
         // A handler that is mounted at this exact path also serves requests during a shutdown.
         let path = request.uri().path();
@@ -56,13 +51,7 @@ impl Router {
             return Ok(without_sniffing(handler.handle(request).await));
         }
 
-        // HTTP/1.1 requires `Host`. Only applications that opt in to the CSRF protection enforce
-        // this, so that existing handwritten clients without the header keep working.
-        let lacks_host =
-            request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
-        if lacks_host && self.rejects_cross_site {
-            return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
-        }
+        self.check_host_header(&request)?;
 
         // The readiness probe fails as soon as a shutdown begins. Until then, the operator handler
         // below responds to it.
@@ -79,6 +68,29 @@ impl Router {
         let _write_guard = self.admit_unless_shutting_down(&request)?;
         let response = self.call_application(request).await;
         Ok(without_sniffing(response))
+    }
+
+    /// Protects against cross-site request forgery (CSRF), if the application has opted in. Returns
+    /// the unchanged request if it may proceed.
+    fn reject_if_cross_site(&self, request: Request) -> Result<Request, HttpError> {
+        let (head, body) = request.into_parts();
+        if self.rejects_cross_site && !head.method.is_safe() && is_forged(&head) {
+            return Err(HttpError::refused(StatusCode::FORBIDDEN, FORGED));
+        }
+        Ok(Request::from_parts(head, body))
+    }
+
+    /// Rejects an HTTP/1.1 request without the required header `Host`.
+    ///
+    /// Only applications that opt in to the CSRF protection enforce this, so that existing
+    /// handwritten clients without the header keep working.
+    fn check_host_header(&self, request: &Request) -> Result<(), HttpError> {
+        let lacks_host =
+            request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
+        if lacks_host && self.rejects_cross_site {
+            return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
+        }
+        Ok(())
     }
 
     /// Calls the routes of the application. If they do not handle a `HEAD` request, repeats it as

@@ -199,16 +199,19 @@ impl OperatorApi {
                 // Another membership change came first, which need not concern these settings.
                 // Retry as soon as this server knows that change.
                 Err(MembershipError::Superseded { now: new_index }) => {
-                    let remaining = deadline.saturating_duration_since(self.raft.runtime().now());
-                    let is_known = |status: &Status| status.membership.index() >= new_index;
-                    self.raft
-                        .wait_until(remaining, is_known)
-                        .await
-                        .map_err(|_| ApiError::not_ready())?;
+                    self.wait_for_membership(new_index, deadline).await?;
                 }
                 Err(error) => return Err(ApiError::membership(&error)),
             }
         }
+    }
+
+    /// Waits until this server knows the membership at the log index `new_index`, or a later one.
+    async fn wait_for_membership(&self, new_index: u64, deadline: Instant) -> Result<(), ApiError> {
+        let remaining = deadline.saturating_duration_since(self.raft.runtime().now());
+        let is_known = |status: &Status| status.membership.index() >= new_index;
+        self.raft.wait_until(remaining, is_known).await.map_err(|_| ApiError::not_ready())?;
+        Ok(())
     }
 
     /// Returns the health of all servers. The status of the response is 429 if one is unhealthy.

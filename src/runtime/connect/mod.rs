@@ -184,19 +184,24 @@ impl Connector {
         };
         let result = within(runtime, limit, handshakes).await;
 
-        // Choose the address that the next connection tries first: the same one after a success.
-        // After a failed handshake, choose its successor in the result of the lookup, so that each
-        // address gets its turn.
-        let position =
-            resolved.iter().position(|candidate| candidate == winner).unwrap_or_default();
-        let preferred_position =
-            if result.is_ok() { position } else { (position + 1) % resolved.len() };
-        self.prefer(address, &resolved, preferred_position);
+        // Remember which address the next connection should try first.
+        match result {
+            Ok(connection) => {
+                self.prefer(address, &resolved, position_of(winner, &resolved));
+                Ok(connection)
+            }
+            Err(source) => {
+                self.prefer_successor(address, &resolved, winner);
+                Err(ConnectError::Handshake { address: describe(address, winner), source })
+            }
+        }
+    }
 
-        result.map_err(|source| ConnectError::Handshake {
-            address: describe(address, winner),
-            source,
-        })
+    /// Lets the next connections to `name` begin with the address after `failed`, so that each
+    /// address gets its turn if handshakes fail.
+    fn prefer_successor(&self, name: &str, addresses: &[String], failed: &str) {
+        let successor = (position_of(failed, addresses) + 1) % addresses.len();
+        self.prefer(name, addresses, successor);
     }
 
     /// Looks up the addresses of a name. If the lookup is slow and an earlier result is cached,
@@ -336,6 +341,11 @@ pub(super) async fn dial<N: Net + Runtime>(net: &N, address: &str) -> io::Result
     let limit = Duration::from_secs(120);
     let (_, stream) = Race::new(net, net, &addresses, limit).run().await?;
     Ok(stream)
+}
+
+/// Returns the position of `address` in the result of a lookup, or 0 if it is missing.
+fn position_of(address: &str, resolved: &[String]) -> usize {
+    resolved.iter().position(|candidate| candidate == address).unwrap_or_default()
 }
 
 /// Returns the requested address for an error message, followed by the used one if they differ.

@@ -175,6 +175,48 @@ impl Pipe {
             writer.wake();
         }
     }
+
+    /// Moves bytes of the first chunk to `into`, and wakes the writer, which now has room. Returns
+    /// the number of bytes, or `None` if there is no chunk.
+    fn read_first_chunk(&mut self, into: &mut [u8]) -> Option<usize> {
+        let (_, chunk) = self.chunks.front_mut()?;
+        let len = chunk.len().min(into.len());
+        chunk.copy_to_slice(&mut into[..len]);
+        if chunk.is_empty() {
+            self.chunks.pop_front();
+        }
+
+        self.bytes -= len;
+        if let Some(writer) = self.writer.take() {
+            writer.wake();
+        }
+        Some(len)
+    }
+
+    /// Queues a chunk that leaves the sender at `sent_at`, and returns the time of its arrival. The
+    /// latency is random, but a chunk never overtakes an earlier one.
+    fn send_chunk(
+        &mut self,
+        bytes: &[u8],
+        sent_at: Duration,
+        link: &Link,
+        rng: &mut fastrand::Rng,
+    ) -> Duration {
+        let arrival = (sent_at + draw(rng, &link.latency)).max(self.last_arrival);
+
+        // Fault injection: flip a random bit.
+        let mut chunk = bytes.to_vec();
+        if occurs(rng, link.flips_ppm) {
+            let bit = rng.u8(..8);
+            let offset = rng.usize(..chunk.len());
+            chunk[offset] ^= 1 << bit;
+        }
+
+        self.last_arrival = arrival;
+        self.bytes += chunk.len();
+        self.chunks.push_back((arrival, Bytes::from(chunk)));
+        arrival
+    }
 }
 
 /// Connects to `address`, after the time that the network needs for it.
@@ -370,18 +412,7 @@ impl AsyncRead for SimStream {
             return Poll::Pending;
         }
 
-        // Read from the first chunk, which makes room for the writer.
-        let Some((_, chunk)) = pipe.chunks.front_mut() else { return Poll::Ready(Ok(0)) };
-        let len = chunk.len().min(into.len());
-        chunk.copy_to_slice(&mut into[..len]);
-        if chunk.is_empty() {
-            pipe.chunks.pop_front();
-        }
-        pipe.bytes -= len;
-        if let Some(writer) = pipe.writer.take() {
-            writer.wake();
-        }
-
+        let Some(len) = pipe.read_first_chunk(into) else { return Poll::Ready(Ok(0)) };
         let Pipe { from, to, .. } = *pipe;
         state.trace.event(TraceEvent::Read, &[from, to, len as u64, Trace::digest(&into[..len])]);
         Poll::Ready(Ok(len))
@@ -432,24 +463,12 @@ impl AsyncWrite for SimStream {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
 
-        // All connections in this direction share the bandwidth. The latency is random, but a chunk
-        // never overtakes an earlier one of its pipe.
+        // All connections in this direction share the bandwidth, so the data waits for its turn.
         let len = bytes.len().min(room);
         let busy_until = busy.entry((from, to)).or_default();
         *busy_until = (*busy_until).max(*now) + link.transmission(len);
-        let arrival = (*busy_until + draw(rng, &link.latency)).max(pipe.last_arrival);
 
-        // Fault injection: flip a random bit.
-        let mut chunk = bytes[..len].to_vec();
-        if occurs(rng, link.flips_ppm) {
-            let bit = rng.u8(..8);
-            let offset = rng.usize(..len);
-            chunk[offset] ^= 1 << bit;
-        }
-
-        pipe.last_arrival = arrival;
-        pipe.bytes += len;
-        pipe.chunks.push_back((arrival, Bytes::from(chunk)));
+        let arrival = pipe.send_chunk(&bytes[..len], *busy_until, &link, rng);
         if let Some(reader) = pipe.reader.clone() {
             state.wake_at(arrival, reader);
         }
