@@ -222,28 +222,34 @@ impl State {
             return Err(format!("the server at {} is {node}", peer.address));
         }
 
-        let removed = match inbox.accepts(message.cluster(), message.from()) {
+        let removal = match inbox.accepts(message.cluster(), message.from()) {
             Admission::Accepted => None,
             Admission::Rejected => return Err(format!("{node} belongs to another cluster")),
-            Admission::Removed(removed) => Some(removed),
+            Admission::Removed(removed) => self.removal_notice(from, peer, message, removed),
         };
 
-        // Find the inbox of the sender for the notice. Another server may have taken over its
-        // address, and must not be told that it was removed.
-        let sender_inbox = self
-            .inboxes
-            .get(&(from.to_owned(), message.group()))
-            .filter(|sender| sender.local().node == message.from());
+        Ok(Route { inbox: Arc::clone(inbox), removal })
+    }
+
+    /// Returns the notice for the sender of `message`, whom the cluster has removed. Returns `None`
+    /// if the sender must not get one.
+    fn removal_notice(
+        &self,
+        from: &str,
+        peer: &Peer,
+        message: &Message,
+        removed: Removed,
+    ) -> Option<Removal> {
+        // Another server may have taken over the address of the sender.
+        let sender = self.inboxes.get(&(from.to_owned(), message.group()))?;
+        if sender.local().node != message.from() {
+            return None;
+        }
 
         // The sender trusts a notice only from a receiver that it has addressed by its id. As on a
         // real network, any other receiver could be an unknown host.
-        let removal = match (removed, sender_inbox, peer.id) {
-            (Some(removed), Some(sender_inbox), Some(reported_by)) => {
-                Some(Removal { sender: Arc::clone(sender_inbox), reported_by, removed })
-            }
-            _ => None,
-        };
-        Ok(Route { inbox: Arc::clone(inbox), removal })
+        let reported_by = peer.id?;
+        Some(Removal { sender: Arc::clone(sender), reported_by, removed })
     }
 
     fn is_partitioned(&self, from: &str, to: &str) -> bool {

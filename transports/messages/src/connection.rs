@@ -131,6 +131,23 @@ impl MessageStream {
         self.closed = true;
         self.sending = Some(self.shared.send(&self.peer, self.key, Kind::Close, self.number, None));
     }
+
+    /// Tells the peer that it may send more, each time that a quarter of the flow-control window
+    /// has been read. Releases the lock of `state`.
+    fn send_credit_if_due(&self, mut state: MutexGuard<'_, State>) {
+        let unreported_bytes = state.consumed - state.credited;
+        if unreported_bytes >= self.shared.window_bytes / 4 {
+            state.credited = state.consumed;
+            let crediting =
+                self.shared.send(&self.peer, self.key, Kind::Credit, state.consumed, None);
+            drop(state);
+            self.shared.runtime.spawn(Box::pin(async move {
+                // An error can be ignored: if the peer stalls because this message is lost, the
+                // transport replaces the connection.
+                let _ = crediting.await;
+            }));
+        }
+    }
 }
 
 impl Drop for MessageStream {
@@ -189,19 +206,7 @@ impl AsyncRead for MessageStream {
         }
         state.consumed += len as u64;
 
-        // Flow control: after each quarter of the window, tell the peer that it may send more.
-        let unreported_bytes = state.consumed - state.credited;
-        if unreported_bytes >= self.shared.window_bytes / 4 {
-            state.credited = state.consumed;
-            let crediting =
-                self.shared.send(&self.peer, self.key, Kind::Credit, state.consumed, None);
-            drop(state);
-            self.shared.runtime.spawn(Box::pin(async move {
-                // An error can be ignored: if the peer stalls because this message is lost, the
-                // transport replaces the connection.
-                let _ = crediting.await;
-            }));
-        }
+        self.send_credit_if_due(state);
         Poll::Ready(Ok(len))
     }
 }

@@ -266,11 +266,7 @@ impl Session<'_> {
     async fn serve_messages(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
 
-        // If the protocol of the peer supports it, report that its data arrives, so that the peer
-        // can tell a slow link from a dead one.
-        if self.hello.common_version() >= progress::FIRST_VERSION {
-            stream.get_mut().start_reports(Arc::clone(&shared.runtime));
-        }
+        self.start_progress_reports(stream.get_mut());
 
         let mut deadlines = Some(Deadlines::new(&shared.config, shared.runtime.now()));
         let mut is_write_closed = false;
@@ -280,10 +276,7 @@ impl Session<'_> {
             // because this server may join that cluster while the connection is open.
             if deadlines.is_some() && self.has_named_own_cluster() {
                 deadlines = None;
-                // Protect the connection from being closed to make room for others.
-                self.slot.identify();
-                // The peer is up, so end the backoff of this server's attempts to dial it.
-                shared.peer_connected(self.hello.group, self.hello.from);
+                self.register_known_peer();
             }
 
             let payload = match self.next_payload(&mut stream, deadlines).await {
@@ -295,24 +288,54 @@ impl Session<'_> {
                 deadlines.allow_silence();
             }
 
-            // Check the name in the certificate again: this server may have joined the cluster
-            // since the handshake, and learned the names of its members.
-            if !certificate_matches_sender(self.inbox, &self.hello, stream.get_ref().peer_name()) {
-                return ConnectionEnd::Forged.report(shared, from);
-            }
-            if let Err(end) = self.deliver_all(payload) {
+            if let Err(end) = self.authenticate_and_deliver(payload, stream.get_ref()) {
                 return end.report(shared, from);
             }
 
-            // The handshake told the peer whether it is admitted. If that has changed, as after its
-            // removal from the cluster, half-close the connection to force a new handshake. Its
-            // messages are still delivered until then.
+            // The handshake told the peer whether it is admitted. Repeat it if that has changed, as
+            // after the removal of the peer from the cluster.
             if !is_write_closed && self.has_admission_changed() {
                 is_write_closed = true;
-                let closing = stream.get_mut().close();
-                let _ = timeout(&shared.runtime, shared.config.stall_timeout, closing).await;
+                self.force_new_handshake(&mut stream).await;
             }
         }
+    }
+
+    /// Starts to report to the peer that its data arrives, if its protocol supports that. The
+    /// reports let the peer tell a slow link from a dead one.
+    fn start_progress_reports(&self, stream: &mut Reporting) {
+        if self.hello.common_version() >= progress::FIRST_VERSION {
+            stream.start_reports(Arc::clone(&self.shared.runtime));
+        }
+    }
+
+    /// Records that the peer has named the cluster of this server.
+    fn register_known_peer(&self) {
+        // Protect the connection from being closed to make room for others.
+        self.slot.identify();
+        // The peer is up, so end the backoff of this server's attempts to dial it.
+        self.shared.peer_connected(self.hello.group, self.hello.from);
+    }
+
+    /// Delivers the messages of `payload`, unless the certificate belongs to another server.
+    ///
+    /// The check during the handshake is not enough: this server may have joined the cluster since
+    /// then, and learned the names of its members.
+    fn authenticate_and_deliver(
+        &self,
+        payload: Payload,
+        stream: &Reporting,
+    ) -> Result<(), ConnectionEnd> {
+        if !certificate_matches_sender(self.inbox, &self.hello, stream.peer_name()) {
+            return Err(ConnectionEnd::Forged);
+        }
+        self.deliver_all(payload)
+    }
+
+    /// Half-closes the connection, so that the peer reconnects. Its messages can still be read.
+    async fn force_new_handshake(&self, stream: &mut BufReader<Reporting>) {
+        let closing = stream.get_mut().close();
+        let _ = timeout(&self.shared.runtime, self.shared.config.stall_timeout, closing).await;
     }
 
     fn deliver_all(&self, payload: Payload) -> Result<(), ConnectionEnd> {

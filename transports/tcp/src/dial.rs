@@ -91,21 +91,23 @@ impl Dialer<'_> {
             };
 
             if !backoff.is_zero() {
-                let runtime = &self.shared.runtime;
-                let timer = runtime.timer(runtime.now() + backoff);
-
-                // After a failed attempt, retry as soon as the peer connects to this server,
-                // because it has probably just started. After a lost connection, wait for the whole
-                // backoff, by using a signal that is never set.
-                let retry_early =
-                    if self.redial.has_failed() { peer_dialed_in } else { Signal::default() };
-                let is_closed =
-                    self.source.outbox.while_open(retry_early.until(timer)).await.is_none();
-                if is_closed {
-                    return;
-                }
+                let Some(()) = self.back_off(backoff, peer_dialed_in).await else { return };
             }
         }
+    }
+
+    /// Waits before the next attempt to connect. Returns `None` if the outbox is closed meanwhile.
+    ///
+    /// After a failed attempt, the wait ends as soon as the peer connects to this server, because
+    /// the peer has probably just started. After a lost connection, it takes the whole `backoff`.
+    async fn back_off(&mut self, backoff: Duration, peer_dialed_in: Signal) -> Option<()> {
+        let runtime = &self.shared.runtime;
+        let timer = runtime.timer(runtime.now() + backoff);
+
+        // The default signal is never set.
+        let retry_early = if self.redial.has_failed() { peer_dialed_in } else { Signal::default() };
+        self.source.outbox.while_open(retry_early.until(timer)).await?;
+        Some(())
     }
 
     /// Handles the loss of an open connection. Returns the pause before the next attempt.
@@ -337,7 +339,22 @@ async fn shake_hands(
     hello.write(&mut stream).await?;
     let response = HelloResponse::read(&mut stream).await.map_err(io::Error::other)?;
 
-    // Trust the response only if the certificate, if any, belongs to the expected server.
+    check_certificate(shared, inbox, peer, &stream)?;
+    let version = handle_hello_response(shared, inbox, peer, response)?;
+    match version {
+        1..=VERSION => Ok((stream, version)),
+        _ => Err(io::Error::other(format!("the peer selected version {version} of the protocol"))),
+    }
+}
+
+/// Returns an error if the certificate of `stream` belongs to another server than `peer`. The
+/// response of such a server must not be trusted.
+fn check_certificate(
+    shared: &Arc<Shared>,
+    inbox: &dyn Inbox,
+    peer: &Peer,
+    stream: &BoxStream,
+) -> io::Result<()> {
     if let Some(name) = stream.peer_name()
         && let Some(id) = peer.id
         && !inbox.is_name_of(id, name)
@@ -348,13 +365,23 @@ async fn shake_hands(
         }
         return Err(io::Error::other(format!("the certificate belongs to {name}")));
     }
+    Ok(())
+}
 
-    let version = match (response, peer.id) {
-        (HelloResponse::Accepted { version }, _) => version,
+/// Returns the protocol version that the peer has selected, or an error if it has rejected the
+/// handshake. Tells the node if the peer reports that the cluster has removed this server.
+fn handle_hello_response(
+    shared: &Arc<Shared>,
+    inbox: &dyn Inbox,
+    peer: &Peer,
+    response: HelloResponse,
+) -> io::Result<u8> {
+    match (response, peer.id) {
+        (HelloResponse::Accepted { version }, _) => Ok(version),
         // The peer accepts the connection, but reports that the cluster has removed this server.
         (HelloResponse::Removed { version, removed }, Some(peer_id)) => {
             inbox.removed(peer_id, removed);
-            version
+            Ok(version)
         }
         // All other responses are rejections. So is `Removed` from a peer that was dialed only by
         // its address: it may be an unknown host, whose report must not be trusted.
@@ -363,13 +390,8 @@ async fn shake_hands(
                 let address = &peer.address;
                 tracing::warn!(peer = %address, ?reason, "the peer rejected the handshake");
             }
-            return Err(io::Error::other(format!("the peer rejected it: {reason:?}")));
+            Err(io::Error::other(format!("the peer rejected it: {reason:?}")))
         }
-    };
-
-    match version {
-        1..=VERSION => Ok((stream, version)),
-        _ => Err(io::Error::other(format!("the peer selected version {version} of the protocol"))),
     }
 }
 
