@@ -107,14 +107,7 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     let verb = if options.yes { "is" } else { "would be" };
     println!("server {id} has the list of groups up to {last}, and data of {} groups.", kept.len());
     println!("It {verb} the only server of a new cluster with these groups.");
-    if !lost.is_empty() {
-        println!("It has no data of {} groups:", lost.len());
-        for group in &lost {
-            println!("  {}", describe(group, &members));
-        }
-        println!("If another server still has its disk, save these groups before you reset it.");
-        println!("The page kontiki::guide::tasks::recover of the documentation explains how.");
-    }
+    print_lost_groups(&lost, &members);
 
     if options.yes {
         host.recover(new_cluster()).await?;
@@ -122,6 +115,20 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
     host.close().await;
     print_next_steps(options, id, &servers_to_reset);
     Ok(())
+}
+
+/// Lists the groups of which this server has no data, if any, and explains how to save them.
+fn print_lost_groups(lost: &[StoppedGroup], members: &Membership) {
+    if lost.is_empty() {
+        return;
+    }
+
+    println!("It has no data of {} groups:", lost.len());
+    for group in lost {
+        println!("  {}", describe(group, members));
+    }
+    println!("If another server still has its disk, save these groups before you reset it.");
+    println!("The page kontiki::guide::tasks::recover of the documentation explains how.");
 }
 
 async fn print_data_loss(host: &StoppedHost, group: &StoppedGroup) -> Result<(), Box<dyn Error>> {

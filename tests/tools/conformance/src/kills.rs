@@ -245,11 +245,7 @@ impl KillTest {
                 0 => {
                     applied = (applied + 1).next_multiple_of(SNAPSHOT_EVERY);
                     report(&format!("restoring {applied}"));
-                    let bytes = fs::read(directory.with_file_name(format!("snapshot-{applied}")));
-                    let state = Box::pin(Cursor::new(bytes.required("reading a snapshot")?));
-                    let meta =
-                        SnapshotMeta { log_id: position(applied), ..SnapshotMeta::default() };
-                    required(machine.restore(&meta, state).await, "`restore`")?;
+                    Self::restore_snapshot(&mut *machine, directory, applied).await?;
                     required(machine.claim(OWN_ID.into()).await, "`claim`")?;
                     claimed_at = applied;
                 }
@@ -274,6 +270,20 @@ impl KillTest {
         Ok(())
     }
 
+    /// Restores the snapshot of the commands up to `applied`, which the parent process has written
+    /// next to `directory`.
+    async fn restore_snapshot(
+        machine: &mut dyn StateMachine,
+        directory: &Path,
+        applied: u64,
+    ) -> Result<(), Violation> {
+        let bytes = fs::read(directory.with_file_name(format!("snapshot-{applied}")));
+        let state = Box::pin(Cursor::new(bytes.required("reading a snapshot")?));
+        let meta = SnapshotMeta { log_id: position(applied), ..SnapshotMeta::default() };
+        required(machine.restore(&meta, state).await, "`restore`")?;
+        Ok(())
+    }
+
     /// Checks the applied index, the owner and the state of a database after a kill. `reported` is
     /// what the killed process had made durable. `expected` has the responses of an undisturbed
     /// run, from command 1 to `LAST_COMMAND + SNAPSHOT_EVERY`.
@@ -293,9 +303,18 @@ impl KillTest {
             "`applied` returned {applied}, but `sync` had returned {synced}"
         );
 
-        // `claim` stores a server id as the owner unless there is one, and returns the owner. If
-        // the killed server was durably the owner, the claim of another server must not replace it.
-        // Otherwise, its own claim must succeed.
+        Self::check_owner(&mut *machine, reported).await?;
+        self.check_state(&mut *machine, applied, expected).await
+    }
+
+    /// Checks that the killed server owns the database, or can still claim it.
+    ///
+    /// `claim` stores a server id as the owner unless there is one, and returns the owner. If the
+    /// killed server was durably the owner, the claim of another server must not replace it.
+    async fn check_owner(
+        machine: &mut dyn StateMachine,
+        reported: &Reported,
+    ) -> Result<(), Violation> {
         let own_id = NodeId::from(OWN_ID);
         let other_id = NodeId::from(OTHER_ID);
         let claimant = if reported.is_owner_durable { other_id } else { own_id };
@@ -305,11 +324,20 @@ impl KillTest {
             "`claim` returned {owner} instead of {own_id}: it must store the first owner, and \
              `restore` must remove that of the snapshot"
         );
+        Ok(())
+    }
 
-        // The state matches its applied index if the next commands have the expected responses.
+    /// Checks that the state matches its index `applied`: the next commands must have the same
+    /// responses as in an undisturbed run. `expected` has those, from command 1 on.
+    async fn check_state(
+        &self,
+        machine: &mut dyn StateMachine,
+        applied: u64,
+        expected: &[Bytes],
+    ) -> Result<(), Violation> {
         let last =
             applied.saturating_add(self.compared_commands).min(LAST_COMMAND + SNAPSHOT_EVERY);
-        let responses = self.apply(&mut *machine, applied + 1..=last).await?;
+        let responses = self.apply(machine, applied + 1..=last).await?;
         let expected_next = (1..=last)
             .zip(expected)
             .filter(|(number, _)| *number > applied)

@@ -40,25 +40,19 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
         tracks_applied_index: true,
     };
 
-    // Apply the commands in batches, and jump to the next deadline after every fourth batch.
-    for (batch, first_command) in (1..=COMMANDS).step_by(BATCH as usize).enumerate() {
-        replicas.apply(first_command).await?;
-        if batch % 4 != 3 {
-            continue;
-        }
+    apply_commands_with_jumps(&mut replicas).await?;
+    expire_remaining_deadlines(&mut replicas).await?;
 
-        // Every other jump overshoots by one second, so that several deadlines pass together.
-        let jump_number = batch as u64 / 4;
-        let delay = Duration::from_secs(jump_number % 2);
-        let has_expired = replicas.expire_next_deadline(delay).await?;
-        if has_expired {
-            replicas.compare().await?;
-            replicas.restore_second_from_first().await?;
-        }
+    if replicas.expirations == 0 {
+        return not_applicable("0 expirations: no command has created a deadline");
     }
+    println!("deadlines_expire: {} expirations", replicas.expirations);
+    PASSED
+}
 
-    // Each jump has reached only the earliest deadline, so distant ones may be untested. Let all
-    // remaining deadlines expire. After many jumps, compare the replicas only now and then.
+/// Jumps from deadline to deadline until none is left, so that distant ones are tested too. After
+/// many jumps, compares the replicas only now and then, and gives up after [`MAX_JUMPS`].
+async fn expire_remaining_deadlines(replicas: &mut Replicas<'_>) -> Result<(), Violation> {
     let mut jumps = 0;
     while jumps < MAX_JUMPS {
         let has_expired = replicas.expire_next_deadline(Duration::ZERO).await?;
@@ -75,11 +69,27 @@ pub(super) async fn deadlines_expire(fixture: Arc<dyn StateMachineFixture>) -> C
         let time = replicas.now.saturating_duration_since(LogTime::ZERO);
         println!("deadlines_expire: a deadline is periodic, so the test ends after {time:.0?}");
     }
-    if replicas.expirations == 0 {
-        return not_applicable("0 expirations: no command has created a deadline");
+    Ok(())
+}
+
+/// Applies all commands in batches, and jumps to the next deadline after every fourth batch.
+async fn apply_commands_with_jumps(replicas: &mut Replicas<'_>) -> Result<(), Violation> {
+    for (batch, first_command) in (1..=COMMANDS).step_by(BATCH as usize).enumerate() {
+        replicas.apply(first_command).await?;
+        if batch % 4 != 3 {
+            continue;
+        }
+
+        // Every other jump overshoots by one second, so that several deadlines pass together.
+        let jump_number = batch as u64 / 4;
+        let delay = Duration::from_secs(jump_number % 2);
+        let has_expired = replicas.expire_next_deadline(delay).await?;
+        if has_expired {
+            replicas.compare().await?;
+            replicas.restore_second_from_first().await?;
+        }
     }
-    println!("deadlines_expire: {} expirations", replicas.expirations);
-    PASSED
+    Ok(())
 }
 
 impl Replicas<'_> {
@@ -105,16 +115,7 @@ impl Replicas<'_> {
     /// Advances the clock to `delay` after the next deadline, and lets that deadline expire on both
     /// replicas, as a node does. Returns `false` if there is no deadline.
     async fn expire_next_deadline(&mut self, delay: Duration) -> Result<bool, Violation> {
-        let [deadline, second_deadline] =
-            self.machines.each_ref().map(|machine| machine.next_deadline());
-        ensure!(
-            deadline == second_deadline,
-            "`next_deadline` returned {second_deadline:?} on one replica, and {deadline:?} on the \
-             other; {USUAL_REASONS}"
-        );
-        let Some(deadline) = deadline.filter(|deadline| *deadline < NEVER) else {
-            return Ok(false);
-        };
+        let Some(deadline) = self.agreed_deadline()? else { return Ok(false) };
 
         // A state may remove only a part of what has expired, so call `expire` until the deadline
         // changes.
@@ -128,14 +129,7 @@ impl Replicas<'_> {
             }
 
             if self.machines[0].next_deadline() != Some(deadline) {
-                // An expiration is a log entry, so it must advance the applied index like a
-                // command.
-                let stored = required(self.machines[0].applied().await, "`applied`")?;
-                ensure!(
-                    !self.tracks_applied_index || stored == at,
-                    "`applied` returned {stored} after `expire` has changed the state at {at}; \
-                     store this position like that of a command"
-                );
+                self.check_expiration_is_applied(at).await?;
                 return Ok(true);
             }
 
@@ -147,6 +141,31 @@ impl Replicas<'_> {
             "`next_deadline` still returns the same time after {MAX_CALLS} calls of `expire`, so \
              a leader would append an entry at each tick; `expire` must remove what has expired"
         )))
+    }
+
+    /// Returns the next deadline, on which both replicas must agree. A deadline at or after
+    /// [`NEVER`] counts as none.
+    fn agreed_deadline(&self) -> Result<Option<LogTime>, Violation> {
+        let [deadline, second_deadline] =
+            self.machines.each_ref().map(|machine| machine.next_deadline());
+        ensure!(
+            deadline == second_deadline,
+            "`next_deadline` returned {second_deadline:?} on one replica, and {deadline:?} on the \
+             other; {USUAL_REASONS}"
+        );
+        Ok(deadline.filter(|deadline| *deadline < NEVER))
+    }
+
+    /// Checks that the expiration at `at` has advanced the applied index, if commands do so. An
+    /// expiration is a log entry like a command.
+    async fn check_expiration_is_applied(&mut self, at: LogId) -> Result<(), Violation> {
+        let stored = required(self.machines[0].applied().await, "`applied`")?;
+        ensure!(
+            !self.tracks_applied_index || stored == at,
+            "`applied` returned {stored} after `expire` has changed the state at {at}; \
+             store this position like that of a command"
+        );
+        Ok(())
     }
 
     async fn compare(&mut self) -> Result<(), Violation> {
