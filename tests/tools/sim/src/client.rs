@@ -229,7 +229,7 @@ impl Client {
         pending: &Pending,
         result: Option<Result<Applied, ProposeError>>,
     ) -> bool {
-        let Pending { number, operation, proposed_at } = *pending;
+        let Pending { number, proposed_at, .. } = *pending;
         let checker = &self.cluster.checker;
         checker.note(|| {
             let result =
@@ -237,33 +237,17 @@ impl Client {
             format!("client receives the result of {}: {result:?}", command_name(number))
         });
 
-        // A removed server must report its removal, because `NoLeader` makes a client retry. Like
-        // an unknown outcome, `NoLeader` is then a violation unless a fault explains it.
-        let has_no_leader = matches!(result, Some(Err(ProposeError::NoLeader(_))));
-        if has_no_leader && raft.status().removed.is_some() {
-            checker.outcome_unknown(raft.id(), proposed_at, || {
-                "a command after the removal".to_owned()
-            });
+        if matches!(result, Some(Err(ProposeError::NoLeader(_)))) {
+            self.check_no_leader_error(raft, proposed_at);
         }
 
-        let now = self.cluster.sim.elapsed();
         match result {
             Some(Ok(applied)) => {
-                checker.reported(number, CommandResult::Done(applied.log_id));
-                checker.applied_for(raft.id());
-                if let Some(operation) = operation {
-                    let response = Response::Found { value: previous_value(&applied.response) };
-                    let done = Done { at: now, response, index: applied.log_id.index };
-                    self.history().done(operation, done);
-                }
+                self.report_applied(raft, pending, &applied);
                 true
             }
             Some(Err(error)) if error.is_not_applied() => {
-                checker.sometimes(rejection_name(&error));
-                checker.reported(number, CommandResult::NotApplied);
-                if let Some(operation) = operation {
-                    self.history().not_applied(operation, now);
-                }
+                self.report_rejected(pending, &error);
                 false
             }
             // This outcome is unknown too, but needs no fault as an excuse: unused sessions expire.
@@ -278,6 +262,39 @@ impl Client {
                 });
                 false
             }
+        }
+    }
+
+    /// Checks that `NoLeader`, which makes a client retry, does not hide the removal of a server.
+    /// From a removed server it needs a fault as an excuse, like an unknown outcome.
+    fn check_no_leader_error(&self, raft: &Raft, proposed_at: Duration) {
+        if raft.status().removed.is_some() {
+            let what = || "a command after the removal".to_owned();
+            self.cluster.checker.outcome_unknown(raft.id(), proposed_at, what);
+        }
+    }
+
+    /// Reports an applied command to the checker, and adds its response to the history.
+    fn report_applied(&self, raft: &Raft, pending: &Pending, applied: &Applied) {
+        let checker = &self.cluster.checker;
+        checker.reported(pending.number, CommandResult::Done(applied.log_id));
+        checker.applied_for(raft.id());
+        if let Some(operation) = pending.operation {
+            let now = self.cluster.sim.elapsed();
+            let response = Response::Found { value: previous_value(&applied.response) };
+            let done = Done { at: now, response, index: applied.log_id.index };
+            self.history().done(operation, done);
+        }
+    }
+
+    /// Tells the checker and the history that a command was rejected, and so must have no effect.
+    fn report_rejected(&self, pending: &Pending, error: &ProposeError) {
+        let checker = &self.cluster.checker;
+        checker.sometimes(rejection_name(error));
+        checker.reported(pending.number, CommandResult::NotApplied);
+        if let Some(operation) = pending.operation {
+            let now = self.cluster.sim.elapsed();
+            self.history().not_applied(operation, now);
         }
     }
 

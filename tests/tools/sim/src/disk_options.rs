@@ -1,5 +1,6 @@
 //! The disks of a run, and the settings that concern them.
 
+use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
 use crate::options::{DiskKind, Kind, Options};
@@ -44,20 +45,27 @@ impl Options {
             self.command_bytes = self.command_bytes.max(200);
         }
         if self.disks.is_small {
-            // Fill the small disks with large commands and, in some runs, rare snapshots. Snapshots
-            // must not be off (0), because only log compaction frees space.
-            self.command_bytes = 2_000;
-            if self.snapshot_after == 0 || (!self.database && rng.bool()) {
-                self.snapshot_after = 1_000;
-            }
-            return;
+            self.fill_small_disks(&mut rng);
+        } else {
+            self.draw_large_segments(&mut rng);
         }
+    }
 
+    /// Lets small disks run full, through large commands and, in some runs, rare snapshots.
+    fn fill_small_disks(&mut self, rng: &mut Rng) {
+        self.command_bytes = 2_000;
+        // Snapshots must not be off (0), because only log compaction frees space.
+        if self.snapshot_after == 0 || (!self.database && rng.bool()) {
+            self.snapshot_after = 1_000;
+        }
+    }
+
+    /// Gives some runs large log segments, and 20 kB in each burst of commands to fill them. Only
+    /// large segments are fsynced in steps, and always kept for reuse.
+    fn draw_large_segments(&mut self, rng: &mut Rng) {
         let permits_large_commands =
             self.is_fast() && self.queue_bytes > 1 << 20 && self.groups == 0;
-        if permits_large_commands && one_in(&mut rng, 4) {
-            // Only large segments are fsynced in steps, and always kept for reuse. Fill them with
-            // 20 kB for each burst of commands.
+        if permits_large_commands && one_in(rng, 4) {
             self.segment_bytes = 1 << 20;
             self.command_bytes = 20_000 / self.burst;
         }

@@ -43,8 +43,25 @@ impl Client {
             None => self.unless_dropped(max_wait, raft.propose(command)).await,
         };
 
-        // Keep the session for the next command, unless it has expired.
-        match (&result, ordered) {
+        self.keep_session_unless_expired(ordered, result.as_ref(), began);
+
+        if result.is_none() {
+            // The call was dropped. Without a report, the outcome of its command stays unknown.
+            return false;
+        }
+        let result = self.check_result(pending.number, result);
+        self.finish(&raft, &pending, result)
+    }
+
+    /// Puts the session back for the next command, or checks that it has not expired too early.
+    /// Only a successful call proves that the session was used after `began`.
+    fn keep_session_unless_expired<T>(
+        &mut self,
+        ordered: Option<OrderedSession>,
+        result: Option<&Result<T, ProposeError>>,
+        began: Duration,
+    ) {
+        match (result, ordered) {
             (Some(Err(ProposeError::SessionExpired)), Some(ordered)) => {
                 self.cluster.check_expiry(ordered.used_at);
             }
@@ -53,13 +70,6 @@ impl Client {
             }
             (_, ordered) => self.kept_session = ordered,
         }
-
-        if result.is_none() {
-            // The call was dropped. Without a report, the outcome of its command stays unknown.
-            return false;
-        }
-        let result = self.check_result(pending.number, result);
-        self.finish(&raft, &pending, result)
     }
 
     /// Returns the time for which the client waits: often that of a few messages, or none.

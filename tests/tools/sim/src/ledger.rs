@@ -48,19 +48,9 @@ type Values = BTreeMap<u64, u64>;
 /// log indexes are multiplied by `key_count`.
 pub(crate) fn complete(history: &History, changes: &[Change], key_count: u64) -> History {
     let recorded = history.operations();
-    let mut apply_counts = vec![0; recorded.len()];
-    for change in changes {
-        if let Cause::Write(number) = change.cause {
-            apply_counts[number] += 1;
-        }
-    }
-
-    // After a restore, a session may apply a command again. Its client cannot tell to which of
-    // these applications the response belongs, so that outcome is uncertain too.
-    let is_uncertain =
-        |number: usize| recorded[number].outcome == Outcome::Unknown || apply_counts[number] > 1;
+    let is_uncertain = uncertain_outcomes(history, changes);
     let mut operations: Vec<Operation> = (0..recorded.len())
-        .filter(|&number| !is_uncertain(number))
+        .filter(|&number| !is_uncertain[number])
         .map(|number| with_scaled_index(recorded[number], key_count))
         .collect();
 
@@ -72,7 +62,7 @@ pub(crate) fn complete(history: &History, changes: &[Change], key_count: u64) ->
             Cause::Write(number) => {
                 let operation = recorded[number];
                 let previous = apply(&mut values, operation.request);
-                if is_uncertain(number) {
+                if is_uncertain[number] {
                     let outcome = Outcome::Done {
                         at: change.end(),
                         response: Response::Found { value: previous },
@@ -91,6 +81,26 @@ pub(crate) fn complete(history: &History, changes: &[Change], key_count: u64) ->
     }
 
     record(&operations)
+}
+
+/// Returns for each operation of the history whether its client cannot know the outcome.
+///
+/// This includes a command that a session has applied again after a restore, because the client
+/// cannot tell to which application the response belongs.
+fn uncertain_outcomes(history: &History, changes: &[Change]) -> Vec<bool> {
+    let recorded = history.operations();
+    let mut apply_counts = vec![0; recorded.len()];
+    for change in changes {
+        if let Cause::Write(number) = change.cause {
+            apply_counts[number] += 1;
+        }
+    }
+
+    recorded
+        .iter()
+        .zip(apply_counts)
+        .map(|(operation, count)| operation.outcome == Outcome::Unknown || count > 1)
+        .collect()
 }
 
 /// Gives each log position `keys` indexes, so that it has room for the writes of a restore. A read

@@ -48,6 +48,31 @@ impl WatchedLog {
         let pause = Duration::from_micros(self.rng.u64(min_us..1_000)) * times;
         self.process.timer(self.process.now() + pause).await;
     }
+
+    /// Writes a batch either before or after the delay of the disk, so that a crash during the
+    /// delay may or may not lose it.
+    async fn write_with_delay(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
+        let pauses_afterwards = self.rng.bool();
+        if !pauses_afterwards {
+            self.pause().await;
+        }
+        self.inner.write(batch).await?;
+        if pauses_afterwards {
+            self.pause().await;
+        }
+        Ok(())
+    }
+
+    /// Tells the checker that a write has completed, and whether it is durable.
+    fn report_write_done(&self, requests_sync: bool) {
+        // Only the store in memory has a `disk_speed`. The file store fsyncs every write.
+        let has_files = self.disk_speed.is_none();
+        let is_durable = requests_sync || has_files;
+        self.checker.stop_write_timer(self.id.get(), requests_sync);
+        // The watermark, the last fsynced record, limits what corruption can silently remove.
+        let watermark = self.files.as_ref().map(|files| files.watermark(self.process.id()));
+        self.checker.write_done(self.id.get(), is_durable, watermark);
+    }
 }
 
 /// The kind of an entry of the library itself, which ends the head of an entry (`docs/formats.md`).
@@ -84,17 +109,8 @@ impl LogStore for WatchedLog {
             self.id.set(identity.node);
         }
 
-        // Read all entries.
         let reader = self.inner.reader();
-        let mut next = recovered.base.log_id.index + 1;
-        let end = recovered.last.index + 1;
-        let mut entries = Vec::new();
-        while next < end {
-            let max_bytes = 1 << 20;
-            let more = reader.read(next..end, max_bytes).await?;
-            next += more.len() as u64;
-            entries.extend(more);
-        }
+        let entries = read_all_entries(&*reader, &recovered).await?;
 
         // Injected corruption at the end of the log can look like a torn write. The checker must
         // know which acknowledged writes the recovery may therefore have dropped.
@@ -139,29 +155,14 @@ impl LogStore for WatchedLog {
         let moments = moments_after(&batch);
         let requests_sync = batch.sync;
 
-        // The data reaches the store either before or after the delay of the disk, so a crash
-        // during the delay may or may not lose it.
-        let pauses_afterwards = self.rng.bool();
-        if !pauses_afterwards {
-            self.pause().await;
-        }
-        self.inner.write(batch).await?;
-        if pauses_afterwards {
-            self.pause().await;
-        }
+        self.write_with_delay(batch).await?;
 
         // A server that was killed meanwhile must not report the write as complete.
         if !self.process.is_running() {
             return Err(StorageError::Poisoned);
         }
 
-        // Only the store in memory has a `disk_speed`. The file store fsyncs every write.
-        let has_files = self.disk_speed.is_none();
-        let is_durable = requests_sync || has_files;
-        self.checker.stop_write_timer(self.id.get(), requests_sync);
-        // The watermark, the last fsynced record, limits what corruption can silently remove.
-        let watermark = self.files.as_ref().map(|files| files.watermark(server));
-        self.checker.write_done(self.id.get(), is_durable, watermark);
+        self.report_write_done(requests_sync);
 
         for moment in moments {
             self.links.kill_at_moment(server, moment);
@@ -193,6 +194,23 @@ impl LogStore for WatchedLog {
 fn installs_snapshot(batch: &WriteBatch) -> bool {
     let Some(base) = &batch.reset_to else { return false };
     base.log_id.index > 1 || !batch.entries.is_empty()
+}
+
+/// Reads all entries of a recovered log.
+async fn read_all_entries(
+    reader: &dyn LogReader,
+    recovered: &Recovered,
+) -> Result<Vec<Entry>, StorageError> {
+    let mut next = recovered.base.log_id.index + 1;
+    let end = recovered.last.index + 1;
+    let mut entries = Vec::new();
+    while next < end {
+        let max_bytes = 1 << 20;
+        let more = reader.read(next..end, max_bytes).await?;
+        next += more.len() as u64;
+        entries.extend(more);
+    }
+    Ok(entries)
 }
 
 /// Returns the moments for planned faults that a server reaches by writing this batch.

@@ -175,8 +175,23 @@ impl WatchedMachine {
         }
         self.record_database_progress(&heads);
 
-        // Apply the commands in two parts, and store the state in between. A restart can then find
-        // a durable state that lags behind the applied one.
+        let responses = self.apply_in_two_parts(commands, &heads, method).await?;
+
+        if let Some(failing) = failing {
+            self.watch.checker.application_failed(self.watch.id.get(), failing.command.log_id);
+            return Err(failing.apply());
+        }
+        Ok(responses)
+    }
+
+    /// Applies commands in two parts, and stores a durable state in between. A restart can then
+    /// find a state that lags behind the applied one. Either part may be empty.
+    async fn apply_in_two_parts(
+        &mut self,
+        mut commands: Vec<Command>,
+        heads: &[CommandHead],
+        method: Method,
+    ) -> BoxResult<Vec<Bytes>> {
         let stored_count = self.commands_to_store(commands.len());
         let later_commands = commands.split_off(stored_count);
         let (first_heads, later_heads) = heads.split_at(stored_count);
@@ -195,11 +210,6 @@ impl WatchedMachine {
                 self.store(last.log_id, Some(self.watch.id.get()));
             }
             responses.extend(later_responses);
-        }
-
-        if let Some(failing) = failing {
-            self.watch.checker.application_failed(self.watch.id.get(), failing.command.log_id);
-            return Err(failing.apply());
         }
         Ok(responses)
     }
@@ -252,6 +262,29 @@ impl WatchedMachine {
             self.watch.checker.state_reached(self.watch.id.get(), applied);
         }
         Ok(applied)
+    }
+
+    /// Adds the wrapper's own state to a snapshot of the wrapped state machine.
+    fn wrap_snapshot(&self, inner: Box<dyn Snapshot>, is_readable: bool) -> WatchedSnapshot {
+        // A snapshot may announce its size. For the simulator's own state, it is known now. A
+        // user's real database reports its size later, and `database_head_bytes` is added to it.
+        let head_bytes = self.head_bytes() as u64;
+        let size = match &self.durable {
+            Some(durable) if durable.has_size => {
+                Some(head_bytes + durable.registers.snapshot_bytes())
+            }
+            _ => None,
+        };
+        WatchedSnapshot {
+            inner,
+            last_command: self.last_command,
+            commands_hash: self.commands_hash,
+            leases: self.leases.as_ref().map(Leases::encode).unwrap_or_default(),
+            is_readable,
+            size,
+            database_head_bytes: self.real_database.is_some().then_some(head_bytes),
+            watch: self.watch.clone(),
+        }
     }
 
     /// Reads all that a snapshot contains before the inner state.
@@ -593,25 +626,7 @@ impl StateMachine for WatchedMachine {
 
         let inner = self.inner.snapshot().await?;
 
-        // A snapshot may announce its size. For the simulator's own state, it is known now. A
-        // user's real database reports its size later, and `database_head_bytes` is added to it.
-        let head_bytes = self.head_bytes() as u64;
-        let size = match &self.durable {
-            Some(durable) if durable.has_size => {
-                Some(head_bytes + durable.registers.snapshot_bytes())
-            }
-            _ => None,
-        };
-        Ok(Box::new(WatchedSnapshot {
-            inner,
-            last_command: self.last_command,
-            commands_hash: self.commands_hash,
-            leases: self.leases.as_ref().map(Leases::encode).unwrap_or_default(),
-            is_readable,
-            size,
-            database_head_bytes: self.real_database.is_some().then_some(head_bytes),
-            watch: self.watch.clone(),
-        }))
+        Ok(Box::new(self.wrap_snapshot(inner, is_readable)))
     }
 
     async fn restore(

@@ -51,15 +51,7 @@ impl Cluster {
         let request = self.checker.change_requested(&change);
         let began = self.sim.elapsed();
 
-        self.requested_changes.fetch_add(1, Ordering::Relaxed);
-        let result = self.call(raft.id(), "change", raft.change_membership(change.clone())).await;
-        self.requested_changes.fetch_sub(1, Ordering::Relaxed);
-        // A call that has not returned in time may still take effect.
-        let result = result.unwrap_or(Err(MembershipError::Unknown));
-        self.checker.note(|| {
-            let result = result.as_ref().map(Membership::index);
-            format!("operator receives the result of {change:?}: {result:?}")
-        });
+        let result = self.call_change_membership(&raft, &change).await;
 
         self.report_removal(&change, &result);
         self.check_not_stale(known_index, &result).await;
@@ -81,6 +73,25 @@ impl Cluster {
             }
         }
         result.map(drop)
+    }
+
+    /// Calls `change_membership` with a time limit, and counts the change as pending meanwhile.
+    async fn call_change_membership(
+        &self,
+        raft: &Raft,
+        change: &Change,
+    ) -> Result<Membership, MembershipError> {
+        self.requested_changes.fetch_add(1, Ordering::Relaxed);
+        let result = self.call(raft.id(), "change", raft.change_membership(change.clone())).await;
+        self.requested_changes.fetch_sub(1, Ordering::Relaxed);
+
+        // A call that has not returned in time may still take effect.
+        let result = result.unwrap_or(Err(MembershipError::Unknown));
+        self.checker.note(|| {
+            let result = result.as_ref().map(Membership::index);
+            format!("operator receives the result of {change:?}: {result:?}")
+        });
+        result
     }
 
     /// Informs the checker if a result tells the operator that a server is no longer a member.
@@ -483,15 +494,7 @@ impl Cluster {
             let response = request(&process, &http_address(n), &line).await;
             let took = self.sim.elapsed() - began;
 
-            // A server without free descriptors accepts no connection, and a flipped bit can make
-            // it wait for the rest of a request.
-            let server_may_stall = self.options.spare_descriptors > 0 || self.options.flips_ppm > 0;
-            // In some runs, each host name also has an address that drops all packets. If the
-            // server is down, the client keeps waiting for that address.
-            let client_may_stall = response.is_err() && self.options.has_lost_addresses;
-            // The client looks up the name of the server first.
-            let limit = MAX_HTTP_TIME + 2 * Duration::from_millis(self.options.lookup_ms);
-            let is_late = took > limit && !server_may_stall && !client_may_stall;
+            let is_late = self.http_time_limit(&response).is_some_and(|limit| took > limit);
             if is_late && !self.checker.was_paused(server, began) {
                 let what = format!("{line} at server {server} took {took:?}");
                 self.checker.violated(Invariant::CallsEnd, what);
@@ -505,6 +508,25 @@ impl Cluster {
                 _ => "the operator API returned another status",
             });
         }
+    }
+
+    /// Returns how long an HTTP request with this result may have taken, or `None` if the faults of
+    /// this run can stall it.
+    fn http_time_limit<T, E>(&self, response: &Result<T, E>) -> Option<Duration> {
+        // A server without free descriptors accepts no connection, and a flipped bit can make it
+        // wait for the rest of a request.
+        if self.options.spare_descriptors > 0 || self.options.flips_ppm > 0 {
+            return None;
+        }
+
+        // In some runs, each host name also has an address that drops all packets. If the server is
+        // down, the client keeps waiting for that address.
+        if response.is_err() && self.options.has_lost_addresses {
+            return None;
+        }
+
+        // The client looks up the name of the server first.
+        Some(MAX_HTTP_TIME + 2 * Duration::from_millis(self.options.lookup_ms))
     }
 
     /// Uses a member until everything has succeeded once.

@@ -1,6 +1,7 @@
 //! Clients that propose several commands with one call.
 
-use kontiki::Raft;
+use bytes::Bytes;
+use kontiki::{Applied, ProposeError, Raft};
 
 use crate::client::Client;
 use crate::releases::needs;
@@ -23,18 +24,9 @@ impl Client {
         let cluster = &self.cluster;
         cluster.checker.unit_proposed(&numbers);
 
-        // The number of a command encodes the application release that it needs. Wait until all
-        // servers support the newest of these.
+        // The number of a command encodes the application release that it needs.
         let release = numbers.iter().copied().map(needs).max().unwrap_or(1);
-        let results = match self.ensure_version(raft, release).await {
-            Ok(()) => {
-                let proposed = raft.propose_many(commands);
-                let limit = cluster.max_unit_time(count);
-                cluster.call_within(limit, raft.id(), "propose many", proposed).await
-            }
-            // The commands were not proposed.
-            Err(error) => Some(vec![Err(error); pending.len()]),
-        };
+        let results = self.propose_when_supported(raft, release, commands).await;
 
         // If the call has not returned in time, each command gets `None`: an unknown outcome.
         let mut results = results.into_iter().flatten();
@@ -51,5 +43,23 @@ impl Client {
             cluster.checker.sometimes("a call was applied in part");
         }
         applied > 0
+    }
+
+    /// Waits until all servers support `release`, and then proposes the commands. Returns one
+    /// result for each command, or `None` if the proposal has not returned in time.
+    async fn propose_when_supported(
+        &self,
+        raft: &Raft,
+        release: u32,
+        commands: Vec<Bytes>,
+    ) -> Option<Vec<Result<Applied, ProposeError>>> {
+        if let Err(error) = self.ensure_version(raft, release).await {
+            return Some(vec![Err(error); commands.len()]);
+        }
+
+        let cluster = &self.cluster;
+        let proposed = raft.propose_many(commands);
+        let limit = cluster.max_unit_time(cluster.options.unit_commands);
+        cluster.call_within(limit, raft.id(), "propose many", proposed).await
     }
 }

@@ -373,12 +373,8 @@ impl WatchedTransport {
         // An earlier message may arrive again, much later.
         let echo_ppm = state.echo_ppm;
         if state.occurs(echo_ppm) {
-            let delay = Duration::from_millis(state.rng.u64(10..8_000));
-            let (earlier_peer, earlier_message) = state.exchange_for_earlier(peer, message);
             drop(state);
-            // Without a peer id, a message reaches whichever server has the address by then.
-            self.send_later(delay, Peer { id: None, ..earlier_peer }, earlier_message);
-            self.checker.sometimes("an old message was delivered again");
+            self.repeat_earlier_message(peer, message);
             return Some(Peer { id: None, ..peer.clone() });
         }
 
@@ -391,6 +387,18 @@ impl WatchedTransport {
             return Some(peer_of(wrong_server));
         }
         Some(peer.clone())
+    }
+
+    /// Adds a message to the kept ones, and sends a random one of these again after a delay.
+    fn repeat_earlier_message(&self, peer: &Peer, message: &Message) {
+        let mut state = self.links.lock();
+        let delay = Duration::from_millis(state.rng.u64(10..8_000));
+        let (earlier_peer, earlier_message) = state.exchange_for_earlier(peer, message);
+        drop(state);
+
+        // Without a peer id, a message reaches whichever server has the address by then.
+        self.send_later(delay, Peer { id: None, ..earlier_peer }, earlier_message);
+        self.checker.sometimes("an old message was delivered again");
     }
 
     fn send_later(&self, delay: Duration, peer: Peer, message: Message) {
@@ -418,6 +426,35 @@ impl WatchedTransport {
         let link = (self.process.id(), to);
         let is_consensus = message.summary().is_some();
         state.bandwidth.send(link, message.encode().len(), is_consensus, self.sim.elapsed())
+    }
+
+    /// Sends a message, and injects the fault that is planned for it.
+    fn send_disturbed(
+        &self,
+        peer: &Peer,
+        message: Message,
+        disturbance: &Disturbance,
+    ) -> Result<(), TransportError> {
+        let Disturbance { effect, time: isolation_time, .. } = *disturbance;
+        self.checker.sometimes("a single message was disturbed");
+        let from = self.process.id();
+        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
+        self.checker.note(|| shorten(format!("{effect:?}, {from} -> {to}: {message:?}")));
+
+        // `to` is 0 if no machine has the address. Process 0 runs the operators, and must survive.
+        if effect == Effect::CrashReceiver && to != 0 {
+            self.sim.kill(to);
+        }
+
+        // This call injects a loss or a delay. The remaining effects follow the message.
+        let sent = self.report_and_send(peer, message, Some(effect));
+        match effect {
+            Effect::CrashSender => self.sim.kill(from),
+            Effect::IsolateReceiver => self.links.isolate(to, isolation_time),
+            Effect::IsolateSender => self.links.isolate(from, isolation_time),
+            _ => {}
+        }
+        sent
     }
 
     /// Reports a message to the checker and sends it. Then kills or isolates the sender, if the
@@ -515,6 +552,30 @@ impl WatchedTransport {
             && sent.is_ok()
         {
             self.checker.request_sent(self.id.get(), request);
+        }
+    }
+
+    /// Returns whether this wrapper must fail a snapshot transfer because of a fault of its link.
+    fn must_fail_transfer(&self, from: u64, to: u64) -> bool {
+        // Simulated TCP connections fail by themselves if their link is cut.
+        let is_cut = self.sends_whole_messages && self.links.is_cut(from, to);
+        is_cut || self.links.is_blocked(from, to)
+    }
+
+    /// Tells the checker how a snapshot transfer has ended.
+    fn report_snapshot_result(
+        &self,
+        sent: &Result<(), TransportError>,
+        receiver: Option<NodeId>,
+        term: u64,
+    ) {
+        match (sent, receiver) {
+            (Ok(()), Some(receiver)) => self.checker.snapshot_arrived(receiver, term),
+            // The receiver has kept a part of an earlier attempt, after which the sender resumes.
+            (Err(TransportError::Rejected(StreamRejected::Partial(_))), _) => {
+                self.checker.sometimes("an interrupted snapshot transfer continued");
+            }
+            _ => self.checker.sometimes("a snapshot transfer failed"),
         }
     }
 }
@@ -623,29 +684,10 @@ impl Transport for WatchedTransport {
         let Some(message) = message else { return Ok(()) };
 
         let disturbance = if is_heartbeat(&message) { None } else { self.links.next_disturbance() };
-        let Some(Disturbance { effect, time: isolation_time, .. }) = disturbance else {
-            return self.report_and_send(peer, message, None);
-        };
-
-        self.checker.sometimes("a single message was disturbed");
-        let from = self.process.id();
-        let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
-        self.checker.note(|| shorten(format!("{effect:?}, {from} -> {to}: {message:?}")));
-
-        // `to` is 0 if no machine has the address. Process 0 runs the operators, and must survive.
-        if effect == Effect::CrashReceiver && to != 0 {
-            self.sim.kill(to);
+        match disturbance {
+            Some(disturbance) => self.send_disturbed(peer, message, &disturbance),
+            None => self.report_and_send(peer, message, None),
         }
-
-        // This call injects a loss or a delay. The remaining effects follow the message.
-        let sent = self.report_and_send(peer, message, Some(effect));
-        match effect {
-            Effect::CrashSender => self.sim.kill(from),
-            Effect::IsolateReceiver => self.links.isolate(to, isolation_time),
-            Effect::IsolateSender => self.links.isolate(from, isolation_time),
-            _ => {}
-        }
-        sent
     }
 
     /// Sends a snapshot through the faults of its link, and reports the result to the checker.
@@ -657,9 +699,7 @@ impl Transport for WatchedTransport {
     ) -> Result<(), TransportError> {
         let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         let from = self.process.id();
-        // Simulated TCP connections fail by themselves if their link is cut.
-        let is_cut = self.sends_whole_messages && self.links.is_cut(from, to);
-        if is_cut || self.links.is_blocked(from, to) {
+        if self.must_fail_transfer(from, to) {
             return Err(TransportError::Unreachable { reason: "the link is cut".to_owned() });
         }
 
@@ -676,14 +716,7 @@ impl Transport for WatchedTransport {
         self.checker.note(|| format!("{} -> {} snapshot ended: {sent:?}", self.id, peer.address));
         self.sim
             .record_event("snapshot done", &[TRANSFER_ENDED, from, to, u64::from(sent.is_ok())]);
-        match (&sent, receiver) {
-            (Ok(()), Some(receiver)) => self.checker.snapshot_arrived(receiver, term),
-            // The receiver has kept a part of an earlier attempt, after which the sender resumes.
-            (Err(TransportError::Rejected(StreamRejected::Partial(_))), _) => {
-                self.checker.sometimes("an interrupted snapshot transfer continued");
-            }
-            _ => self.checker.sometimes("a snapshot transfer failed"),
-        }
+        self.report_snapshot_result(&sent, receiver, term);
         sent
     }
 

@@ -28,20 +28,12 @@ impl Cluster {
             self.with(n, |server| (Arc::clone(&server.stored), Arc::clone(&server.database)));
         let database = self.options.database.then_some(database);
 
-        // Each restart counts as a power failure: a database may lose what it has not fsynced.
+        // Each restart counts as a power failure.
         if let Some(database) = &database {
-            let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
-            let has_lost_commands = database.lose_power(self.sim.process(n).random());
-            if has_lost_commands {
-                self.checker.sometimes("a database lost commands that it had not synced");
-            }
+            self.cut_database_power(n, database);
         }
 
-        // The checkpoint (mark) of a database is in the snapshot store, so it is corrupted there.
-        let has_damaged_mark = self.with(n, |server| std::mem::take(&mut server.has_damaged_mark));
-        if has_damaged_mark {
-            self.disk_failures(n).damages_snapshot.store(true, Ordering::Relaxed);
-        }
+        self.corrupt_checkpoint_if_planned(n);
 
         if !self.options.durable_state {
             return None;
@@ -58,6 +50,24 @@ impl Cluster {
             has_size: !one_in(&mut rng, 4),
             is_open: false,
         })
+    }
+
+    /// Simulates a power failure, in which a database may lose what it has not fsynced.
+    fn cut_database_power(&self, n: u64, database: &Mutex<Database>) {
+        let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_lost_commands = database.lose_power(self.sim.process(n).random());
+        if has_lost_commands {
+            self.checker.sometimes("a database lost commands that it had not synced");
+        }
+    }
+
+    /// Injects a pending `MarkDamaged` fault into the snapshot store, which holds the checkpoint
+    /// (mark) of a database.
+    fn corrupt_checkpoint_if_planned(&self, n: u64) {
+        let has_damaged_mark = self.with(n, |server| std::mem::take(&mut server.has_damaged_mark));
+        if has_damaged_mark {
+            self.disk_failures(n).damages_snapshot.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether the state is in real databases, which the simulator cannot copy.

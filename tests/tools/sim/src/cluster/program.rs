@@ -36,15 +36,10 @@ impl Cluster {
             _ => self.start_host(n, &process, id).await,
         };
 
-        // If a fault has corrupted the data directory, tell the checker before the result is
-        // examined. Otherwise, a failed start would count as a violation.
-        let is_damaged = self.with(n, |server| std::mem::take(&mut server.has_damaged_directory));
-        if is_damaged {
-            self.checker.damaged(self.id(n));
-        }
+        self.report_injected_corruption(n);
         let raft = match started {
             Ok(raft) => raft,
-            Err(error) => return self.failed_to_start(n, &error),
+            Err(error) => return self.handle_failed_start(n, &error),
         };
         self.record_start(n, &raft);
 
@@ -67,6 +62,15 @@ impl Cluster {
 
         self.handle_end(n, &process, &raft, &status).await;
         self.request_restart(n);
+    }
+
+    /// Tells the checker if a fault has corrupted the data directory. This must precede the
+    /// handling of a failed start, which would otherwise count as a violation.
+    fn report_injected_corruption(&self, n: u64) {
+        let is_damaged = self.with(n, |server| std::mem::take(&mut server.has_damaged_directory));
+        if is_damaged {
+            self.checker.damaged(self.id(n));
+        }
     }
 
     /// Records the node that a server has started, and checks that it was allowed to start.
@@ -99,7 +103,7 @@ impl Cluster {
     /// Prepares the next start of a node that has stopped, or that autopilot has removed.
     async fn handle_end(&self, n: u64, process: &Arc<SimProcess>, raft: &Raft, status: &Status) {
         match status.stop_reason {
-            None => self.join_again(n, process, raft).await,
+            None => self.prepare_rejoin(n, process, raft).await,
             Some(StopReason::UnsupportedVersion(_)) => self.set_release(n, NEWEST_RELEASE),
             // A host still releases its files.
             Some(StopReason::Shutdown) if self.options.groups > 0 => {
@@ -276,7 +280,7 @@ impl Cluster {
     }
 
     /// Shuts down a removed server and sets its data aside, so that it starts with a new id.
-    async fn join_again(&self, n: u64, process: &Arc<SimProcess>, raft: &Raft) {
+    async fn prepare_rejoin(&self, n: u64, process: &Arc<SimProcess>, raft: &Raft) {
         self.shutdown_requested(n, &raft.status());
         if self.shut_down(n, raft).await.is_err() {
             return;
@@ -288,23 +292,37 @@ impl Cluster {
         // by the application.
         self.with(n, |server| server.stored = Arc::default());
 
-        // Move the old data aside. A snapshot that outlasts the shutdown keeps the stores busy, so
-        // retry until it must have ended.
+        if let Err(error) = self.move_data_aside(n, process).await {
+            self.check_rejoin_error(n, &error);
+        }
+    }
+
+    /// Moves the data of a stopped server aside, with the library's `join_again_on`.
+    ///
+    /// A snapshot that outlasts the shutdown keeps the stores busy, so this retries for longer than
+    /// a fault can delay a snapshot.
+    async fn move_data_aside(
+        &self,
+        n: u64,
+        process: &Arc<SimProcess>,
+    ) -> Result<(), RecoveryError> {
         let deadline = process.now() + 4 * self.options.max_start_time() + MAX_HANGING;
         while let Err(error) = join_again_on(process.clone(), self.data_dir(n)).await {
             let is_busy = matches!(error, RecoveryError::Storage(StorageError::Busy { .. }));
-            if is_busy && process.now() < deadline {
-                process.timer(process.now() + Duration::from_secs(1)).await;
-                continue;
+            if !is_busy || process.now() >= deadline {
+                return Err(error);
             }
+            process.timer(process.now() + Duration::from_secs(1)).await;
+        }
+        Ok(())
+    }
 
-            // Only a full disk or an injected I/O error excuses a failure.
-            let is_disk_full = matches!(&error, RecoveryError::Storage(error) if is_full(error));
-            if !is_disk_full && !is_injected(&error) {
-                let what = format!("server {n} cannot join again: {}", Chain(&error));
-                self.checker.violated(Invariant::NoPanic, what);
-            }
-            return;
+    /// Reports a violation, unless a full disk or an injected I/O error explains the error.
+    fn check_rejoin_error(&self, n: u64, error: &RecoveryError) {
+        let is_disk_full = matches!(error, RecoveryError::Storage(source) if is_full(source));
+        if !is_disk_full && !is_injected(error) {
+            let what = format!("server {n} cannot join again: {}", Chain(error));
+            self.checker.violated(Invariant::NoPanic, what);
         }
     }
 
@@ -330,53 +348,58 @@ impl Cluster {
 
     /// Handles a failed start. If an injected fault explains the error, the server is restarted or
     /// replaced. Any other error is a violation.
-    fn failed_to_start(&self, n: u64, error: &StartError) {
-        let id = self.id(n);
-        // The release is too old for the stored data, so the operator upgrades it.
+    fn handle_failed_start(&self, n: u64, error: &StartError) {
         if matches!(error, StartError::UnsupportedVersion(_)) {
+            // The release is too old for the stored data, so the operator upgrades it.
             self.checker.sometimes("a server with an old release did not start");
             self.set_release(n, NEWEST_RELEASE);
-            return self.request_restart(n);
+            self.request_restart(n);
+        } else if self.database(n).is_from_before_kontiki() {
+            // A node must reject a database with data that was never replicated.
+            self.replace_after_retry(n);
+        } else if matches!(error, StartError::Database(_)) {
+            self.handle_rejected_database(n, error);
+        } else {
+            self.handle_disk_error_at_start(n, error);
         }
+    }
 
-        // A node must reject a database that does not belong to its log: one with data that was
-        // never replicated, or one that a fault has exchanged.
-        if self.database(n).is_from_before_kontiki() {
-            return self.replace_after_retry(n);
+    /// Handles a node that has rejected its database. This is a violation, unless a fault has hit
+    /// the database or corrupted the disk.
+    fn handle_rejected_database(&self, n: u64, error: &StartError) {
+        let id = self.id(n);
+        if self.has_wrong_database(n) {
+            self.checker.sometimes("a server did not start with a wrong database");
+            self.replace_after_retry(n);
+        } else if self.with(n, |server| server.has_shared_database || server.has_hidden_database) {
+            // A successor with another id has used the database, or its disk is not mounted. Retry
+            // until a peer reports that this id was removed, or until the disk is mounted.
+            self.request_restart(n);
+        } else if self.checker.is_damaged(id) {
+            self.handle_disk_error_at_start(n, error);
+        } else {
+            let what = format!("server {id} cannot start: {error}");
+            self.checker.violated(Invariant::NoPanic, what);
         }
-        if matches!(error, StartError::Database(_)) {
-            if self.has_wrong_database(n) {
-                self.checker.sometimes("a server did not start with a wrong database");
-                return self.replace_after_retry(n);
-            }
-            if self.with(n, |server| server.has_shared_database || server.has_hidden_database) {
-                // The disk of the database is not mounted, or a successor with another id has used
-                // it. Retry until it is mounted, or until a peer reports that this id was removed.
-                return self.request_restart(n);
-            }
-            if !self.checker.is_damaged(id) {
-                let what = format!("server {id} cannot start: {error}");
-                return self.checker.violated(Invariant::NoPanic, what);
-            }
-        }
+    }
 
+    /// Handles a failed start that only a disk fault can explain. Without one, it is a violation.
+    fn handle_disk_error_at_start(&self, n: u64, error: &StartError) {
+        let id = self.id(n);
         if self.is_torn_lookalike(n, error) {
             // A documented limit of logs that were created by release 0.1.3 or earlier: a torn
             // write is mistaken for corruption if a command in it looks like a log record. This may
             // hit any number of servers, so the run ends without a violation.
-            return self.checker.admit_second_cluster();
-        }
-        if self.is_transient_failure(n, error) {
-            return self.request_restart(n);
-        }
-
-        // The only remaining excuse is injected corruption, after which a server must be replaced.
-        if !self.checker.is_damaged(id) {
+            self.checker.admit_second_cluster();
+        } else if self.is_transient_failure(n, error) {
+            self.request_restart(n);
+        } else if self.checker.is_damaged(id) {
+            self.checker.sometimes("a damaged disk was detected");
+            self.replace_after_retry(n);
+        } else {
             let what = format!("server {id} cannot start: {}", Chain(error));
-            return self.checker.violated(Invariant::NoPanic, what);
+            self.checker.violated(Invariant::NoPanic, what);
         }
-        self.checker.sometimes("a damaged disk was detected");
-        self.replace_after_retry(n);
     }
 
     /// Records that the node of a server does not run, so that the supervisor restarts it.

@@ -114,17 +114,12 @@ pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
             continue;
         }
 
-        match step.need {
-            // The step has observed a removed value. A read is dropped, and a write stays without
-            // that observation.
-            Need::Equal(value) if !keeps_value[value] => {
-                if step.set.is_some() {
-                    steps.push(Step { need: Need::Any, ..*step });
-                }
-            }
-            // A rejected compare-and-set is dropped, because it may have found a removed value.
-            Need::Other(_) if has_removed_values => {}
-            _ => steps.push(*step),
+        // A rejected compare-and-set may have found any of the removed values.
+        if has_removed_values && matches!(step.need, Need::Other(_)) {
+            continue;
+        }
+        if let Some(step) = without_removed_observation(step, &keeps_value) {
+            steps.push(step);
         }
     }
 
@@ -132,6 +127,17 @@ pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
         drop_idle_deletes(&mut steps);
     }
     Register { values: register.values, steps }
+}
+
+/// Returns what remains of a step that may have observed a removed value. If it has, a write stays
+/// without that observation, and a read is dropped.
+fn without_removed_observation(step: &Step, keeps_value: &[bool]) -> Option<Step> {
+    match step.need {
+        Need::Equal(value) if !keeps_value[value] => {
+            step.set.is_some().then_some(Step { need: Need::Any, ..*step })
+        }
+        _ => Some(*step),
+    }
 }
 
 /// Removes deletes without an observable effect: those that ended before the first write, and those

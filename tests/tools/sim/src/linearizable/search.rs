@@ -59,6 +59,14 @@ struct Frame {
     forced: bool,
 }
 
+/// The value of the register before and after a step. A value is visible if the response of a
+/// remaining step depends on it. All other values are equivalent, and become `None`.
+#[derive(Clone, Copy)]
+struct VisibleChange {
+    before: Option<usize>,
+    after: Option<usize>,
+}
+
 enum Action {
     Backtrack,
     Skip,
@@ -148,54 +156,66 @@ impl Search {
     /// and `Backtrack` if no other operation can succeed here either.
     fn try_step(&mut self, index: usize) -> Action {
         let step = self.steps[index];
-        let is_response_correct = match step.need {
-            Need::Any => true,
-            Need::Equal(value) => self.value == value,
-            Need::Other(value) => self.value != value,
-        };
-        if !is_response_correct {
+        if !self.is_response_correct(&step) {
             return Action::Skip;
         }
 
-        // Tentatively remove the step from the remaining ones. A value is visible if the response
-        // of a remaining step depends on it. All other values are equivalent, and become `None`.
-        let visible_before = self.visible_value(self.value);
-        update_uses(&mut self.remaining_uses, &step, |number| *number -= 1);
+        // Tentatively remove the step from the remaining ones.
         let new_value = step.set.unwrap_or(self.value);
-        let visible_after = self.visible_value(new_value);
+        let before = self.visible_value(self.value);
+        update_uses(&mut self.remaining_uses, &step, |number| *number -= 1);
+        let change = VisibleChange { before, after: self.visible_value(new_value) };
+        let forced = self.is_forced(&step, change);
 
-        // Do not overwrite a value that a remaining step needs, if no step writes it again.
-        let old_uses = self.remaining_uses[self.value];
-        let loses_needed_value =
-            new_value != self.value && old_uses.needs > 0 && old_uses.writers == 0;
-        // A step with an unknown outcome may be left out, so it only helps by a visible change.
-        let is_required = step.end.is_some();
-        let is_useless = !is_required && visible_before == visible_after;
-
-        // A required step without an effect is forced: executing it later cannot help. An invisible
-        // write has no effect, unless it could later explain a rejected compare-and-set.
-        let is_invisible = visible_before.is_none() && visible_after.is_none();
-        let has_no_effect = step.set.is_none() || (is_invisible && !self.has_rejections);
-        let forced = is_required && has_no_effect;
-
-        // Undo the removal if it is a dead end, or leads to a state that was visited before.
-        let executed_hash = self.executed_hash ^ spread(index as u64);
-        let fingerprint = fingerprint(executed_hash, visible_after);
-        let is_dead_end = loses_needed_value || is_useless;
-        let is_new_state = !is_dead_end && self.visited.insert(fingerprint);
-        if !is_new_state {
-            update_uses(&mut self.remaining_uses, &step, |number| *number += 1);
-            return if forced { Action::Backtrack } else { Action::Skip };
+        if !self.loses_needed_value(new_value) && !is_useless(&step, change) {
+            let executed_hash = self.executed_hash ^ spread(index as u64);
+            let is_new_state = self.visited.insert(fingerprint(executed_hash, change.after));
+            if is_new_state {
+                self.execute(index, executed_hash, forced);
+                return Action::Take;
+            }
         }
 
+        // The step leads nowhere new, so undo its removal.
+        update_uses(&mut self.remaining_uses, &step, |number| *number += 1);
+        if forced { Action::Backtrack } else { Action::Skip }
+    }
+
+    /// Returns whether the current value of the register explains the response of a step.
+    fn is_response_correct(&self, step: &Step) -> bool {
+        match step.need {
+            Need::Any => true,
+            Need::Equal(value) => self.value == value,
+            Need::Other(value) => self.value != value,
+        }
+    }
+
+    /// Returns whether executing a step later cannot help: it is required, and has no effect.
+    fn is_forced(&self, step: &Step, change: VisibleChange) -> bool {
+        // An invisible write has no effect, unless it could explain a rejected compare-and-set.
+        let is_invisible = change.before.is_none() && change.after.is_none();
+        let has_no_effect = step.set.is_none() || (is_invisible && !self.has_rejections);
+        step.end.is_some() && has_no_effect
+    }
+
+    /// Returns whether `new_value` overwrites a value that a remaining step needs, and that no
+    /// remaining step writes again.
+    fn loses_needed_value(&self, new_value: usize) -> bool {
+        let uses = self.remaining_uses[self.value];
+        new_value != self.value && uses.needs > 0 && uses.writers == 0
+    }
+
+    /// Appends a step to the linearization. The caller has removed it from `remaining_uses`, and
+    /// included it in `executed_hash`.
+    fn execute(&mut self, index: usize, executed_hash: u128, forced: bool) {
+        let step = self.steps[index];
         self.path.push(Frame { step: index, value: self.value, forced });
         self.events.take(index);
-        self.value = new_value;
+        self.value = step.set.unwrap_or(self.value);
         self.executed_hash = executed_hash;
-        if is_required {
+        if step.end.is_some() {
             self.required_steps -= 1;
         }
-        Action::Take
     }
 
     /// Returns to the last step that could be executed later instead. Returns `false` if there is
@@ -222,6 +242,12 @@ impl Search {
     fn visible_value(&self, value: usize) -> Option<usize> {
         Some(value).filter(|value| self.remaining_uses[*value].mentions > 0)
     }
+}
+
+/// Returns whether a step has an unknown outcome and no visible effect, so that leaving it out is
+/// just as good.
+fn is_useless(step: &Step, change: VisibleChange) -> bool {
+    step.end.is_none() && change.before == change.after
 }
 
 /// Adds `step` to the remaining steps, or removes it.

@@ -17,18 +17,7 @@ use super::register::{Need, Register, Step};
 /// The search would find the same contradictions, but could take too long with many concurrent
 /// operations.
 pub(super) fn contradict(register: &Register) -> bool {
-    let mut values = vec![Value::default(); register.values];
-    for step in &register.steps {
-        if let Some(value) = step.set {
-            values[value].writers += 1;
-            values[value].write_call = Some(step.call);
-            values[value].include(step);
-        }
-        if let Need::Equal(value) = step.need {
-            values[value].needed |= step.end.is_some();
-            values[value].include(step);
-        }
-    }
+    let values = collect_values(register);
 
     // A required value must have a write. Value 0 is exempt: the register is empty at first.
     let values = &values[1..];
@@ -43,9 +32,32 @@ pub(super) fn contradict(register: &Register) -> bool {
         return true;
     }
 
-    // The register has one value at a time, so forward zones must not overlap.
+    zones_conflict(spans)
+}
+
+/// Returns what the operations reveal about each value, indexed by the number of the value.
+fn collect_values(register: &Register) -> Vec<Value> {
+    let mut values = vec![Value::default(); register.values];
+    for step in &register.steps {
+        if let Some(value) = step.set {
+            values[value].writers += 1;
+            values[value].write_call = Some(step.call);
+            values[value].include(step);
+        }
+        if let Need::Equal(value) = step.need {
+            values[value].needed |= step.end.is_some();
+            values[value].include(step);
+        }
+    }
+    values
+}
+
+/// Returns whether the zones require the register to have two values at the same time.
+fn zones_conflict(spans: Vec<Span>) -> bool {
     let (mut forward_zones, backward_zones): (Vec<Span>, Vec<Span>) =
         spans.into_iter().partition(|span| span.first_end < span.last_call);
+
+    // Forward zones must not overlap.
     forward_zones.sort_by_key(|span| span.first_end);
     if forward_zones.windows(2).any(|pair| pair[1].first_end < pair[0].last_call) {
         return true;

@@ -134,14 +134,7 @@ impl Options {
     fn draw(seed: u64) -> Self {
         let rng = &mut stream(seed, Stream::Options);
 
-        // Enable each kind of fault in half of the runs, except those that later steps decide.
-        let drawn_later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
-        let mut kinds = BTreeSet::new();
-        for kind in Kind::ALL {
-            if !drawn_later.contains(&kind) && rng.bool() {
-                kinds.insert(kind);
-            }
-        }
+        let kinds = draw_fault_kinds(rng);
 
         // The rates are in parts per million. An echo is a duplicate that arrives much later.
         let has_message_faults = kinds.contains(&Kind::Message);
@@ -252,6 +245,11 @@ impl Options {
             // With longer snapshots, a server with one thread would do nothing else.
             self.snapshot_ms = self.snapshot_ms.min(self.election_ms() / 4);
         }
+        self.fit_appends_to_links();
+    }
+
+    /// Adapts the maximum size of an append message to the bandwidth and the queue of a link.
+    fn fit_appends_to_links(&mut self) {
         if self.bytes_per_second > 0 {
             // An append should take at most a quarter of an election timeout, or followers would
             // miss their leader. But a slow link cannot carry one tiny append for each entry.
@@ -297,4 +295,16 @@ pub(crate) fn draw_limits(rng: &mut Rng) -> BTreeMap<String, usize> {
         drawn.insert(name.to_owned(), max.max(limit.min()));
     }
     drawn
+}
+
+/// Enables each kind of fault in half of the runs, except those that later steps decide.
+fn draw_fault_kinds(rng: &mut Rng) -> BTreeSet<Kind> {
+    let drawn_later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
+    let mut kinds = BTreeSet::new();
+    for kind in Kind::ALL {
+        if !drawn_later.contains(&kind) && rng.bool() {
+            kinds.insert(kind);
+        }
+    }
+    kinds
 }
