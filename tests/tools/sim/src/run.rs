@@ -137,15 +137,7 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
 
     // `sometimes` counts how often the run has reached each rare situation.
     let (counts, mut sometimes) = cluster.totals();
-    let exhaustions = cluster.sim.descriptors_exhausted();
-    if exhaustions > 0 {
-        sometimes.insert("a server ran out of file descriptors", exhaustions);
-    }
-    for (name, limit) in cluster.limits.all() {
-        if limit.reached() > 0 {
-            sometimes.insert(name, limit.reached());
-        }
-    }
+    add_reached_limits(&cluster, &mut sometimes);
 
     let with_labels = |violation: Violation| Violation {
         what: cluster.links.directory.with_labels(violation.what),
@@ -162,6 +154,19 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
 
     cluster.end();
     report
+}
+
+/// Adds to `situations` how often the run has reached each limit on a resource.
+fn add_reached_limits(cluster: &Cluster, situations: &mut BTreeMap<&'static str, u64>) {
+    let exhaustions = cluster.sim.descriptors_exhausted();
+    if exhaustions > 0 {
+        situations.insert("a server ran out of file descriptors", exhaustions);
+    }
+    for (name, limit) in cluster.limits.all() {
+        if limit.reached() > 0 {
+            situations.insert(name, limit.reached());
+        }
+    }
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {

@@ -314,23 +314,8 @@ impl Checker {
         let model = state.disks.entry(id).or_default();
         let replayed_model = model.replay_until(&actual, prefix_of);
         let matches = replayed_model.same_as(&actual);
-        let has_unsynced_survived = matches && !model.same_as(&actual);
 
-        // The recovered log becomes the new model, and inherits the list of recent writes.
-        actual.recent.clone_from(&model.recent);
-        if has_unsynced_survived {
-            // Later corruption may still drop this write. The start has fsynced the watermark that
-            // proves the write, but the watermark may become corrupt, too, so record it as 0.
-            actual.recent.push_back((model.summary(), 0));
-        }
-        let old_model = std::mem::replace(model, actual.clone());
-        state.record_recovery(id, &actual);
-
-        if has_unsynced_survived {
-            state.sometimes("an unacknowledged write survived");
-        } else if old_model.is_writing() || !old_model.unsynced.is_empty() {
-            state.sometimes("a crash lost an unacknowledged write");
-        }
+        let old_model = state.replace_disk_model(id, &mut actual, matches);
 
         let is_corrupt = state.damaged.contains(&id);
         if is_corrupt && !matches && old_model.may_become(&actual, window) {
@@ -341,15 +326,7 @@ impl Checker {
             return false;
         }
 
-        // Any other difference is a violation. Its cause selects the invariant.
-        let has_lost_vote = (actual.term, actual.vote) < (replayed_model.term, replayed_model.vote);
-        let invariant = if is_corrupt {
-            Invariant::DamageFound
-        } else if has_lost_vote {
-            Invariant::VoteDurable
-        } else {
-            Invariant::DurableBeforeAck
-        };
+        let invariant = state.invariant_for_mismatch(id, &replayed_model, &actual);
         state.check(invariant, matches, || {
             let written = old_model.describe();
             format!("server {id} has written {written}, but recovered {}", actual.describe())
@@ -387,6 +364,44 @@ impl Checker {
 }
 
 impl State {
+    /// Returns the invariant that server `id` violates if its recovered log is not the expected
+    /// one.
+    fn invariant_for_mismatch(&self, id: NodeId, expected: &Disk, actual: &Disk) -> Invariant {
+        let has_lost_vote = (actual.term, actual.vote) < (expected.term, expected.vote);
+        if self.damaged.contains(&id) {
+            Invariant::DamageFound
+        } else if has_lost_vote {
+            Invariant::VoteDurable
+        } else {
+            Invariant::DurableBeforeAck
+        }
+    }
+
+    /// Makes the recovered log `actual` the model of the disk of server `id`, and returns the old
+    /// model. `actual` inherits the list of recent writes.
+    ///
+    /// `is_valid` is true if `actual` equals the old model, possibly with writes that had no fsync.
+    fn replace_disk_model(&mut self, id: NodeId, actual: &mut Disk, is_valid: bool) -> Disk {
+        let model = self.disks.entry(id).or_default();
+        let has_unsynced_survived = is_valid && !model.same_as(actual);
+
+        actual.recent.clone_from(&model.recent);
+        if has_unsynced_survived {
+            // Later corruption may still drop this write. The start has fsynced the watermark that
+            // proves the write, but the watermark may become corrupt, too, so record it as 0.
+            actual.recent.push_back((model.summary(), 0));
+        }
+        let old_model = std::mem::replace(model, actual.clone());
+        self.record_recovery(id, actual);
+
+        if has_unsynced_survived {
+            self.sometimes("an unacknowledged write survived");
+        } else if old_model.is_writing() || !old_model.unsynced.is_empty() {
+            self.sometimes("a crash lost an unacknowledged write");
+        }
+        old_model
+    }
+
     /// Returns the commit index after a clean end of the process, which keeps all written data.
     /// Returns `None` if the server is still writing.
     pub(super) fn sync_model(&mut self, id: NodeId) -> Option<u64> {

@@ -292,22 +292,30 @@ impl State {
 
         self.check_disk(status, now);
 
-        // A running server that no longer leads in its term needs a reason.
-        let leads = status.role == RaftRole::Leader;
-        let tracked = self.leadership.leaders.get(&id).copied();
-        if let Some(leader) = tracked
-            && status.stop_reason.is_none()
-            && (!leads || leader.term != status.term)
-        {
-            self.check_lost_role(status, leader);
-        }
-        if !leads || status.stop_reason.is_some() {
+        if status.stop_reason.is_some() {
             self.leadership.leaders.remove(&id);
             return;
         }
 
-        // A leader must stay in contact with a quorum. It gets a new grace period with each term
-        // and each membership.
+        let leads = status.role == RaftRole::Leader;
+        let tracked = self.leadership.leaders.get(&id).copied();
+        if let Some(leader) = tracked
+            && (!leads || leader.term != status.term)
+        {
+            self.check_lost_role(status, leader);
+        }
+
+        if leads {
+            let leader = self.track_leader(status, now);
+            self.check_quorum_contact(status, leader, now);
+        } else {
+            self.leadership.leaders.remove(&id);
+        }
+    }
+
+    /// Updates and returns the record of a server that leads. With each term and each membership,
+    /// the leader gets a new grace period in which to reach a quorum.
+    fn track_leader(&mut self, status: &Status, now: Instant) -> Leader {
         let term = status.term;
         let membership_index = status.membership.index();
         let new_leader = Leader {
@@ -316,7 +324,7 @@ impl State {
             membership_index,
             grace_period_from: now,
         };
-        let leader = match tracked {
+        let leader = match self.leadership.leaders.get(&status.id).copied() {
             Some(leader) if leader.term != term => new_leader,
             Some(leader) if leader.membership_index != membership_index => {
                 Leader { leads_since: leader.leads_since, ..new_leader }
@@ -324,30 +332,17 @@ impl State {
             Some(leader) => leader,
             None => new_leader,
         };
-        self.leadership.leaders.insert(id, leader);
-        self.check_quorum_contact(status, leader, now);
+        self.leadership.leaders.insert(status.id, leader);
+        leader
     }
 
     /// Checks that a leader with a stalled disk steps down within two election timeouts, if a
     /// quorum of healthy followers could continue without it. `now` is the time of its own clock.
     fn check_disk(&mut self, status: &Status, now: Instant) {
-        let elapsed = self.sim.elapsed();
-        let timeout = self.election_timeout;
-
-        // A follower is healthy if it has responded recently, no write of it is overdue, and its
-        // last slow write was long ago.
-        let is_fast = |disk: &DiskTimes| {
-            !disk.is_slow
-                && disk.pending_since.is_none_or(|began| elapsed - began <= timeout / 4)
-                && disk.recovered_at.is_none_or(|recovered| elapsed - recovered > 12 * timeout)
-        };
         let is_healthy_follower = |peer| {
-            let last = self.leadership.responses.get(&(status.id, peer));
-            let is_recent =
-                |last: &Instant| now.saturating_duration_since(*last) <= self.max_message_gap();
             peer != status.id
-                && last.is_some_and(is_recent)
-                && self.leadership.disks.get(&peer).is_none_or(is_fast)
+                && self.has_responded_recently(peer, status.id, now)
+                && self.has_fast_disk(peer)
         };
 
         // The stall matters only while it keeps the leader from applying committed entries.
@@ -367,22 +362,27 @@ impl State {
         });
     }
 
+    /// Returns whether `leader` has a recent response from `peer`. `now` is the time of the
+    /// leader's clock.
+    fn has_responded_recently(&self, peer: NodeId, leader: NodeId, now: Instant) -> bool {
+        let last = self.leadership.responses.get(&(leader, peer));
+        last.is_some_and(|last| now.saturating_duration_since(*last) <= self.max_message_gap())
+    }
+
+    /// Returns whether no fsync of server `id` is overdue, and its last slow one was long ago.
+    fn has_fast_disk(&self, id: NodeId) -> bool {
+        let Some(disk) = self.leadership.disks.get(&id) else { return true };
+        let elapsed = self.sim.elapsed();
+        let timeout = self.election_timeout;
+        !disk.is_slow
+            && disk.pending_since.is_none_or(|began| elapsed - began <= timeout / 4)
+            && disk.recovered_at.is_none_or(|recovered| elapsed - recovered > 12 * timeout)
+    }
+
     /// Checks that a leader has recently received responses from a quorum (CheckQuorum). `now` is
     /// the time of its own clock.
-    ///
-    /// Without responses it may keep its role for two election timeouts and two ticks. Each recent
-    /// leadership transfer adds one election timeout, because it restarts the leader's timer.
     fn check_quorum_contact(&mut self, status: &Status, leader: Leader, now: Instant) {
-        let recent_from = self.sim.elapsed().saturating_sub(10 * self.election_timeout);
-        let newest_first = self.leadership.transfers.iter().rev();
-        let mut transfers = newest_first.take_while(|at| **at >= recent_from).count();
-        if self.leadership.starts_transfers {
-            // Allow for a transfer that the leader has begun without an operator's request.
-            transfers += 1;
-        }
-        let transfers = u32::try_from(transfers).unwrap_or(u32::MAX);
-        let max_silence =
-            2 * (self.election_timeout + self.max_tick) + transfers * self.election_timeout;
+        let max_silence = self.max_time_without_quorum();
         if now.saturating_duration_since(leader.grace_period_from) <= max_silence {
             return;
         }
@@ -412,36 +412,34 @@ impl State {
         });
     }
 
+    /// Returns how long a leader may keep its role without responses: two election timeouts and two
+    /// ticks. Each recent leadership transfer adds one election timeout, because it restarts the
+    /// leader's timer.
+    fn max_time_without_quorum(&self) -> Duration {
+        let recent_from = self.sim.elapsed().saturating_sub(10 * self.election_timeout);
+        let newest_first = self.leadership.transfers.iter().rev();
+        let mut transfers = newest_first.take_while(|at| **at >= recent_from).count();
+        if self.leadership.starts_transfers {
+            // Allow for a transfer that the leader has begun without an operator's request.
+            transfers += 1;
+        }
+        let transfers = u32::try_from(transfers).unwrap_or(u32::MAX);
+        2 * (self.election_timeout + self.max_tick) + transfers * self.election_timeout
+    }
+
     /// Checks that a server which no longer leads in `leader.term` had a reason to lose its role.
     ///
     /// Unless an event excuses the loss, it is a violation if the server has led, and has exchanged
     /// messages with a quorum, throughout the three election timeouts before.
     fn check_lost_role(&mut self, status: &Status, leader: Leader) {
         let id = status.id;
-        let Some((&index, membership)) = self.memberships.last_key_value() else { return };
+        let Some((_, membership)) = self.memberships.last_key_value() else { return };
 
-        // In a run with long message delays, a late vote request can depose any leader.
-        let may_get_late_vote = self.leadership.late_messages;
-        let has_lost_directory = self.places.replaced.contains(&id);
-        let is_membership_changing =
-            membership.is_joint() || self.changes.range(index + 1..).next().is_some();
-        let is_voter = membership.voters().any(|voter| voter.id == id);
-        let may_step_down = self.leadership.handed_over.contains(&(id, leader.term));
-        if may_get_late_vote
-            || has_lost_directory
-            || is_membership_changing
-            || !is_voter
-            || may_step_down
-        {
+        if self.may_lose_role(id, leader.term) {
             return;
         }
 
-        // The role was lost when the first server campaigned in a later term, which may be long
-        // ago. If this server has not reached such a term, it has stepped down just now.
-        let lost_at = match self.leadership.campaigns.range(leader.term + 1..).next() {
-            Some((&term, &began)) if term <= status.term => began,
-            _ => self.sim.elapsed(),
-        };
+        let lost_at = self.role_lost_at(leader.term, status.term);
         let period = lost_at.saturating_sub(3 * self.election_timeout)..lost_at;
 
         let had_contact =
@@ -455,6 +453,36 @@ impl State {
                 leader.term, status.role, status.term
             )
         });
+    }
+
+    /// Returns whether server `id`, the leader of `term`, may lose its role even while it is in
+    /// contact with a quorum.
+    fn may_lose_role(&self, id: NodeId, term: u64) -> bool {
+        let Some((&index, membership)) = self.memberships.last_key_value() else { return true };
+
+        // In a run with long message delays, a late vote request can depose any leader.
+        let may_get_late_vote = self.leadership.late_messages;
+        let has_lost_directory = self.places.replaced.contains(&id);
+        let is_membership_changing =
+            membership.is_joint() || self.changes.range(index + 1..).next().is_some();
+        let is_voter = membership.voters().any(|voter| voter.id == id);
+        let may_step_down = self.leadership.handed_over.contains(&(id, term));
+        may_get_late_vote
+            || has_lost_directory
+            || is_membership_changing
+            || !is_voter
+            || may_step_down
+    }
+
+    /// Returns when the leader of `led_term`, which is now in `current_term`, has lost its role.
+    ///
+    /// That was when the first server campaigned in a later term, which may be long ago. If the
+    /// former leader has not reached such a term, it has stepped down just now.
+    fn role_lost_at(&self, led_term: u64, current_term: u64) -> Duration {
+        match self.leadership.campaigns.range(led_term + 1..).next() {
+            Some((&term, &began)) if term <= current_term => began,
+            _ => self.sim.elapsed(),
+        }
     }
 
     /// Returns whether two servers have received each other's messages of `term` throughout

@@ -254,6 +254,15 @@ impl State {
             return;
         }
 
+        self.check_new_membership(index, membership);
+
+        self.memberships.insert(index, membership.clone());
+        self.retry_postponed_quorum_checks();
+    }
+
+    /// Counts a membership that was reported for the first time, and checks it against the newest
+    /// known one before its entry `index`.
+    fn check_new_membership(&mut self, index: u64, membership: &Membership) {
         self.counts.membership_changes += 1;
         let previous = self.memberships.range(..index).next_back();
         let previous_index = previous.map(|(&index, _)| index);
@@ -276,9 +285,6 @@ impl State {
         {
             self.check_step(&before, membership);
         }
-
-        self.memberships.insert(index, membership.clone());
-        self.retry_postponed_quorum_checks();
     }
 
     /// Checks that two consecutive memberships follow Raft's rules for changing the voters.
@@ -474,15 +480,8 @@ impl State {
                 });
             }
             StopReason::Storage(error) => {
-                // A server must survive a full disk. It must also survive a failed snapshot,
-                // because the log still has all entries.
-                let is_disk_full = match error {
-                    StorageError::Io { source, .. } => source.kind() == ErrorKind::StorageFull,
-                    _ => false,
-                };
-                let is_snapshot = SNAPSHOT_FAILURES.iter().any(|what| text.contains(what));
                 let has_fault = (disk_failed && is_injected(reason)) || self.damaged.contains(&id);
-                has_fault && !is_disk_full && !is_snapshot
+                has_fault && !Self::must_survive(error, &text)
             }
             // A state machine reports the corruption of a snapshot that it reads.
             StopReason::StateMachine(_) if text.contains("is corrupt") => {
@@ -511,6 +510,18 @@ impl State {
         self.check(Invariant::NoPanic, excused, || {
             format!("server {id} stopped: {}", kontiki::Chain(reason))
         });
+    }
+
+    /// Returns whether a server must keep running despite `error`, whose stop reason reads `text`.
+    /// That is so for a full disk, and for a failed snapshot, because the log still has all
+    /// entries.
+    fn must_survive(error: &StorageError, text: &str) -> bool {
+        let is_disk_full = match error {
+            StorageError::Io { source, .. } => source.kind() == ErrorKind::StorageFull,
+            _ => false,
+        };
+        let is_snapshot = SNAPSHOT_FAILURES.iter().any(|what| text.contains(what));
+        is_disk_full || is_snapshot
     }
 }
 

@@ -27,24 +27,18 @@ impl Checker {
             return false;
         }
 
-        let voters_changed_at = state.first_index_with_voters_of(newest);
+        // The target is the membership that the leader works towards. It must keep all voters.
         let target = newest.target();
-        for voter in newest.voters() {
-            // The target is the membership that the leader works towards. It must keep the voter.
-            if !target.voters().any(|planned| planned.id == voter.id) {
-                return false;
-            }
+        let stays = |voter: &Member| target.voters().any(|planned| planned.id == voter.id);
 
-            // A survivor that knows only an older set of voters might wait for a lost server.
-            let knows_voters =
-                state.disks.get(&voter.id).is_some_and(|disk| disk.commit >= voters_changed_at);
-            if !lost.contains(&voter.id) && !knows_voters {
-                return false;
-            }
-        }
+        newest.voters().all(stays)
+            && state.survivors_know_voters(newest, lost)
+            && Self::survivors_stay_majority(newest, lost)
+    }
 
-        // The survivors must be a majority, even if the leader still promotes the lost learners
-        // that are waiting to become voters (staging).
+    /// Returns whether the voters that are not `lost` are a majority, even if the leader still
+    /// promotes the lost learners that are waiting to become voters (staging).
+    fn survivors_stay_majority(newest: &Membership, lost: &[NodeId]) -> bool {
         let is_lost = |member: &&Member| lost.contains(&member.id);
         let voters = newest.voters().count();
         let survivors = voters - newest.voters().filter(is_lost).count();
@@ -55,6 +49,15 @@ impl Checker {
 }
 
 impl State {
+    /// Returns whether all voters that are not `lost` have committed the set of voters of `newest`.
+    /// A survivor that knows only an older set might wait for a lost server.
+    fn survivors_know_voters(&self, newest: &Membership, lost: &[NodeId]) -> bool {
+        let changed_at = self.first_index_with_voters_of(newest);
+        let mut survivors = newest.voters().filter(|voter| !lost.contains(&voter.id));
+        survivors
+            .all(|voter| self.disks.get(&voter.id).is_some_and(|disk| disk.commit >= changed_at))
+    }
+
     /// Checks an entry that is applied for the first time. If its membership is not known yet,
     /// checks it later.
     pub(super) fn check_first_apply(&mut self, by: NodeId, at: LogId) {

@@ -32,7 +32,9 @@ impl Checker {
             state.check_rejections(from, summary);
         }
 
-        // Check what the message promises. Rejections and transfers only count for coverage.
+        state.record_message_coverage(summary);
+
+        // Check what the message promises.
         match summary.kind {
             RaftKind::Append | RaftKind::Heartbeat => state.check_leader(from, summary),
             RaftKind::AppendResponse if !summary.reject => {
@@ -47,28 +49,31 @@ impl Checker {
                 state.check_vote(from, to, summary.term);
                 Some(Moment::Voted)
             }
-            RaftKind::AppendResponse => {
-                state.sometimes("an append was rejected");
-                None
-            }
-            RaftKind::PreVoteResponse if summary.reject => {
-                state.sometimes("a pre-vote was rejected");
-                None
-            }
-            RaftKind::VoteResponse => {
-                state.sometimes("a vote was rejected");
-                None
-            }
-            RaftKind::TimeoutNow => {
-                state.sometimes("a leader sent a timeout-now message");
-                None
-            }
             _ => None,
         }
     }
 }
 
 impl State {
+    /// Counts rejections and leadership transfers for the coverage report.
+    fn record_message_coverage(&mut self, summary: &MessageSummary) {
+        match summary.kind {
+            RaftKind::AppendResponse if summary.reject => {
+                self.sometimes("an append was rejected");
+            }
+            RaftKind::PreVoteResponse if summary.reject => {
+                self.sometimes("a pre-vote was rejected");
+            }
+            RaftKind::VoteResponse if summary.reject => {
+                self.sometimes("a vote was rejected");
+            }
+            RaftKind::TimeoutNow => {
+                self.sometimes("a leader sent a timeout-now message");
+            }
+            _ => {}
+        }
+    }
+
     /// Adds a message to the hash of the run, and to the readable trace.
     fn trace_message(&mut self, from: NodeId, to: Option<NodeId>, summary: &MessageSummary) {
         let (code, name) = code_and_name(summary.kind);
@@ -175,27 +180,28 @@ impl State {
             self.sometimes("a leader was elected in a joint configuration");
         }
 
-        // The new leader must have the last entry that any server has applied. But a pause can
-        // delay its first message until a later leader exists and has committed further entries, so
-        // check only the leader of the latest term.
-        let is_latest = self.terms_with_leader.last() == Some(&summary.term);
-        let committed = self
-            .applied
-            .last_key_value()
-            .map(|(&index, command)| self.entry_id(LogId { term: command.term, index }));
-        if let Some(entry) = committed
-            && is_latest
-            && entry.term < summary.term
-        {
-            let has_entry = self.disks.get(&from).is_some_and(|disk| disk.holds(entry));
-            self.check(Invariant::LeaderCompleteness, has_entry, || {
-                format!(
-                    "server {from} leads in term {} without {entry}, which is committed",
-                    summary.term
-                )
-            });
-        }
+        self.check_leader_completeness(from, summary.term);
         Some(Moment::Elected)
+    }
+
+    /// Checks that the new leader of `term` has the last entry that any server has applied, if that
+    /// entry is from an earlier term.
+    fn check_leader_completeness(&mut self, leader: NodeId, term: u64) {
+        // A pause can delay a leader's first message until a later leader exists and has committed
+        // further entries, so check only the leader of the latest term.
+        if self.terms_with_leader.last() != Some(&term) {
+            return;
+        }
+        let Some((&index, command)) = self.applied.last_key_value() else { return };
+        let entry = self.entry_id(LogId { term: command.term, index });
+        if entry.term >= term {
+            return;
+        }
+
+        let has_entry = self.disks.get(&leader).is_some_and(|disk| disk.holds(entry));
+        self.check(Invariant::LeaderCompleteness, has_entry, || {
+            format!("server {leader} leads in term {term} without {entry}, which is committed")
+        });
     }
 }
 

@@ -28,7 +28,7 @@ impl Checker {
     /// simulator itself has then put an outdated record into the store.
     pub(crate) fn check_record(&self, record: Record, is_old_copy: bool) {
         let mut state = self.lock();
-        let Some((&membership_index, members)) = state.memberships.last_key_value() else { return };
+        let Some((_, members)) = state.memberships.last_key_value() else { return };
         if is_old_copy || !members.has_witness() {
             return;
         }
@@ -39,7 +39,6 @@ impl Checker {
         };
         let voters: Vec<NodeId> =
             members.voters().map(|voter| voter.id).filter(votes_in_both_halves).collect();
-        let has_writer_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
         let committed = state.entry_id(state.last_command());
 
         for id in voters {
@@ -51,14 +50,8 @@ impl Checker {
             let is_writer = record.server == id.raft_id();
             let stored_term = disk.term;
 
-            // A new voter does not campaign before it has the entry that promotes it.
-            let may_campaign = disk.last() >= membership_index;
-            // A leader that leaves the cluster writes its last index into the record as `end`. The
-            // witness then elects no voter with a shorter log.
-            let lacks_end = has_writer_left && disk.last() < record.end;
-            let is_electable = (is_writer || !record.is_open) && may_campaign && !lacks_end;
-
-            let is_safe = !is_electable || disk.holds(committed);
+            let is_safe =
+                !state.can_witness_elect(record, id, disk.last()) || disk.holds(committed);
             state.check(Invariant::WitnessTruthful, is_safe, || {
                 format!("{record:?} permits server {id}, which lacks {committed}")
             });
@@ -70,6 +63,26 @@ impl Checker {
 }
 
 impl State {
+    /// Returns whether voter `id`, whose log ends at `last_index`, could win an election with the
+    /// vote of a witness that holds `record`.
+    fn can_witness_elect(&self, record: Record, id: NodeId, last_index: u64) -> bool {
+        let Some((&membership_index, members)) = self.memberships.last_key_value() else {
+            return false;
+        };
+        // An open record says that its writer commits alone, so it permits no other server.
+        if record.is_open && record.server != id.raft_id() {
+            return false;
+        }
+
+        // A new voter does not campaign before it has the entry that promotes it.
+        let may_campaign = last_index >= membership_index;
+        // A leader that leaves the cluster writes its last index into the record as `end`. The
+        // witness then elects no voter with a shorter log.
+        let has_writer_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
+        let lacks_end = has_writer_left && last_index < record.end;
+        may_campaign && !lacks_end
+    }
+
     /// Like [`is_quorum`](super::is_quorum), but the witness counts for two voters if one of the
     /// servers has opened the record in this term or a later one.
     pub(super) fn is_quorum_in(

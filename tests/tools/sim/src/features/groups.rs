@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fastrand::Rng;
+use kontiki::NodeId;
 
 use super::Plugin;
 use crate::checker::Invariant;
@@ -86,16 +87,26 @@ impl Run {
         self.place_groups_randomly(&groups, &servers, n, &mut rng);
         self.run_for(rng.u32(..8) * timeout);
 
-        // An operator removes the failed host, and then adds a new one.
-        cluster.discard(n);
-        cluster.note_operator();
+        self.replace_failed_host(n, id);
+
+        self.restore_three_replicas(&servers, &mut rng);
+    }
+
+    /// Lets an operator remove the failed host `n`, which had `id`, and then add a new one. The
+    /// groups must settle after each step.
+    fn replace_failed_host(&mut self, n: u64, id: NodeId) {
+        self.cluster.discard(n);
+        self.cluster.note_operator();
         self.wait_for_operator(|cluster| async move { cluster.remove_lost_member(id).await });
         self.wait_for_groups();
         self.wait_for_operator(|cluster| cluster.replace_lost_server(n, id));
         self.wait_for_groups();
+    }
 
-        // Give each group three replicas again: the other faults expect that it tolerates a
-        // failure.
+    /// Places each group on three of `servers`, because the other faults expect that each group
+    /// tolerates a failure.
+    fn restore_three_replicas(&mut self, servers: &[u64], rng: &mut Rng) {
+        let cluster = Arc::clone(&self.cluster);
         for group in 1..=cluster.options.groups {
             let servers = rng.choose_multiple(servers.iter().copied(), 3);
             cluster.operate(Arc::clone(&cluster).place_group_with_retries(group, servers));

@@ -1,5 +1,7 @@
 //! Backups that replace the state of the running cluster.
 
+use fastrand::Rng;
+
 use super::Plugin;
 use crate::options::{Kind, Options};
 use crate::plan::{Fault, Target, Timed};
@@ -25,32 +27,52 @@ fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut faults = vec![Timed { at_ms, fault: Fault::Restore { from, to, after_ms: 0 } }];
 
     if options.has(Kind::Membership) {
-        let at_ms = at_ms + rng.u64(..options.election_ms() / 2 + options.snapshot_ms);
-        if rng.bool() {
-            let is_spare = server > options.voters;
-            let fault = if is_spare { Fault::Add { server } } else { Fault::Demote { server } };
-            faults.push(Timed { at_ms, fault });
-        } else {
-            // Pinning the version changes the membership, but not the quorum.
-            let unpin_ms = at_ms + 5 * options.election_ms();
-            faults.push(Timed { at_ms, fault: Fault::HoldVersion { held: true } });
-            faults.push(Timed { at_ms: unpin_ms, fault: Fault::HoldVersion { held: false } });
-        }
+        faults.extend(draw_membership_change(options, server, at_ms, &mut rng));
     }
 
     if options.has(Kind::Crash) && rng.bool() {
-        // Server `behind` is down from before the restore until shortly after its start, so it
-        // misses entries. It is then needed for the quorum, because a server fails for good.
-        let down_ms = rng.u64(..=at_ms.min(10 * options.election_ms()));
-        let overlap_ms = options.election_ms();
-        let behind = rng.u64(1..=options.voters);
-        let failing = rng.u64(1..=options.voters);
-        let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + overlap_ms };
-        faults.push(Timed { at_ms: at_ms - down_ms, fault: crash });
-        faults.push(Timed {
-            at_ms: at_ms + rng.u64(..overlap_ms),
-            fault: Fault::FailForGood { server: failing },
-        });
+        faults.extend(draw_server_failures(options, at_ms, &mut rng));
     }
     faults
+}
+
+/// Draws a membership change shortly after the restore at `restore_ms`: `server` is added or
+/// demoted, or the version is pinned for a while.
+fn draw_membership_change(
+    options: &Options,
+    server: u64,
+    restore_ms: u64,
+    rng: &mut Rng,
+) -> Vec<Timed> {
+    let at_ms = restore_ms + rng.u64(..options.election_ms() / 2 + options.snapshot_ms);
+    if rng.bool() {
+        let is_spare = server > options.voters;
+        let fault = if is_spare { Fault::Add { server } } else { Fault::Demote { server } };
+        vec![Timed { at_ms, fault }]
+    } else {
+        // Pinning the version changes the membership, but not the quorum.
+        let unpin_ms = at_ms + 5 * options.election_ms();
+        vec![
+            Timed { at_ms, fault: Fault::HoldVersion { held: true } },
+            Timed { at_ms: unpin_ms, fault: Fault::HoldVersion { held: false } },
+        ]
+    }
+}
+
+/// Draws two failures around the restore at `at_ms`. One server is down until shortly after the
+/// start of the restore, so it misses entries. It is then needed for the quorum, because a server
+/// fails for good.
+fn draw_server_failures(options: &Options, at_ms: u64, rng: &mut Rng) -> [Timed; 2] {
+    let down_ms = rng.u64(..=at_ms.min(10 * options.election_ms()));
+    let overlap_ms = options.election_ms();
+    let behind = rng.u64(1..=options.voters);
+    let failing = rng.u64(1..=options.voters);
+    let crash = Fault::Crash { target: Target::Server(behind), down_ms: down_ms + overlap_ms };
+    [
+        Timed { at_ms: at_ms - down_ms, fault: crash },
+        Timed {
+            at_ms: at_ms + rng.u64(..overlap_ms),
+            fault: Fault::FailForGood { server: failing },
+        },
+    ]
 }

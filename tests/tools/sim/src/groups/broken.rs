@@ -12,7 +12,7 @@ use futures::future::{Either, select};
 use kontiki::host::{GroupError, Host, Kind, ReplicaState};
 use kontiki::runtime::{ByteReader, Runtime as _};
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxError, Command, GroupId, LogId, Raft, Snapshot, StateMachine};
+use kontiki::{BoxError, Command, GroupId, LogId, NodeId, Raft, Snapshot, StateMachine};
 
 use crate::cluster::Cluster;
 use crate::machine::Registers;
@@ -64,12 +64,7 @@ impl Cluster {
         let numbers = (FIRST_NUMBER..FIRST_NUMBER + count).map(GroupId);
         let mut broken = Vec::new();
         for number in numbers.clone() {
-            // Retry, because the replicated list of groups may be changing its leader.
-            while let Err(error) = host.create_on(number, KIND, &servers).await
-                && !matches!(error, GroupError::Exists { .. })
-            {
-                self.sleep(CHECK_INTERVAL).await;
-            }
+            self.create_broken_group(&host, number, &servers).await;
             broken.push(host.group(number).map_err(|error| error.to_string())?);
         }
 
@@ -88,14 +83,29 @@ impl Cluster {
 
         // Remove the defective groups, even if the check has failed.
         for number in numbers {
-            while let Err(error) = host.remove(number).await
-                && !matches!(error, GroupError::NotFound { .. })
-            {
-                self.sleep(CHECK_INTERVAL).await;
-            }
+            self.remove_broken_group(&host, number).await;
         }
         self.groups.lock().defect = None;
         result
+    }
+
+    /// Creates a group whose state machine can be made defective. Retries until the group exists,
+    /// because the replicated list of groups may be changing its leader.
+    async fn create_broken_group(&self, host: &Host, number: GroupId, servers: &[NodeId]) {
+        while let Err(error) = host.create_on(number, KIND, servers).await
+            && !matches!(error, GroupError::Exists { .. })
+        {
+            self.sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Removes a group, and retries until it is gone.
+    async fn remove_broken_group(&self, host: &Host, number: GroupId) {
+        while let Err(error) = host.remove(number).await
+            && !matches!(error, GroupError::NotFound { .. })
+        {
+            self.sleep(CHECK_INTERVAL).await;
+        }
     }
 
     /// Lets replicas stop again and again. The other groups must continue to sleep.

@@ -80,21 +80,33 @@ impl Cluster {
             return false;
         }
 
+        let stable_from = began.saturating_sub(self.time_to_serve());
+        let Some(partition) = self.stable_partition(n, &voting_servers, stable_from) else {
+            return false;
+        };
+        is_quorum(&members, |id| partition.iter().any(|&n| id_of(n) == id))
+    }
+
+    /// Returns those of `servers` that server `n` reaches, if they have reached each other, and
+    /// none of the rest, ever since `stable_from`.
+    fn stable_partition(
+        &self,
+        n: u64,
+        servers: &[u64],
+        stable_from: Duration,
+    ) -> Option<BTreeSet<u64>> {
         let contacts = self.groups.lock().contacts.clone();
         let contact_of = |a: u64, b: u64| contacts.get(&(a.min(b), a.max(b))).copied();
         let is_reachable = |peer: &u64| matches!(contact_of(n, *peer), Some((Contact::Works, _)));
-        let reachable: BTreeSet<u64> =
-            voting_servers.iter().copied().filter(is_reachable).collect();
+        let reachable: BTreeSet<u64> = servers.iter().copied().filter(is_reachable).collect();
 
-        // These servers must have reached each other, and none of the rest, for long enough.
-        let stable_from = began.saturating_sub(self.time_to_serve());
         let is_stable = |a, b| {
             let expected = if reachable.contains(&b) { Contact::Works } else { Contact::Broken };
             contact_of(a, b)
                 .is_some_and(|(contact, since)| contact == expected && since <= stable_from)
         };
-        reachable.iter().all(|&a| voting_servers.iter().all(|&b| is_stable(a, b)))
-            && is_quorum(&members, |id| reachable.iter().any(|&n| id_of(n) == id))
+        let are_all_stable = reachable.iter().all(|&a| servers.iter().all(|&b| is_stable(a, b)));
+        are_all_stable.then_some(reachable)
     }
 
     /// Returns the time after a fault in which a group must serve again.

@@ -126,9 +126,7 @@ impl Cluster {
     /// microseconds from that request to the kill.
     async fn stop_if_permitted(self: Arc<Self>, n: u64, replaces: Option<(u64, u64)>) -> bool {
         let members = self.checker.membership();
-        let is_learner =
-            |n: &u64| members.member(self.id(*n)).is_some_and(|member| member.role != Role::Voter);
-        let learner = self.running_members().into_iter().find(is_learner);
+        let learner = self.running_learner(&members);
         let replacement = match (replaces, learner) {
             (Some((old, delay_us)), Some(new)) if self.options.groups == 0 => {
                 Some((old, new, delay_us))
@@ -152,12 +150,7 @@ impl Cluster {
             && all_members_run
             && self.agrees_on(&members)
         {
-            self.checker.sometimes("a server stayed off during a replacement");
-            let change = Change::Replace { old: self.id(old), new: self.member(new) };
-            let operator = Arc::clone(&self);
-            let clock = self.sim.process(0);
-            self.operate(async move { drop(operator.request_change(change).await) });
-            clock.timer(clock.now() + Duration::from_micros(delay_us)).await;
+            self.begin_replacement(old, new, Duration::from_micros(delay_us)).await;
             // With a witness, the leader commits alone if the new voter is too slow. That already
             // counts as the one failure that the pair tolerates.
             if !self.options.is_fast() && self.works_alone() {
@@ -167,6 +160,24 @@ impl Cluster {
 
         self.checker.note(|| format!("server {n} stays off"));
         self.kill(n)
+    }
+
+    /// Lets an operator replace voter `old` with learner `new` in the background, and returns after
+    /// `delay`.
+    async fn begin_replacement(self: &Arc<Self>, old: u64, new: u64, delay: Duration) {
+        self.checker.sometimes("a server stayed off during a replacement");
+        let change = Change::Replace { old: self.id(old), new: self.member(new) };
+        let operator = Arc::clone(self);
+        let clock = self.sim.process(0);
+        self.operate(async move { drop(operator.request_change(change).await) });
+        clock.timer(clock.now() + delay).await;
+    }
+
+    /// Returns the first running server that is a learner in `members`.
+    fn running_learner(&self, members: &Membership) -> Option<u64> {
+        let is_learner =
+            |n: &u64| members.member(self.id(*n)).is_some_and(|member| member.role != Role::Voter);
+        self.running_members().into_iter().find(is_learner)
     }
 
     pub(super) async fn may_stop(&self, n: u64) -> bool {

@@ -269,19 +269,7 @@ impl Run {
 
         let servers: Vec<u64> = cluster.options.servers().collect();
         for &n in &servers {
-            cluster.resume(n);
-            cluster.sim.set_drift(n, 0);
-            cluster.set_slowness(n, 1);
-            cluster.set_full(n, false);
-            cluster.set_free_bytes(n, None);
-            cluster.set_disk_stalled(n, false);
-            if cluster.options.volume_bytes().is_some() {
-                // If the log can never delete one segment, it keeps all later ones, too, and would
-                // fill a volume of limited size.
-                cluster.set_files_in_use(n, None);
-            }
-            // Cancel a pending failure of the state's disk, which a joining server has not hit yet.
-            cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);
+            self.end_machine_faults(n);
         }
 
         self.correct_application();
@@ -296,6 +284,24 @@ impl Run {
 
         // A server that still stops because of an earlier fault restarts after 10 ms.
         self.outages = servers.iter().map(|&n| (n, 10)).collect();
+    }
+
+    /// Ends the pause of server `n`, the drift of its clock, and the faults of its disk.
+    fn end_machine_faults(&self, n: u64) {
+        let cluster = &self.cluster;
+        cluster.resume(n);
+        cluster.sim.set_drift(n, 0);
+        cluster.set_slowness(n, 1);
+        cluster.set_full(n, false);
+        cluster.set_free_bytes(n, None);
+        cluster.set_disk_stalled(n, false);
+        if cluster.options.volume_bytes().is_some() {
+            // If the log can never delete one segment, it keeps all later ones, too, and would
+            // fill a volume of limited size.
+            cluster.set_files_in_use(n, None);
+        }
+        // Cancel a pending failure of the state's disk, which a joining server has not hit yet.
+        cluster.disk_failures(n).is_state_full.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether writes and reads succeed in time at the running members, other than those
@@ -367,35 +373,19 @@ impl Run {
     /// by autopilot, leases and sessions.
     fn wait_until_idle(&mut self) {
         let options = self.cluster.options.clone();
-        let timeout = options.election_timeout();
-
         let autopilot_removes_servers = options.min_quorum.is_some();
 
-        // A comparison of the states may be in progress, and takes as long as a snapshot.
-        let comparison = Duration::from_millis(options.snapshot_ms);
         // A server that autopilot has removed may learn this in the first pause, and join again.
         let pauses = if autopilot_removes_servers { 2 } else { 1 };
         for _ in 0..pauses {
             self.stop_changes();
-            // By then, all pending requests have ended, all delayed messages have arrived, and the
-            // connections of unknown hosts are closed.
-            let pause = options.max_message_delay().max(10 * timeout).max(IDLE_TIMEOUT);
-            self.run_for(pause + comparison);
+            self.wait_out_pending_work();
         }
 
         if autopilot_removes_servers && options.lookup_ms > 0 {
             // With slow lookups of host names, autopilot's timeout for dead servers outlasts the
             // pauses above.
-            let are_removed = |run: &Self| {
-                let cluster = &run.cluster;
-                let members = run.cluster.checker.membership();
-                let mut down = cluster.numbers(|state| state == State::Down).into_iter();
-                down.all(|n| members.member(cluster.id(n)).is_none())
-            };
-            self.until(
-                self.cluster.checker.membership().autopilot().dead_server_timeout,
-                are_removed,
-            );
+            self.wait_for_removal_of_dead_servers();
         }
 
         // A command that was still pending may have got a lease.
@@ -404,6 +394,28 @@ impl Run {
             // The leader appends entries with the time until the last client session has expired.
             self.run_for(2 * Duration::from_millis(sessions.timeout_ms));
         }
+    }
+
+    /// Waits until no member is down, at most for autopilot's timeout for dead servers.
+    fn wait_for_removal_of_dead_servers(&mut self) {
+        let are_removed = |run: &Self| {
+            let cluster = &run.cluster;
+            let members = run.cluster.checker.membership();
+            let mut down = cluster.numbers(|state| state == State::Down).into_iter();
+            down.all(|n| members.member(cluster.id(n)).is_none())
+        };
+        self.until(self.cluster.checker.membership().autopilot().dead_server_timeout, are_removed);
+    }
+
+    /// Waits until all pending requests have ended, all delayed messages have arrived, and the
+    /// connections of unknown hosts are closed.
+    fn wait_out_pending_work(&mut self) {
+        let options = &self.cluster.options;
+        let pause =
+            options.max_message_delay().max(10 * options.election_timeout()).max(IDLE_TIMEOUT);
+        // A comparison of the states may be in progress, and takes as long as a snapshot.
+        let comparison = Duration::from_millis(options.snapshot_ms);
+        self.run_for(pause + comparison);
     }
 
     /// Checks that the entries of all running members are current, that those which have joined

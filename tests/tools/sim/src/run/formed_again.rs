@@ -63,6 +63,21 @@ impl Cluster {
             return Ok(false);
         }
 
+        let old_node = self.start_with_old_log(old).await?;
+        let last_before = old_node.status().last;
+
+        let nodes = self.bootstrap_without(old, &old_node).await?;
+        self.propose_in_turns(&nodes).await;
+
+        // Give the old server time to react to the messages of the new cluster.
+        let clock = self.sim.process(0);
+        clock.timer(clock.now() + 5 * self.options.election_timeout()).await;
+        let after = old_node.status();
+        Ok(after.leader.is_some() || after.last != last_before)
+    }
+
+    /// Starts server `old` on the stores that it had in the old cluster.
+    async fn start_with_old_log(self: &Arc<Self>, old: u64) -> Result<Raft, StartError> {
         let process = self.sim.process(old);
         let stores = self.stores(old, &process).await?;
         // The old snapshots begin with a header for the checker, which these state machines accept.
@@ -71,11 +86,16 @@ impl Cluster {
         } else {
             self.stateless_machine(old)
         };
-        let old_node = self.start_unwatched(old, stores, machine).await?;
-        let last_before = old_node.status().last;
+        self.start_unwatched(old, stores, machine).await
+    }
 
-        // The other servers start with empty stores. They bootstrap with a new token, which
-        // distinguishes the new cluster from the old one.
+    /// Starts all voters except `old` with empty stores, and returns their nodes. They bootstrap
+    /// with a new token, which distinguishes the new cluster from the old one.
+    async fn bootstrap_without(
+        self: &Arc<Self>,
+        old: u64,
+        old_node: &Raft,
+    ) -> Result<Vec<Raft>, StartError> {
         let new_token = "again";
         let mut nodes = Vec::new();
         for n in (1..=self.options.voters).filter(|&n| n != old) {
@@ -84,20 +104,14 @@ impl Cluster {
             let raft = self.start_unwatched(n, stores, self.stateless_machine(n)).await?;
             if nodes.is_empty() && self.options.trials.contains(&Trial::LostDisk) {
                 // A bootstrap with the old token must be rejected.
-                self.form_with_old_token(&raft, &old_node).await;
+                self.form_with_old_token(&raft, old_node).await;
             }
             let members = (1..=self.options.voters).map(|n| self.member(n)).collect();
-            // A failure shows below, where no proposal would succeed.
+            // A failure shows later, when no proposal succeeds.
             let _ = raft.bootstrap(members, new_token).await;
             nodes.push(raft);
         }
-        self.propose_in_turns(&nodes).await;
-
-        // Give the old server time to react to the messages of the new cluster.
-        let clock = self.sim.process(0);
-        clock.timer(clock.now() + 5 * self.options.election_timeout()).await;
-        let after = old_node.status();
-        Ok(after.leader.is_some() || after.last != last_before)
+        Ok(nodes)
     }
 
     fn stateless_machine(&self, n: u64) -> Box<dyn StateMachine> {

@@ -9,7 +9,7 @@ use kontiki::host::{GroupStatus, ReplicaState};
 use super::faults::spawn;
 use super::{Action, Run};
 use crate::checker::Invariant;
-use crate::cluster::State;
+use crate::cluster::{Cluster, State};
 use crate::groups::Group;
 use crate::linearizable::{Budget, CheckResult, check};
 use crate::options::Kind;
@@ -235,6 +235,29 @@ impl Run {
         self.end_leases(&groups);
         self.expire_sessions();
 
+        let are_asleep = self.wait_until_groups_sleep(&groups);
+        if !are_asleep {
+            let groups = self.cluster.describe_groups();
+            return self.violated(Invariant::GroupsSleep, &format!("a group is awake\n{groups}"));
+        }
+        self.cluster.checker.sometimes("all groups slept");
+
+        self.check_groups_are_silent();
+    }
+
+    /// Checks that the groups, which all sleep, send no messages for 20 election timeouts.
+    fn check_groups_are_silent(&mut self) {
+        let before = self.cluster.group_messages();
+        self.run_for(20 * self.cluster.options.election_timeout());
+        let after = self.cluster.group_messages();
+        if before != after {
+            let what = format!("sleeping groups have sent messages: {before:?}, {after:?}");
+            self.violated(Invariant::GroupsSleep, &what);
+        }
+    }
+
+    /// Waits until all groups sleep, and returns whether they do so in time.
+    fn wait_until_groups_sleep(&mut self, groups: &[Arc<Cluster>]) -> bool {
         let timeout = self.cluster.options.election_timeout();
         let are_asleep =
             |run: &Self| run.cluster.current_groups().iter().all(|group| group.cluster.is_asleep());
@@ -244,22 +267,11 @@ impl Run {
         // An upgrade may have activated the clock of a group only during that wait. Its leases then
         // began to run late and kept it awake, so let them expire, and wait once more.
         let had_leases = groups.iter().any(|group| group.checker.longest_lease().is_some());
-        self.end_leases(&groups);
-        let is_awake_without_reason = !have_slept && !had_leases;
-        if is_awake_without_reason || !self.until(within, are_asleep) {
-            let groups = self.cluster.describe_groups();
-            return self.violated(Invariant::GroupsSleep, &format!("a group is awake\n{groups}"));
+        self.end_leases(groups);
+        if !have_slept && !had_leases {
+            return false;
         }
-        self.cluster.checker.sometimes("all groups slept");
-
-        // Sleeping groups must be silent.
-        let before = self.cluster.group_messages();
-        self.run_for(20 * timeout);
-        let after = self.cluster.group_messages();
-        if before != after {
-            let what = format!("sleeping groups have sent messages: {before:?}, {after:?}");
-            self.violated(Invariant::GroupsSleep, &what);
-        }
+        self.until(within, are_asleep)
     }
 
     /// Waits until no session is left. A group wakes up to let one expire.

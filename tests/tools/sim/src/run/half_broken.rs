@@ -66,14 +66,9 @@ impl Run {
             None => cluster.options.servers().collect(),
         };
 
-        // `FollowersApart` leaves only the links to the leader's server. Skip it if a group has no
-        // voter there, because that group would have no link at all.
-        let leader_server = cluster.leader().unwrap_or_default();
-        let has_voter_there =
-            |cluster: &Arc<Cluster>| cluster.running_voters().contains(&leader_server);
-        if fault.defect == Defect::FollowersApart
-            && !self.client_groups().iter().all(has_voter_there)
-        {
+        // `FollowersApart` leaves only the links to the leader's server, so a group without a voter
+        // there would have no link at all.
+        if fault.defect == Defect::FollowersApart && !self.all_groups_vote_at_leader() {
             return;
         }
 
@@ -98,7 +93,19 @@ impl Run {
             }
         }
 
-        // The operator acts while the fault lasts.
+        self.stop_or_remove_during(fault, must_commit);
+    }
+
+    /// Returns whether each group has a running voter on the server of the cluster's leader.
+    fn all_groups_vote_at_leader(&self) -> bool {
+        let leader = self.cluster.leader().unwrap_or_default();
+        self.client_groups().iter().all(|group| group.running_voters().contains(&leader))
+    }
+
+    /// Lets an operator try to stop or remove a server while `fault` lasts, and checks that a
+    /// permitted action does not stop the commits. `must_commit` is true if the cluster must
+    /// tolerate the fault itself.
+    fn stop_or_remove_during(&mut self, fault: HalfBroken, must_commit: bool) {
         let Some(n) = self.choose_server(fault.stops) else { return };
         if fault.removes {
             // kontiki permits a removal even if all disks are full, so a permitted removal promises
@@ -108,9 +115,9 @@ impl Run {
             }
         } else if self.try_to_stop(n) {
             self.check_commits(fault, &format!("the permitted stop of {n} stops all commits"));
-            cluster.start(n);
+            self.cluster.start(n);
         } else if must_commit && fault.is_idle {
-            // No server was stopped. Make up for the check that an idle cluster has skipped above.
+            // No server was stopped. The commits of an idle cluster have not been checked yet.
             self.check_commits(fault, "the cluster commits nothing");
         }
     }

@@ -71,8 +71,13 @@ impl Run {
             return self.set_back_follower(n, image);
         }
 
-        // The image has an outdated membership. Continue only if the server was its only voter:
-        // several old voters could form a quorum of servers that were removed since.
+        self.set_back_if_only_voter(n, image);
+    }
+
+    /// Sets server `n` back to an image with an outdated membership, if the server was its only
+    /// voter. Several old voters could form a quorum of servers that were removed since.
+    fn set_back_if_only_voter(&mut self, n: u64, image: Image) {
+        let cluster = Arc::clone(&self.cluster);
         let was_only_voter = voters(&image.members) == [image.id].into();
         if !was_only_voter || !self.responds_at_once() {
             return;
@@ -149,9 +154,25 @@ impl Run {
         cluster.check_history();
         cluster.checker.admit_second_cluster();
 
-        // Start the image in isolation, and wait until it leads.
-        let links = || cluster.options.servers().flat_map(|other| [(n, other), (other, n)]);
-        for (from, to) in links() {
+        self.start_image_in_isolation(n, image);
+        let Some(stale_leader) = cluster.raft(n) else { return };
+
+        // Continue only if both lead in the same term, and the real leader knows the other server.
+        if !self.lead_in_same_term(n, &stale_leader, &real_leader)
+            || real_leader.status().membership.member(stale_leader.id()).is_none()
+        {
+            return;
+        }
+        cluster.checker.sometimes("an old image led in the term of the real leader");
+
+        self.check_meeting_of_leaders(n, &stale_leader, &real_leader);
+    }
+
+    /// Cuts server `n` off, starts it from `image`, and gives it time to elect itself.
+    fn start_image_in_isolation(&mut self, n: u64, image: Image) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        for (from, to) in self.links_of(n) {
             cluster.cut(from, to);
         }
         let with_state = true;
@@ -160,36 +181,42 @@ impl Run {
         self.until(10 * timeout, |run| {
             run.cluster.raft(n).is_some_and(|raft| raft.status().can_serve)
         });
-        let Some(stale_leader) = cluster.raft(n) else { return };
+    }
 
-        // Continue only if both lead in the same term, and the real leader knows the other server.
-        let lead_in_same_term = || {
-            let stale = stale_leader.status();
-            let real = real_leader.status();
-            let both_lead = stale.role == RaftRole::Leader && real.role == RaftRole::Leader;
-            let both_run = stale.stop_reason.is_none() && real.stop_reason.is_none();
-            stale.term == real.term && both_lead && both_run && cluster.state(n) == State::Up
-        };
-        if !lead_in_same_term()
-            || real_leader.status().membership.member(stale_leader.id()).is_none()
-        {
-            return;
-        }
-        cluster.checker.sometimes("an old image led in the term of the real leader");
+    /// Returns the links from and to server `n`.
+    fn links_of(&self, n: u64) -> Vec<(u64, u64)> {
+        self.cluster.options.servers().flat_map(|other| [(n, other), (other, n)]).collect()
+    }
 
-        // Let the two leaders meet. A third of the runs restart the stale leader at this moment.
-        for (from, to) in links() {
+    /// Returns whether both nodes run and lead in the same term. `stale_leader` runs on server `n`.
+    fn lead_in_same_term(&self, n: u64, stale_leader: &Raft, real_leader: &Raft) -> bool {
+        let stale = stale_leader.status();
+        let real = real_leader.status();
+        let both_lead = stale.role == RaftRole::Leader && real.role == RaftRole::Leader;
+        let both_run = stale.stop_reason.is_none() && real.stop_reason.is_none();
+        stale.term == real.term && both_lead && both_run && self.cluster.state(n) == State::Up
+    }
+
+    /// Reconnects server `n`, which runs `stale_leader`, and checks that the two leaders of one
+    /// term notice each other.
+    fn check_meeting_of_leaders(&mut self, n: u64, stale_leader: &Raft, real_leader: &Raft) {
+        let cluster = Arc::clone(&self.cluster);
+        let timeout = cluster.options.election_timeout();
+        for (from, to) in self.links_of(n) {
             cluster.reconnect(from, to);
         }
         let within = 10 * timeout + cluster.options.max_connection_time();
+
+        // A third of the runs restart the stale leader at this moment.
         if cluster.sim.process(0).random().is_multiple_of(3) {
             return self.restart_other_leader(n, stale_leader.status().term, within);
         }
+
         let has_stopped =
             |raft: &Raft| matches!(raft.status().stop_reason, Some(StopReason::DataLoss(_)));
         let is_noticed =
-            self.until(within, |_| has_stopped(&stale_leader) || has_stopped(&real_leader));
-        if !is_noticed && lead_in_same_term() {
+            self.until(within, |_| has_stopped(stale_leader) || has_stopped(real_leader));
+        if !is_noticed && self.lead_in_same_term(n, stale_leader, real_leader) {
             self.violated(
                 Invariant::LossNoticed,
                 "two leaders of one term do not notice each other",

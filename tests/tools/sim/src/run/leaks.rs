@@ -26,16 +26,7 @@ impl Run {
         }
 
         for n in cluster.numbers(|state| state == State::Up) {
-            // Old snapshots are deleted when a new one is taken. A removed server takes none, so it
-            // may keep one more.
-            let is_removed = cluster.raft(n).is_some_and(|raft| raft.status().removed.is_some());
-            // A server with a database keeps its last two checkpoints, which count as snapshots.
-            let checkpoints = if cluster.options.database { 2 } else { 0 };
-            let mut max_snapshots =
-                SENT_SNAPSHOTS + cluster.options.snapshots_to_keep.max(checkpoints);
-            if is_removed {
-                max_snapshots += 1;
-            }
+            let max_snapshots = self.max_snapshots(n);
 
             let counts = [
                 ("connections", cluster.sim.connections(n), MAX_CONNECTIONS * peers),
@@ -51,6 +42,19 @@ impl Run {
                 }
             }
         }
+    }
+
+    /// Returns how many snapshots the idle server `n` may have.
+    fn max_snapshots(&self, n: u64) -> usize {
+        let cluster = &self.cluster;
+        // A server with a database keeps its last two checkpoints, which count as snapshots.
+        let checkpoints = if cluster.options.database { 2 } else { 0 };
+        let max = SENT_SNAPSHOTS + cluster.options.snapshots_to_keep.max(checkpoints);
+
+        // Old snapshots are deleted when a new one is taken. A removed server takes none, so it may
+        // keep one more.
+        let is_removed = cluster.raft(n).is_some_and(|raft| raft.status().removed.is_some());
+        if is_removed { max + 1 } else { max }
     }
 
     /// Checks that the stores can be opened after a shutdown, although handles to the node still

@@ -22,16 +22,8 @@ impl Run {
         let options = self.cluster.options.clone();
         let mut rng = stream(options.seed, Stream::Minority);
 
-        // If each command of a burst needs an append of its own, reordering causes many
-        // retransmissions.
-        let has_large_bursts =
-            options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
-        // With slow lookups of host names, the majority may not be connected yet.
-        let has_slow_lookups = options.lookup_ms >= 1_000;
-
         // Skip the runs in which even a healthy majority may be too slow, and half of the others.
-        let may_be_slow = options.is_overloaded || has_large_bursts || has_slow_lookups;
-        if may_be_slow || rng.bool() {
+        if self.may_majority_be_slow() || rng.bool() {
             return;
         }
         let voters = self.settled_voters();
@@ -43,12 +35,7 @@ impl Run {
         let faults: Vec<Fault> =
             minority.iter().flat_map(|&n| lasting_faults(&options, n, &mut rng)).collect();
         let description = format!("{faults:?}");
-        // Excuse both ends of a broken link, because either may be cut off from the leader.
-        let other_ends = faults.iter().filter_map(|fault| match fault {
-            Fault::Bridge { c: other, .. } | Fault::Flap { b: other, .. } => Some(*other),
-            _ => None,
-        });
-        let disturbed: Vec<u64> = minority.iter().copied().chain(other_ends).collect();
+        let disturbed = Self::disturbed_servers(&minority, &faults);
 
         for fault in faults {
             self.fault(fault, self.now_ms());
@@ -56,6 +43,28 @@ impl Run {
         self.cluster.checker.fault_began();
         self.cluster.checker.sometimes("a minority had a lasting fault");
         self.check_majority(voters.len() as u64, &disturbed, &description);
+    }
+
+    /// Returns whether the options of the run can make even a healthy majority slow.
+    fn may_majority_be_slow(&self) -> bool {
+        let options = &self.cluster.options;
+        // If each command of a burst needs an append of its own, reordering causes many
+        // retransmissions.
+        let has_large_bursts =
+            options.burst >= 20 && options.command_bytes as u64 > options.append_bytes;
+        // With slow lookups of host names, the majority may not be connected yet.
+        let has_slow_lookups = options.lookup_ms >= 1_000;
+        options.is_overloaded || has_large_bursts || has_slow_lookups
+    }
+
+    /// Returns the `minority`, and the other end of each link that its `faults` break, because
+    /// either end may be cut off from the leader.
+    fn disturbed_servers(minority: &[u64], faults: &[Fault]) -> Vec<u64> {
+        let other_ends = faults.iter().filter_map(|fault| match fault {
+            Fault::Bridge { c: other, .. } | Fault::Flap { b: other, .. } => Some(*other),
+            _ => None,
+        });
+        minority.iter().copied().chain(other_ends).collect()
     }
 
     /// Checks that the servers other than `disturbed` serve requests, with few elections.

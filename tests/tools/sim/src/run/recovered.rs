@@ -151,16 +151,7 @@ impl Cluster {
     /// this survivor has kept its state and has adopted the new cluster id, or `true` if there is
     /// no survivor to test.
     async fn serve_recovered(self: Arc<Self>) -> Result<bool, BoxError> {
-        // The survivor is the member with the highest last entry.
-        let members = self.checker.membership();
-        let mut best = None;
-        for n in self.numbers(|state| state == State::Down) {
-            if members.member(self.id(n)).is_some() {
-                let last = self.read_stopped(n).await?.last();
-                best = best.max(Some((last, n)));
-            }
-        }
-        let Some((_, n)) = best else { return Ok(true) };
+        let Some(n) = self.choose_survivor().await? else { return Ok(true) };
 
         // Rewrite its data as that of a new cluster.
         let new_cluster_id = ClusterId::from_random(1, 2);
@@ -186,6 +177,19 @@ impl Cluster {
         let first_position = raft.propose(command).await?.log_id;
         check_bumped(first_position, skipped_to)?;
         Ok(is_same && raft.status().cluster == new_cluster_id)
+    }
+
+    /// Returns the member with the highest last entry among those that are down.
+    async fn choose_survivor(&self) -> Result<Option<u64>, RecoveryError> {
+        let members = self.checker.membership();
+        let mut best = None;
+        for n in self.numbers(|state| state == State::Down) {
+            if members.member(self.id(n)).is_some() {
+                let last = self.read_stopped(n).await?.last();
+                best = best.max(Some((last, n)));
+            }
+        }
+        Ok(best.map(|(_, n)| n))
     }
 }
 

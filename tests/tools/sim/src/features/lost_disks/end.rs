@@ -56,31 +56,47 @@ impl Run {
         let mut directories = cluster.losses().hidden.clone();
         directories.extend(cluster.options.servers().map(|n| (n, cluster.data_dir(n))));
         for (n, directory) in directories {
-            // A server that joins again moves its old stores into a subdirectory.
-            for (log_prefix, snapshot_prefix) in STORE_PREFIXES {
-                let paths = [
-                    format!("{directory}/{log_prefix}log"),
-                    format!("{directory}/{snapshot_prefix}snapshots"),
-                ];
-                if !paths.iter().all(|path| cluster.sim.exists(n, path)) {
-                    continue;
-                }
-
-                let reading = try_recovery(cluster.sim.process(n), paths, cluster.store_config());
-                let recovered = cluster.sim.run_until(Duration::from_secs(60), reading);
-                cluster.sim.exit(n);
-                // A log with a later entry has all committed ones before it.
-                if let Ok(Ok((id, last))) = recovered
-                    && id == first_cluster
-                    && last >= committed
-                {
-                    return;
-                }
+            if self.try_recovery_from(n, &directory, first_cluster, committed) {
+                return;
             }
         }
 
         let what = format!("no directory has the commands up to {committed}");
         cluster.checker.violated(Invariant::OldDataKept, what);
+    }
+
+    /// Tries disaster recovery on the stores in `directory` of machine `n`. Returns whether one of
+    /// them has the commands of `first_cluster` up to `committed`.
+    fn try_recovery_from(
+        &self,
+        n: u64,
+        directory: &str,
+        first_cluster: ClusterId,
+        committed: LogId,
+    ) -> bool {
+        let cluster = &self.cluster;
+        // A server that joins again moves its old stores into a subdirectory.
+        for (log_prefix, snapshot_prefix) in STORE_PREFIXES {
+            let paths = [
+                format!("{directory}/{log_prefix}log"),
+                format!("{directory}/{snapshot_prefix}snapshots"),
+            ];
+            if !paths.iter().all(|path| cluster.sim.exists(n, path)) {
+                continue;
+            }
+
+            let reading = try_recovery(cluster.sim.process(n), paths, cluster.store_config());
+            let recovered = cluster.sim.run_until(Duration::from_secs(60), reading);
+            cluster.sim.exit(n);
+            // A log with a later entry has all committed ones before it.
+            if let Ok(Ok((id, last))) = recovered
+                && id == first_cluster
+                && last >= committed
+            {
+                return true;
+            }
+        }
+        false
     }
 }
 

@@ -56,18 +56,23 @@ impl Run {
             run.until_disturbed(&mut aim, 4 * wait, |run| run.cluster.has_all_places());
         };
 
+        if self.tolerates_other_faults(loss) {
+            self.with_other_faults(scenario);
+        } else {
+            self.without_other_faults(scenario);
+        }
+    }
+
+    /// Returns whether the planned faults may continue during `loss`.
+    fn tolerates_other_faults(&self, loss: Loss) -> bool {
         match loss {
             // Another fault could separate the servers that exchange their addresses, or let the
             // impostor (stranger or twin) join, which no checker watches.
-            Loss::ExchangedAddresses | Loss::Stranger | Loss::Twin => {
-                self.without_other_faults(scenario)
-            }
+            Loss::ExchangedAddresses | Loss::Stranger | Loss::Twin => false,
             // After another fault, the witness could let the leader commit alone. Until it notices
             // the loss, the leader would then write commands only to the erased disk.
-            Loss::ErasedWhileRunning if self.cluster.options.witness => {
-                self.without_other_faults(scenario);
-            }
-            _ => self.with_other_faults(scenario),
+            Loss::ErasedWhileRunning => !self.cluster.options.witness,
+            _ => true,
         }
     }
 
@@ -193,25 +198,14 @@ impl Run {
     /// Does nothing if this would cost the quorum, unless the run is meant to test that.
     fn mount_late(&mut self, servers: &[u64], off_ms: u64, mount_ms: u64, aim: &mut Option<Aim>) {
         let cluster = Arc::clone(&self.cluster);
-        let is_permitted = if self.may_lose_quorum() {
-            servers.iter().all(|&n| matches!(cluster.state(n), State::Up | State::Down))
-        } else if cluster.options.groups > 0 {
-            // Only the cluster of all servers (the catalog) must keep its quorum. The groups get
-            // their replicas back, because the leader does not remove a server that a group needs.
-            !self.has_loss() && self.can_lose_catalog(servers)
-        } else {
-            self.wait_until_can_lose(servers)
-        };
+        let is_permitted = self.wait_until_may_unmount(servers);
         if !is_permitted {
             return;
         }
 
         // Restart the servers with empty directories.
         cluster.checker.count(|counts| counts.disk_faults += 1);
-        // Half of the time, a database is on another disk than the data directory.
-        let is_separate =
-            cluster.options.database && cluster.sim.process(0).random().is_multiple_of(2);
-        let database = if is_separate { DatabaseDisk::Separate } else { DatabaseDisk::Same };
+        let database = self.draw_database_disk();
         let data_dirs: Vec<String> = servers.iter().map(|&n| cluster.data_dir(n)).collect();
         let old_ids: Vec<NodeId> = servers.iter().map(|&n| cluster.id(n)).collect();
         let mut disks = Vec::new();
@@ -237,6 +231,29 @@ impl Run {
                 cluster.note_operator();
             }
         }
+    }
+
+    /// Returns whether `servers` may start without their disks. Only a run without groups that must
+    /// keep its quorum waits for that.
+    fn wait_until_may_unmount(&mut self, servers: &[u64]) -> bool {
+        if self.may_lose_quorum() {
+            servers.iter().all(|&n| matches!(self.cluster.state(n), State::Up | State::Down))
+        } else if self.cluster.options.groups > 0 {
+            // Only the cluster of all servers (the catalog) must keep its quorum. The groups get
+            // their replicas back, because the leader does not remove a server that a group needs.
+            !self.has_loss() && self.can_lose_catalog(servers)
+        } else {
+            self.wait_until_can_lose(servers)
+        }
+    }
+
+    /// Draws where the state is kept. Half of the time, a database is on another disk than the data
+    /// directory.
+    fn draw_database_disk(&self) -> DatabaseDisk {
+        let cluster = &self.cluster;
+        let is_separate =
+            cluster.options.database && cluster.sim.process(0).random().is_multiple_of(2);
+        if is_separate { DatabaseDisk::Separate } else { DatabaseDisk::Same }
     }
 
     /// Returns whether the old disk of a server may return. The mount hides what the server has

@@ -129,29 +129,34 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     for _ in 0..count {
         let at_ms = rng.u64(..options.faults_ms.max(1));
         let loss = draw_loss(options, limit, wait_ms, &mut rng);
-
-        // Only a server whose old disk returns after the waiting time has old data to move.
-        let has_old_data = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > wait_ms);
-        let steps = if has_old_data { STEPS_WITH_OLD_DATA } else { STEPS_WITHOUT_OLD_DATA };
-        let step = rng.choice(steps).copied();
-
-        // Half of the disturbances are a crash of the returning server.
-        let alternatives_to_crash: &[_] = match limit {
-            LossLimit::OnlyHidden => &[Disturbance::HideOthers],
-            // Runs with groups omit the first one, which corrupts a snapshot.
-            LossLimit::Minority if options.groups > 0 => &OTHER_DISTURBANCES[1..],
-            LossLimit::Minority => &OTHER_DISTURBANCES,
-        };
-        let disturbance = match rng.choice(alternatives_to_crash) {
-            Some(other) if rng.bool() => *other,
-            _ => Disturbance::Crash,
-        };
-
+        let step = draw_step(loss, wait_ms, &mut rng);
+        let disturbance = draw_disturbance(options, limit, &mut rng);
         let server = rng.u64(options.servers());
-        let step = step.unwrap_or(LossStep::Waiting);
         faults.push(Timed { at_ms, fault: Fault::Loss { server, loss, step, disturbance } });
     }
     faults
+}
+
+/// Draws the step of a server's return at which the second fault strikes. Only a server whose old
+/// disk returns after more than `wait_ms` has old data to move.
+fn draw_step(loss: Loss, wait_ms: u64, rng: &mut Rng) -> LossStep {
+    let has_old_data = matches!(loss, Loss::LateMount { mount_ms, .. } if mount_ms > wait_ms);
+    let steps = if has_old_data { STEPS_WITH_OLD_DATA } else { STEPS_WITHOUT_OLD_DATA };
+    rng.choice(steps).copied().unwrap_or(LossStep::Waiting)
+}
+
+/// Draws the second fault of a loss. Half of the time, it is a crash of the returning server.
+fn draw_disturbance(options: &Options, limit: LossLimit, rng: &mut Rng) -> Disturbance {
+    let alternatives_to_crash: &[_] = match limit {
+        LossLimit::OnlyHidden => &[Disturbance::HideOthers],
+        // Runs with groups omit the first one, which corrupts a snapshot.
+        LossLimit::Minority if options.groups > 0 => &OTHER_DISTURBANCES[1..],
+        LossLimit::Minority => &OTHER_DISTURBANCES,
+    };
+    match rng.choice(alternatives_to_crash) {
+        Some(other) if rng.bool() => *other,
+        _ => Disturbance::Crash,
+    }
 }
 
 fn draw_loss(options: &Options, limit: LossLimit, wait_ms: u64, rng: &mut Rng) -> Loss {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use kontiki::{Change, WitnessStatus};
 
-use super::store::MAX_DELAY_TIMEOUTS;
+use super::store::{MAX_DELAY_TIMEOUTS, Record};
 use super::{TIMEOUTS_PER_CHECK, VERSION, WitnessFault, is_changing};
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
@@ -24,12 +24,7 @@ impl Run {
             return cluster.checker.sometimes("the store ignored conditions");
         }
 
-        // The witness is ready only while the follower is in sync. Under load, this requires that
-        // the follower keeps up with the clients, and that a round trip is below the lag that the
-        // guide permits.
-        let options = &cluster.options;
-        let max_lag = options.election_timeout() * 7 / 10 - Duration::from_millis(options.tick_ms);
-        if options.is_fast() && 2 * Duration::from_micros(options.min_delay_us) < max_lag {
+        if self.stays_in_sync_under_load() {
             self.expect_ready_pair("under load");
             self.check_return_under_load();
         }
@@ -49,6 +44,15 @@ impl Run {
         }
         self.check_quiet_store();
         self.check_one_failure(&mut rng);
+    }
+
+    /// Returns whether the follower must stay in sync under load, as a ready witness requires. It
+    /// must keep up with the clients, and a round trip must be below the lag that the guide
+    /// permits.
+    fn stays_in_sync_under_load(&self) -> bool {
+        let options = &self.cluster.options;
+        let max_lag = options.election_timeout() * 7 / 10 - Duration::from_millis(options.tick_ms);
+        options.is_fast() && 2 * Duration::from_micros(options.min_delay_us) < max_lag
     }
 
     /// Injects one random failure into two voters whose witness (their tiebreaker) is ready. The
@@ -161,16 +165,8 @@ impl Run {
             return;
         }
 
-        // A new leader reports a ready witness while the record is still that of its predecessor.
-        // Wait for its own write, so that it is not counted below.
-        let has_current_term = |run: &Self| {
-            let term = run.cluster.checker.newest_term();
-            run.cluster.objects().record().is_some_and(|record| record.term == term)
-        };
-        let within = (MAX_DELAY_TIMEOUTS + 2) * cluster.options.election_timeout();
-        if !self.until(within, has_current_term) {
-            self.violated(Invariant::Quiet, "the leader has not closed the record in its term");
-        }
+        // A new leader's first write must not be counted below.
+        self.wait_for_record_of_current_term();
 
         // Commit a command, so that the next rewrite has a new end to record.
         let old_record = cluster.objects().record();
@@ -190,22 +186,11 @@ impl Run {
         let new_record = cluster.objects().record();
         let operations = cluster.objects().operations_of(&servers) - operations_before;
 
-        // The pair was not idle if a server with a higher priority has taken over, or if
-        // comparisons of the states have blocked a server.
-        if cluster.checker.newest_term() != term || cluster.options.compare_states {
-            return;
-        }
-        // Nor was it idle if a slow follower fell behind, so that the leader commits alone.
-        let is_degraded = new_record.is_some_and(|record| record.is_open);
-        if !cluster.options.is_fast() && is_degraded {
+        if !self.has_pair_stayed_idle(term, new_record) {
             return;
         }
 
-        // In each round, every server reads the record, and the leader also looks for the record of
-        // a removed witness.
-        let read_rounds = 1 + period.as_secs() / READ_INTERVAL.as_secs();
-        let max_operations = (servers.len() as u64 + 1) * read_rounds + MAX_REWRITE_OPERATIONS;
-        if all_have_leader && operations > max_operations {
+        if all_have_leader && operations > Self::max_idle_operations(&servers, period) {
             self.violated(Invariant::Quiet, &format!("{operations} operations"));
         }
         if new_record.map(|record| record.end) <= old_record.map(|record| record.end) {
@@ -216,6 +201,42 @@ impl Run {
         if !self.until(period + 2 * READ_INTERVAL, all_know) {
             self.violated(Invariant::ReportedResults, "a member does not report the witness");
         }
+    }
+
+    /// Waits until the witness's record has the newest term. A new leader reports a ready witness
+    /// earlier, while the record is still that of its predecessor.
+    fn wait_for_record_of_current_term(&mut self) {
+        let has_current_term = |run: &Self| {
+            let term = run.cluster.checker.newest_term();
+            run.cluster.objects().record().is_some_and(|record| record.term == term)
+        };
+        let within = (MAX_DELAY_TIMEOUTS + 2) * self.cluster.options.election_timeout();
+        if !self.until(within, has_current_term) {
+            self.violated(Invariant::Quiet, "the leader has not closed the record in its term");
+        }
+    }
+
+    /// Returns whether the two voters count as idle since `term`, given the witness's present
+    /// `record`.
+    fn has_pair_stayed_idle(&self, term: u64, record: Option<Record>) -> bool {
+        let cluster = &self.cluster;
+        // A server with a higher priority may take over, and comparisons of the states may block a
+        // server.
+        if cluster.checker.newest_term() != term || cluster.options.compare_states {
+            return false;
+        }
+
+        // A slow follower may fall behind, so that the leader commits alone.
+        let is_degraded = record.is_some_and(|record| record.is_open);
+        cluster.options.is_fast() || !is_degraded
+    }
+
+    /// Returns how many operations idle `servers` may send to the store in `period`. In each round,
+    /// every server reads the record, and the leader also looks for the record of a removed
+    /// witness.
+    fn max_idle_operations(servers: &[u64], period: Duration) -> u64 {
+        let read_rounds = 1 + period.as_secs() / READ_INTERVAL.as_secs();
+        (servers.len() as u64 + 1) * read_rounds + MAX_REWRITE_OPERATIONS
     }
 
     /// Checks that the object of a removed witness gets a final record. Otherwise, it would elect

@@ -189,26 +189,35 @@ impl Objects {
             return Err("a store without conditions is used");
         }
 
-        // A server whose network share is not mounted writes to a local `NAME@SERVER` instead.
-        let is_same_witness = |other: &String| other.split('@').next() == name.split('@').next();
         match old.and_then(|(content, _)| Record::decode(&content)) {
             None if existed => return Err("a lost object was created again"),
-            None if self.created.iter().any(is_same_witness) => {
-                return Err("an object was created in two places");
-            }
-            None => self.created.push(name.to_owned()),
+            None => self.register_creation(name)?,
+            // A server whose network share is not mounted writes to a local `NAME@SERVER`.
             Some(_) if name.contains('@') => return Err("a copy below a mount point is used"),
             Some(_) if repeats_content => return Err("a content has returned"),
             Some(old_record) if old_record.term > new_record.term => {
                 return Err("a later term was replaced");
             }
-            // A valid update shows that this witness is in use. Track the newest such witness.
-            Some(_) => {
-                let creation_index = self.created.iter().position(|created| created == name);
-                self.newest = self.newest.max(creation_index);
-            }
+            Some(_) => self.register_use(name),
         }
         Ok(true)
+    }
+
+    /// Records the creation of a witness. Fails if it was already created, either as `NAME` on the
+    /// network share or as a local `NAME@SERVER`.
+    fn register_creation(&mut self, name: &str) -> Result<(), &'static str> {
+        let is_same_witness = |other: &String| other.split('@').next() == name.split('@').next();
+        if self.created.iter().any(is_same_witness) {
+            return Err("an object was created in two places");
+        }
+        self.created.push(name.to_owned());
+        Ok(())
+    }
+
+    /// Records a valid update of a witness, to track the newest witness that is in use.
+    fn register_use(&mut self, name: &str) {
+        let creation_index = self.created.iter().position(|created| created == name);
+        self.newest = self.newest.max(creation_index);
     }
 
     /// Returns what happens to an operation, and when it arrives.
@@ -273,7 +282,6 @@ impl Connection {
     ) -> io::Result<T> {
         let cluster = self.cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let timeout = cluster.options.election_timeout();
-        let declares_in_sync = record.is_some_and(|record| !record.is_open);
         let writes_record = record.is_some();
         if writes_record {
             cluster.objects().pending += 1;
@@ -281,19 +289,7 @@ impl Connection {
 
         // Decide now what goes wrong with the operation.
         let (mishap, delay) = cluster.objects().draw(self.server, timeout);
-        if declares_in_sync && mishap == Mishap::Late {
-            // Tell the run, which may then cut the link between the voters to make this write
-            // stale.
-            cluster.objects().has_late_close = true;
-        }
-        cluster.checker.sometimes(match mishap {
-            Mishap::Late => "an operation on the witness was late",
-            Mishap::Lost | Mishap::ResponseLost => "an operation on the witness had no response",
-            Mishap::Misleading if declares_in_sync => "a rejected replacement had succeeded",
-            Mishap::Misleading => "a response of the witness was misleading",
-            Mishap::None => "a server used the witness",
-            Mishap::Repeated => "an operation on the witness was repeated",
-        });
+        Self::record_mishap(&cluster, mishap, record);
 
         let store = cluster.sim.process(STORE);
         // The epoch changes if a fault overwrites the object, which cancels pending operations.
@@ -323,6 +319,25 @@ impl Connection {
             }
         }));
         response.await.map_err(|_| io::ErrorKind::ConnectionReset.into())
+    }
+
+    /// Tells the run and the coverage report what goes wrong with an operation. `record` is what
+    /// the operation writes, if it writes a record.
+    fn record_mishap(cluster: &Cluster, mishap: Mishap, record: Option<Record>) {
+        let declares_in_sync = record.is_some_and(|record| !record.is_open);
+        if declares_in_sync && mishap == Mishap::Late {
+            // Tell the run, which may then cut the link between the voters to make this write
+            // stale.
+            cluster.objects().has_late_close = true;
+        }
+        cluster.checker.sometimes(match mishap {
+            Mishap::Late => "an operation on the witness was late",
+            Mishap::Lost | Mishap::ResponseLost => "an operation on the witness had no response",
+            Mishap::Misleading if declares_in_sync => "a rejected replacement had succeeded",
+            Mishap::Misleading => "a response of the witness was misleading",
+            Mishap::None => "a server used the witness",
+            Mishap::Repeated => "an operation on the witness was repeated",
+        });
     }
 }
 
