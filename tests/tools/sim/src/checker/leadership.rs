@@ -369,7 +369,7 @@ impl State {
         last.is_some_and(|last| now.saturating_duration_since(*last) <= self.max_message_gap())
     }
 
-    /// Returns whether no fsync of server `id` is overdue, and its last slow one was long ago.
+    /// Returns whether no write of server `id` is overdue, and its last slow one was long ago.
     fn has_fast_disk(&self, id: NodeId) -> bool {
         let Some(disk) = self.leadership.disks.get(&id) else { return true };
         let elapsed = self.sim.elapsed();
