@@ -202,7 +202,7 @@ fn crossings(files: &[(PathBuf, String)]) -> BTreeSet<String> {
         }
         // A method of the driver reaches everything without an import.
         for (name, is_call) in members_of_self(&product).filter(|_| has_word(&product, "Driver")) {
-            if is_other(name) {
+            if is_other(name) && !is_call {
                 found.insert(format!("{own} uses {name}"));
             } else if is_call && !product.contains(&format!("fn {name}(")) {
                 found.insert(format!("{own} calls {name}"));
