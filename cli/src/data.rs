@@ -178,10 +178,12 @@ async fn check_snapshots(
     server: &StoppedServer,
     mut files: BTreeSet<String>,
 ) -> Result<(), Box<dyn Error>> {
+    // Check each snapshot that the store lists, and remove its name from `files`.
     let mut first_error = None;
     for snapshot in server.snapshots().await? {
         let log_id = snapshot.log_id;
-        files.remove(&format!("snapshot-{:020}-{:020}", log_id.term, log_id.index));
+        let file_name = format!("snapshot-{:020}-{:020}", log_id.term, log_id.index);
+        files.remove(&file_name);
 
         let result = server.check_snapshot(&snapshot).await;
         let state = if result.is_ok() { "valid" } else { "corrupt" };
@@ -293,27 +295,28 @@ fn print_next_steps(options: &Recover, id: NodeId, others: &[String]) {
 /// Checks before a disaster recovery that the cluster is really down. Queries the other members on
 /// behalf of the stopped `server`, and returns an error if one of them knows a leader.
 async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), Box<dyn Error>> {
-    let Some(local) = server.membership().member(server.id()) else {
+    let Some(own_member) = server.membership().member(server.id()) else {
         return Err("this server is not a member of its cluster".into());
     };
-    let address = local.address.as_str();
+    let own_address = own_member.address.as_str();
 
     // Listen for the responses of the members at the first address that can be bound.
     let runtime = Arc::new(Smol::new());
-    let mut bound = Err("there is no address to listen at".to_owned());
-    for listen in listen_addresses(options, address) {
-        let mut tcp = Tcp::listen(listen).advertise(address);
+    let mut last_bind_result = Err("there is no address to listen at".to_owned());
+    for listen_address in listen_addresses(options, own_address) {
+        let mut tcp = Tcp::listen(listen_address).advertise(own_address);
         if let (Some(directory), Some(cluster)) = (&options.tls, &options.cluster) {
             tcp = tcp.tls(Tls::new(cluster, directory));
         }
-        bound = Box::new(tcp).bind(runtime.clone(), runtime.clone()).await.map_err(|error| {
-            format!("{error}, to ask the other members for a leader; see --listen")
-        });
-        if bound.is_ok() {
+        last_bind_result =
+            Box::new(tcp).bind(runtime.clone(), runtime.clone()).await.map_err(|error| {
+                format!("{error}, to ask the other members for a leader; see --listen")
+            });
+        if last_bind_result.is_ok() {
             break;
         }
     }
-    let transport = bound?;
+    let transport = last_bind_result?;
 
     println!("Asking the other members for a leader …");
     match server.find_leader(&*runtime, transport, TIMEOUT).await {

@@ -48,6 +48,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let started_at = clock.now();
     let remaining = || options.wait.saturating_sub(clock.now() - started_at);
 
+    // Without an ID, the check applies to the server that receives the request.
     let server_id = match &options.server {
         Some(server) => Some(find_id(&connection, server).await?),
         None => None,
@@ -55,9 +56,9 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 
     // Status 503 means that the verdict may still change, so retry until the time is up.
     let response = loop {
-        // Each request lets the server wait for up to `wait` before it responds.
-        let wait = remaining().min(MAX_WAIT);
-        let (status, response) = request(&connection, server_id.as_deref(), wait).await?;
+        // The server may delay its response for this long.
+        let long_poll = remaining().min(MAX_WAIT);
+        let (status, response) = request(&connection, server_id.as_deref(), long_poll).await?;
         if status != StatusCode::SERVICE_UNAVAILABLE || remaining().is_zero() {
             break response;
         }

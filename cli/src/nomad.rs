@@ -92,6 +92,7 @@ impl Connection {
         path: &str,
         body: Body,
     ) -> Result<Response<Body>, Box<dyn Error>> {
+        // The runtime also provides the plain network, which HTTPS wraps in TLS.
         let runtime = Arc::new(Smol::new());
         let mut net: Arc<dyn Net> = runtime.clone();
         let Server { is_https, host, address } =

@@ -75,7 +75,9 @@ fn print_members(mut members: Vec<Member>, leader_address: &str) {
         let tag = |key: &str| tags.get(key).cloned().unwrap_or_default();
         // An IPv6 address needs brackets before a port.
         let host = if addr.contains(':') { format!("[{addr}]") } else { addr.clone() };
-        let is_leader = leader_address == format!("{host}:{}", tag("port"));
+        // The leader is identified by its Raft address, whose port is in a tag.
+        let raft_address = format!("{host}:{}", tag("port"));
+        let is_leader = leader_address == raft_address;
         rows.push([
             name,
             addr,

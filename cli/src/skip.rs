@@ -52,6 +52,7 @@ fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
         SkippedKind::Session(id) => {
             format!("command {} of session {}, with its repetitions", id.number, id.session)
         }
+        // `SkippedKind::Application`. The enum is non-exhaustive.
         _ => "command of the application".to_owned(),
     };
     let committed = if command.is_committed { "yes" } else { "not known to this server" };
@@ -65,15 +66,15 @@ fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
     }
 
     // Point out later commands with the same content that are not selected.
-    let suggestions: Vec<String> = command
+    let further_skip_options: Vec<String> = command
         .repetitions
         .iter()
         .filter(|position| !selected.contains(*position))
         .map(|position| format!("--skip {position}"))
         .collect();
-    if !suggestions.is_empty() {
+    if !further_skip_options.is_empty() {
         let _ = writeln!(text, "  Later commands have the same content. If they fail, too, add");
-        let _ = writeln!(text, "  {}", suggestions.join(" "));
+        let _ = writeln!(text, "  {}", further_skip_options.join(" "));
     }
     text
 }

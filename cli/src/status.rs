@@ -145,6 +145,7 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
     }
 }
 
+/// Prints any problems, a summary of the cluster, and a table of its servers.
 fn print_text(status: &Status) {
     if !status.ready {
         println!("The server is not ready: {}", status.health);
@@ -163,8 +164,8 @@ fn print_text(status: &Status) {
     }
 
     let leader = status.servers.iter().find(|server| server.leader);
-    let leader = leader.map_or("none", Server::title);
-    println!("Leader: {leader} (term {})", status.term);
+    let leader_title = leader.map_or("none", Server::title);
+    println!("Leader: {leader_title} (term {})", status.term);
     let tolerated = match status.tolerated_failures {
         Some(count) => count.to_string(),
         None => "unknown".to_owned(),

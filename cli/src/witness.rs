@@ -62,11 +62,11 @@ pub(crate) struct Retirement {
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let store = SharedFolder::new(&options.directory);
 
-    // Test the directory first. A missing one may be a disk that is not mounted, and only a write
-    // shows that it is read-only or has no hard links.
+    // Test the directory with a compare-and-swap. It may be missing because its disk is not
+    // mounted. Only a write shows whether it is writable and supports hard links.
     let test_object = "start";
-    let tag = store.read(test_object).await?.map(|(_, tag)| tag);
-    store.replace(test_object, tag.as_deref(), "a test of the directory\n".into()).await?;
+    let version_tag = store.read(test_object).await?.map(|(_, version_tag)| version_tag);
+    store.replace(test_object, version_tag.as_deref(), "a test of the directory\n".into()).await?;
 
     // Ignore failures to log, so that a closed standard error does not stop the witness.
     tracing_subscriber::fmt()
@@ -108,6 +108,7 @@ impl Retirement {
         }
 
         let runtime = Arc::new(Smol::new());
+        // There is a store only if `--witness` is set.
         let loss = match self.store.open()? {
             Some(store) => {
                 let mut loss = server.check_witness(runtime.clone(), store.clone()).await?;
@@ -130,7 +131,8 @@ impl Retirement {
 
         println!("Never start the other server again with its old data.");
         println!("If it still runs, stop it now.");
-        print_loss(loss, if is_confirmed { "are" } else { "would be" });
+        let verb = if is_confirmed { "are" } else { "would be" };
+        print_loss(loss, verb);
         Ok(())
     }
 }

@@ -80,17 +80,19 @@ async fn recover_group(
 /// Recovers a stopped multi-group server from quorum loss: it becomes the only server of a new
 /// cluster, with all Raft groups of which it has data. Without `--yes`, only prints the effects.
 async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box<dyn Error>> {
-    // Skip log positions and terms if requested, so that fencing tokens do not go back.
-    host.bump(options.bump.bump()?).await?;
+    // Set how many log positions and terms the recovery will skip, so that fencing tokens do not go
+    // back.
+    let bump = options.bump.bump()?;
+    host.bump(bump).await?;
 
     // The server's own Raft log has the members of the cluster, and the list of groups.
     let server = host.server().await?;
     let id = server.id();
-    let last = server.last();
+    let last_log_id = server.last();
     let members = server.membership().clone();
 
-    // Check that the old cluster has no leader. If an earlier recovery was interrupted, no other
-    // servers may be left to ask.
+    // Check that the old cluster has no leader, and list its other servers. If an earlier recovery
+    // was interrupted, none may be left.
     let has_others = server.others().next().is_some();
     let servers_to_reset =
         if has_others { check_others(options, &server).await? } else { Vec::new() };
@@ -105,7 +107,10 @@ async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box
         print_data_loss(&host, group).await?;
     }
     let verb = if options.yes { "is" } else { "would be" };
-    println!("server {id} has the list of groups up to {last}, and data of {} groups.", kept.len());
+    println!(
+        "server {id} has the list of groups up to {last_log_id}, and data of {} groups.",
+        kept.len()
+    );
     println!("It {verb} the only server of a new cluster with these groups.");
     print_lost_groups(&lost, &members);
 

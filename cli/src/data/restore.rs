@@ -44,26 +44,26 @@ pub(crate) struct Restore {
 /// external store. With `--witness`, the restore retires it by writing a final record there. That
 /// stops each server that still has its old data, and so prevents split brain.
 pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
-    let name = options.file.display();
+    let backup_name = options.file.display();
     let directory = &options.directory;
     // The log positions and terms to skip, so that fencing tokens do not go back.
     let bump = options.bump.bump()?;
     let opened = smol::fs::File::open(&options.file).await;
-    let backup = Box::pin(opened.map_err(|error| format!("{name}: {error}"))?);
+    let backup = Box::pin(opened.map_err(|error| format!("{backup_name}: {error}"))?);
 
     // Find the name of the witness object in the old data, which `kontiki data reset` moves aside.
     // A backup does not show whether there is a witness, so without old data, assume there may be.
-    let mut old_object = None;
+    let mut old_object_name = None;
     let mut may_have_witness = true;
     if let Some(server) = old_server(directory).await {
-        old_object = server.witness_object();
-        may_have_witness = old_object.is_some();
+        old_object_name = server.witness_object();
+        may_have_witness = old_object_name.is_some();
     }
 
     // Without `--witness`, only restore the data.
     let Some(mut witness) = options.store.old_witness()? else {
         bump.restore_directory(backup, &Smol::new(), directory).await?;
-        println!("restored {name} to {}", directory.display());
+        println!("restored {backup_name} to {}", directory.display());
         options.bump.explain();
         if may_have_witness {
             eprintln!("{WITNESS_NOT_RETIRED}");
@@ -72,24 +72,25 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     };
 
     // Select the object of the witness. `--witness-object` overrides the name in the old data.
-    let object = options.witness_object.clone().or(old_object);
-    let advice_on_error = if object.is_some() { CHECK_STORE } else { NAME_OBJECT };
-    if let Some(object) = object {
-        witness = witness.with_object(object);
+    let object_name = options.witness_object.clone().or(old_object_name);
+    let advice_on_error = if object_name.is_some() { CHECK_STORE } else { NAME_OBJECT };
+    if let Some(object_name) = object_name {
+        witness = witness.with_object(object_name);
     }
 
     // Restore the data, and retire the witness in the same call.
-    let retired = match witness.with_bump(bump).restore_directory(backup, directory).await {
+    let retired_objects = match witness.with_bump(bump).restore_directory(backup, directory).await {
         Err(error @ RestoreError::Witness { .. }) => {
             return Err(format!("{error}; {advice_on_error}").into());
         }
-        restored => restored?,
+        Err(error) => return Err(error.into()),
+        Ok(retired_objects) => retired_objects,
     };
 
-    println!("restored {name} to {}", directory.display());
+    println!("restored {backup_name} to {}", directory.display());
     options.bump.explain();
-    for object in &retired {
-        println!("retired the witness {object}");
+    for object_name in &retired_objects {
+        println!("retired the witness {object_name}");
     }
     println!("If a server of the old cluster still runs, stop it now.");
     Ok(())
