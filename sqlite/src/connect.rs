@@ -38,12 +38,12 @@ fn prepare(
     options: &Options,
     ignored: &'static [&'static str],
 ) -> Result<()> {
-    // Filter the pragmas with an authorizer. It owns `token`, so `installed` shows whether the
-    // authorizer still exists.
+    // Filter the pragmas with an authorizer. Its closure owns `token`, so `weak_token` shows later
+    // whether the hook has replaced the authorizer.
     let token = Arc::new(());
-    let installed = Arc::downgrade(&token);
+    let weak_token = Arc::downgrade(&token);
     let authorize = move |context: AuthContext<'_>| {
-        let _until_the_authorizer_is_replaced = &token;
+        let _captured = &token;
         let AuthAction::Pragma { pragma_name, pragma_value } = context.action else {
             return Authorization::Allow;
         };
@@ -53,6 +53,7 @@ fn prepare(
             Authorization::Allow
         }
     };
+    // Setting or removing an authorizer cannot fail on a connection that rusqlite has opened.
     assume_installed(&connection.authorizer(Some(authorize)));
 
     (options.on_connect)(connection).map_err(|error| {
@@ -64,7 +65,8 @@ fn prepare(
     })?;
 
     // Remove the authorizer, unless the application has replaced it with its own.
-    if installed.strong_count() > 0 {
+    let is_still_installed = weak_token.strong_count() > 0;
+    if is_still_installed {
         assume_installed(&connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>));
     }
     Ok(())

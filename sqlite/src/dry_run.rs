@@ -59,16 +59,17 @@ impl Options {
 #[expect(clippy::disallowed_methods, reason = "there is no node, and the real time is the result")]
 fn run(options: &Options, file: &Path) -> Result<Vec<CheckedMigration>, BoxError> {
     let directory = private_directory()?;
-    let path = directory.path().join("copy.db");
-    copy_file_or_backup(file, &path, options)?;
+    let copy_path = directory.path().join("copy.db");
+    copy_file_or_backup(file, &copy_path, options)?;
 
-    let mut copy = ScratchCopy::open(&path, options, Purpose::DryRun)?;
+    let mut copy = ScratchCopy::open(&copy_path, options, Purpose::DryRun)?;
     let mut checked = Vec::new();
+    // The schema version counts the applied migrations, so it is the index of the next one.
     while let Some(sql) = options.migrations.get(copy.schema_version() as usize) {
         let old_warnings = copy.writer.default_value_warnings()?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         copy.migrate(SystemTime::now())?;
-        let duration = began.elapsed();
+        let duration = started_at.elapsed();
 
         // Report only the warnings that this migration has added.
         let mut warnings = copy.writer.default_value_warnings()?;

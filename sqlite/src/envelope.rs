@@ -65,9 +65,9 @@ impl<'a> Envelope<'a> {
     /// settings. Returns `None` if the bytes are truncated, or have an unknown operation or flag.
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (&[kind, flags], rest) = bytes.split_first_chunk()?;
-        let (time, rest) = rest.split_first_chunk()?;
+        let (time, rest) = rest.split_first_chunk::<8>()?;
         let (seed, rest) = rest.split_first_chunk()?;
-        let (max_steps, rest) = rest.split_first_chunk()?;
+        let (max_steps, rest) = rest.split_first_chunk::<8>()?;
 
         if flags & !KNOWN_FLAGS != 0 {
             return None;
@@ -78,7 +78,7 @@ impl<'a> Envelope<'a> {
         let operation = match (kind, rest) {
             (KIND_COMMAND, command) => Operation::Command(command),
             (KIND_MIGRATE, rest) => {
-                let (number, rest) = rest.split_first_chunk()?;
+                let (number, rest) = rest.split_first_chunk::<4>()?;
                 // Formats before version 8 lack the count of failed attempts, which is then 0.
                 let (failed_attempts, sql) =
                     if is_version_8 { rest.split_first_chunk()? } else { (&[0; 4], rest) };
@@ -90,7 +90,8 @@ impl<'a> Envelope<'a> {
             }
             (KIND_VACUUM, []) => Operation::Vacuum,
             (KIND_COMPARE_CONTENT, []) => Operation::CompareContent,
-            (KIND_RECORD, agreement) if is_version_8 => Operation::Record(agreement),
+            (KIND_RECORD, json) if is_version_8 => Operation::Record(json),
+            // The kind is unknown in this data format, or has unexpected content.
             _ => return None,
         };
 
@@ -109,6 +110,7 @@ impl<'a> Envelope<'a> {
     pub(crate) fn encode(&self) -> Bytes {
         let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps } = &self.inputs;
 
+        let no_content: &[u8] = &[];
         let mut migration_fields = Vec::new();
         let (kind, content) = match self.operation {
             Operation::Command(command) => (KIND_COMMAND, command),
@@ -120,9 +122,9 @@ impl<'a> Envelope<'a> {
                 }
                 (KIND_MIGRATE, sql.as_bytes())
             }
-            Operation::Vacuum => (KIND_VACUUM, &[][..]),
-            Operation::CompareContent => (KIND_COMPARE_CONTENT, &[][..]),
-            Operation::Record(agreement) => (KIND_RECORD, agreement),
+            Operation::Vacuum => (KIND_VACUUM, no_content),
+            Operation::CompareContent => (KIND_COMPARE_CONTENT, no_content),
+            Operation::Record(json) => (KIND_RECORD, json),
         };
 
         let mut flags = 0;
@@ -134,9 +136,9 @@ impl<'a> Envelope<'a> {
         }
 
         let head = [kind, flags];
-        [&head, &time.to_le_bytes()[..], seed, &max_steps.to_le_bytes(), &migration_fields, content]
-            .concat()
-            .into()
+        let time = &time.to_le_bytes();
+        let max_steps = &max_steps.to_le_bytes();
+        [head.as_slice(), time, seed, max_steps, &migration_fields, content].concat().into()
     }
 }
 

@@ -58,15 +58,16 @@ impl Schema {
         // Describe each table. Skip full-text indexes, whose rows depend on how each server has
         // batched commands into transactions.
         let mut tables = BTreeMap::new();
-        for (name, definitions) in ordinary_definitions {
+        for (name, create_statements) in ordinary_definitions {
             let is_shadow = shadows.contains(&name);
             if is_shadow && FTS_INDEX_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
                 continue;
             }
-            match Table::load(connection, &name, definitions) {
+            match Table::load(connection, &name, create_statements) {
                 Ok(table) => {
                     tables.insert(name, Table { is_shadow, ..table });
                 }
+                // No server can query this table, so all of them skip it.
                 Err(error) if is_deterministic(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -83,13 +84,16 @@ impl Table {
     fn load(connection: &Connection, name: &str, definitions: Vec<String>) -> Result<Self> {
         let declared = declared_columns(connection, name)?;
         if declared.is_empty() {
+            // Each table has a column, so this table does not exist.
             return Err(rusqlite::Error::QueryReturnedNoRows);
         }
 
+        // `key` is empty unless the table is declared `WITHOUT ROWID`.
         let PrimaryKey { columns: mut key, collations } = PrimaryKey::load(connection, name)?;
-
-        // Only a `WITHOUT ROWID` table has such a key. Any other table is keyed by its rowid.
         let has_rowid = key.is_empty();
+
+        // Use the rowid as the key and the first column. If declared columns hide all of SQLite's
+        // names for the rowid, it cannot be queried, and the key stays empty.
         let mut columns = Vec::new();
         if has_rowid && let Some(alias) = rowid_alias(&declared) {
             key.push(alias.to_owned());
@@ -108,6 +112,7 @@ impl Table {
             key,
             collations,
             has_rowid,
+            // The caller sets this if the table stores the data of a virtual table.
             is_shadow: false,
             columns: columns.join(", "),
             definitions,

@@ -36,7 +36,7 @@ pub(crate) async fn resolve(
     // code.
     server.progress().blocked_command = Some(BlockedCommand { index, code: error.code });
 
-    let began = runtime.now();
+    let started_at = runtime.now();
     let mut backoff = INITIAL_BACKOFF;
     let mut has_warned = false;
     loop {
@@ -47,8 +47,10 @@ pub(crate) async fn resolve(
                 .map_err(|_| unconfirmed_error())?;
 
             // Peers that have not reached the command get a grace period to contradict the error.
-            let is_grace_period_over = runtime.now() >= began + LAGGING_PEER_TIMEOUT;
+            let is_grace_period_over = runtime.now() >= started_at + LAGGING_PEER_TIMEOUT;
 
+            // A quorum must have the same error. If it names a SQL function that the cluster uses
+            // but this server lacks, all members must.
             let needs_all = needs_all_members(server, &error);
             let is_shared = is_error_shared(&peers, &outcomes, error.code, needs_all);
 
@@ -68,8 +70,8 @@ pub(crate) async fn resolve(
                 }
             }
         } else if !server.expects_peers() {
-            // The application's wrapper does not forward `StateMachine::companion`, so the peers
-            // never become available.
+            // The peers never become available: the application has wrapped this state machine
+            // without forwarding `StateMachine::companion`, which provides them.
             return Err(unconfirmed_error());
         }
 

@@ -181,24 +181,28 @@ async fn round(
 }
 
 /// Proposes the pending schema migrations in order, until one fails or must wait for other members.
-/// `requested` permits the retry of a migration that has failed before.
+/// `requested_retry` permits the retry of a migration that has failed before.
 async fn propose_due(
     server: &Server,
     peers: &Peers,
-    requested: Option<Attempt>,
+    requested_retry: Option<Attempt>,
 ) -> Result<(), Error> {
     // Migration n is due once application version n is active, which shows that all members have
     // it. Otherwise, a server with an older release would get a schema that it does not expect.
     let active_version = peers.version().application;
-    let next_due = || match due_attempt(server, requested) {
+    let next_due = || match due_attempt(server, requested_retry) {
         Ok(Some(attempt)) if attempt.number <= active_version => Some(attempt),
-        _ => None,
+        // The migration is not due yet, or the schema is up to date.
+        Ok(Some(_) | None) => None,
+        // An applied script has changed, or a failed migration must not be retried.
+        Err(_) => None,
     };
 
     // Compare the migration scripts and SQL functions of the members' releases, and store what they
     // share in the replicated history. A cluster with an older data format keeps no history.
     let mut releases = None;
     if keeps_history(peers) && (next_due().is_some() || releases::is_history_outdated(server)) {
+        // Cover all migrations that are due or already applied.
         let script_count = active_version.max(server.progress().schema_version);
         releases = Some(Releases::compare(server, peers, script_count).await?);
     }
@@ -210,7 +214,8 @@ async fn propose_due(
             break;
         }
 
-        // Wait until the members' releases permit the migration.
+        // Stop if the members' releases do not permit the migration yet. The reason is stored for
+        // the status.
         let obstacle = update_obstacle(server, releases.as_ref(), attempt);
         if obstacle.is_some() {
             break;

@@ -48,20 +48,20 @@ async fn compare(
     peers: &Peers,
     sqlite_versions: &mut BTreeMap<NodeId, String>,
 ) -> Result<bool, Error> {
-    let applied = server.progress().applied;
-    let mut index = applied;
+    let applied_index = server.progress().applied;
+    let mut index = applied_index;
     let mut own_hash = server.progress().hash_at(index);
     let mut responses = queries::send(peers, Query::RunningHash(index)).await?;
     report_versions(peers, &responses, sqlite_versions);
 
     // A lagging peer has no hash for this index yet, so also try the slowest peer's index.
-    if let Some(earlier) = hash_at_slowest_peer(server, &responses, applied) {
+    if let Some(earlier) = hash_at_slowest_peer(server, &responses, applied_index) {
         let earlier_responses = queries::send(peers, Query::RunningHash(earlier.index)).await?;
 
         // Use the earlier index only if the later one showed no difference, and no fewer peers have
         // a hash for it. Otherwise, one stuck peer would hide all later divergence.
         let has_difference =
-            responses.values().any(|peer| peer.hash.is_some() && peer.hash != own_hash);
+            responses.values().any(|response| response.hash.is_some() && response.hash != own_hash);
         if !has_difference && count_hashes(&earlier_responses) >= count_hashes(&responses) {
             index = earlier.index;
             own_hash = Some(earlier.hash);
@@ -69,11 +69,13 @@ async fn compare(
         }
     }
 
+    // There is nothing to compare if this server does not know its hash at that index.
     let Some(own_hash) = own_hash else { return Ok(false) };
-    let peer_hashes = responses.iter().filter_map(|(id, peer)| Some((*id, peer.hash?))).collect();
+    let peer_hashes =
+        responses.iter().filter_map(|(id, response)| Some((*id, response.hash?))).collect();
     let comparison = Comparison::new(peers, index, own_hash, &peer_hashes);
     server.record_comparison(peers, ComparisonKind::Outcomes, &comparison);
-    Ok(index == applied && comparison.missing.is_empty())
+    Ok(index == applied_index && comparison.missing.is_empty())
 }
 
 /// Returns this server's hash at the position of the slowest peer that is behind `applied`. Skips

@@ -90,7 +90,7 @@ async fn wait_for_hashes(
     index: u64,
 ) -> Result<BTreeMap<NodeId, ContentStatus>, Error> {
     let runtime = server.runtime()?;
-    let deadline = runtime.now() + LAGGING_PEER_TIMEOUT;
+    let lagging_peer_deadline = runtime.now() + LAGGING_PEER_TIMEOUT;
     let mut backoff = INITIAL_BACKOFF;
     let mut responses = BTreeMap::new();
 
@@ -99,12 +99,13 @@ async fn wait_for_hashes(
         if ContentStatus::at_index(server, index) != ContentStatus::Computing {
             // Keep only finished results between rounds. A peer that reported `Computing` and then
             // crashed would otherwise block the comparison forever.
-            responses.retain(|_, content| matches!(content, ContentStatus::Done { .. }));
+            responses.retain(|_, status| matches!(status, ContentStatus::Done { .. }));
             responses.extend(queries::send(peers, Query::Content(index)).await?);
 
-            let is_awaited = |content: &ContentStatus| match content {
+            let is_awaited = |status: &ContentStatus| match status {
                 ContentStatus::Computing => true,
-                ContentStatus::Pending => runtime.now() < deadline,
+                // The peer has not reached `index` yet.
+                ContentStatus::Pending => runtime.now() < lagging_peer_deadline,
                 ContentStatus::Done { .. } | ContentStatus::Skipped => false,
             };
             if !responses.values().any(is_awaited) {

@@ -70,14 +70,15 @@ impl PinnedSnapshot {
         // Checkpoint first: a reader that begins on a fully checkpointed WAL does not keep SQLite
         // from resetting the WAL.
         passive_checkpoint(writer)?;
-        let mut reader = Reader::new(files, ReaderKind::Scan, Arc::default())?;
+        let cancel_token = Arc::default();
+        let mut reader = Reader::new(files, ReaderKind::Scan, cancel_token)?;
         let page_bytes = connect::page_size(reader.connection())?;
         let pages = unsigned_pragma(reader.connection(), "page_count")?;
 
         // A second WAL checkpoint tells which frames the file still lacks. SQLite returns -1 for
         // both counts while another process runs a WAL checkpoint.
         let FrameCounts { checkpointed, total } = passive_checkpoint(writer)?;
-        let [Ok(first), Ok(end)] = [checkpointed, total].map(u64::try_from) else {
+        let [Ok(checkpointed), Ok(total)] = [checkpointed, total].map(u64::try_from) else {
             return Ok(None);
         };
 
@@ -90,8 +91,15 @@ impl PinnedSnapshot {
         // Hand the connection to the pool, which keeps its transaction open.
         reader.park();
         let files = Arc::clone(files);
-        let at = position::get(writer)?;
-        Ok(Some(Self { files, reader, at, page_bytes, pages, frames: first..end }))
+        let applied = position::get(writer)?;
+        Ok(Some(Self {
+            files,
+            reader,
+            at: applied,
+            page_bytes,
+            pages,
+            frames: checkpointed..total,
+        }))
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -117,16 +125,17 @@ impl PinnedSnapshot {
 
         thread::scope(|scope| {
             let name = "kontiki-sqlite-check".to_owned();
-            let mut checker =
+            let mut pending_check =
                 Some(thread::Builder::new().name(name).spawn_scoped(scope, check_integrity)?);
 
             // The closure runs before each block, and returns the result of the check as soon as
             // there is one. Before the last block, it waits for that result.
             let written = self.write_pages(to, |is_last_block| {
-                match checker.take_if(|thread| is_last_block || thread.is_finished()) {
-                    Some(thread) => {
-                        thread.join().unwrap_or_else(|_| Err("the check has panicked".into()))
+                match pending_check.take_if(|handle| is_last_block || handle.is_finished()) {
+                    Some(handle) => {
+                        handle.join().unwrap_or_else(|_| Err("the check has panicked".into()))
                     }
+                    // The check is still running, or has passed before an earlier block.
                     None => Ok(()),
                 }
             });
@@ -272,16 +281,18 @@ pub(crate) fn load(
     let announced = extract_database(from, &mut file)?;
     drop(file);
 
-    let open = || {
+    let check_and_open = || {
         let connection = connect::open(path, options)?;
         // Earlier releases send their file unchecked. A corrupt file must not replace this
         // database.
         integrity::check(&connection)?;
         connect::use_wal(&connection)?;
+        // Create or repair the table that stores the applied log position, if necessary.
         position::create(&connection)?;
         Ok((position::get(&connection)?, connection))
     };
-    let (stored, connection) = open().map_err(|error: BoxError| {
+    // Report corruption as a fault of the snapshot, and pass other errors on.
+    let (stored, connection) = check_and_open().map_err(|error: BoxError| {
         let is_corrupt =
             error.is::<Corrupt>() || error.downcast_ref().is_some_and(integrity::is_corruption);
         if is_corrupt { InvalidSnapshot(error.to_string()).into() } else { error }

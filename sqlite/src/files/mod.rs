@@ -63,19 +63,21 @@ impl DatabaseFiles {
     /// Locks the database, removes the scratch files that a crash has left, and opens the writer.
     pub(crate) fn open(options: Options) -> Result<Self, Error> {
         let path = options.path.clone();
-        let failed = |source: BoxError| Error::Open { path: path.clone(), source };
-        let (resolved, lock_file) = open_lock_file(&path).map_err(|error| failed(error.into()))?;
+        let open_error = |source: BoxError| Error::Open { path: path.clone(), source };
+        // This also resolves symlinks in the path of the database.
+        let (resolved_path, lock_file) =
+            open_lock_file(&path).map_err(|error| open_error(error.into()))?;
 
         // Two servers with the same path would apply each command twice. The lock has its own file,
         // because a restore replaces the database file.
         let has_lock =
-            FileExt::try_lock_exclusive(&lock_file).map_err(|error| failed(error.into()))?;
+            FileExt::try_lock_exclusive(&lock_file).map_err(|error| open_error(error.into()))?;
         if !has_lock {
             return Err(Error::InUse { path });
         }
 
         let files = Self {
-            server: Arc::new(Server::new(Options { path: resolved, ..options })),
+            server: Arc::new(Server::new(Options { path: resolved_path, ..options })),
             readers: ReaderPool::default(),
             writer: Mutex::default(),
             file: Mutex::default(),
@@ -85,14 +87,14 @@ impl DatabaseFiles {
             _lock: LockFile(lock_file),
         };
 
-        let open = || {
+        let clean_up_and_open = || {
             for suffix in SCRATCH_SUFFIXES {
                 remove_database(&files.path_with_suffix(suffix))?;
             }
             temporary::ensure_directory(files.path())?;
             files.open_writer(&mut lock(&files.writer))
         };
-        open().map_err(failed)?;
+        clean_up_and_open().map_err(open_error)?;
         Ok(files)
     }
 

@@ -77,49 +77,52 @@ impl Import {
     /// content. Works on a copy, so the file stays unchanged, and may be in use.
     pub(crate) fn new(files: &DatabaseFiles, path: &Path) -> Result<Self, BoxError> {
         let options = &files.server.options;
-        let name = files.path_with_suffix(IMPORT_SUFFIX);
+        let copy_path = files.path_with_suffix(IMPORT_SUFFIX);
 
         // The working copy has a fixed name, so only one import can run at a time.
-        match files.create_private(&name) {
+        match files.create_private(&copy_path) {
             Ok(file) => drop(file),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 return Err("another import is running".into());
             }
             Err(error) => return Err(error.into()),
         }
-        let file = ScratchDatabase(name);
-        copy_database(path, &file.0)?;
-        let mut copy = ScratchCopy::open(&file.0, options, Purpose::Import)?;
+        let scratch_file = ScratchDatabase(copy_path);
+        let ScratchDatabase(scratch_path) = &scratch_file;
+        copy_database(path, scratch_path)?;
+        let mut working_copy = ScratchCopy::open(scratch_path, options, Purpose::Import)?;
 
         // SQLite treats an empty file, such as a failed download, as a valid database. Importing it
         // would erase the content on all servers.
-        if !schema::has_tables(&copy.writer.connection)? {
+        if !schema::has_tables(&working_copy.writer.connection)? {
             return Err("it has no tables".into());
         }
 
-        // Migrate the copy to the cluster's schema now. If a migration failed after the import, the
-        // old content would be gone, and the application could not use the new schema.
+        // Migrate the copy to the cluster's schema now, as far as this release has the scripts. If
+        // a migration failed after the import, the old content would be gone, and the application
+        // could not use the new schema.
         let target_version = files.server.progress().schema_version.min(options.schema_version());
-        while copy.schema_version() < target_version {
+        while working_copy.schema_version() < target_version {
             let now = files.server.runtime()?.wall_clock();
-            copy.migrate(now).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
+            working_copy.migrate(now).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
         }
 
         // The schema must work with the functions that the cluster may use.
-        let connection = copy.writer.connection;
+        let connection = working_copy.writer.connection;
         files.server.progress().restrict_functions(&connection)?;
         if let Some(fault) = schema::unusable(&connection)?.into_iter().next() {
             return Err(fault.into());
         }
 
         // Remove the checksums that these migrations have recorded, because the cluster may still
-        // use a data format without them. If it does not, its members record them again.
+        // use a data format without them. With a newer format, the members record them again.
         History::default().store(&connection)?;
         copy::close(connection)?;
 
-        let content = File::open(&file.0)?;
-        let header = copy::header(LogId::default(), content.metadata()?.len());
-        Ok(Self { content: io::Cursor::new(header).chain(content), _file: file })
+        let content = File::open(scratch_path)?;
+        let nothing_applied = LogId::default();
+        let header = copy::header(nothing_applied, content.metadata()?.len());
+        Ok(Self { content: io::Cursor::new(header).chain(content), _file: scratch_file })
     }
 }
 

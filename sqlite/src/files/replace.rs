@@ -78,8 +78,10 @@ impl DatabaseFiles {
                 .into());
         }
 
-        let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
-        let is_copied = self.try_copy_in_place(new, old)?;
+        // The copy works despite open connections, unless the old file is corrupt or has another
+        // page size.
+        let old_connection = &writer.as_ref().ok_or(Error::Closed)?.connection;
+        let is_copied = self.try_copy_in_place(new, old_connection)?;
         if is_copied {
             close_writer(writer);
             return self.open_writer(writer);
@@ -111,7 +113,9 @@ impl DatabaseFiles {
         new: &Path,
         writer: &mut Option<Writer>,
     ) -> Result<(), BoxError> {
-        let old = &writer.as_ref().ok_or(Error::Closed)?.connection;
+        let old_connection = &writer.as_ref().ok_or(Error::Closed)?.connection;
+        // Cancel reads and whole-database scans until all have ended. New ones can begin until
+        // `pause` blocks them, so one round may not be enough.
         let pause = loop {
             self.readers.cancel(ReaderKind::Read);
             self.readers.cancel(ReaderKind::Scan);
@@ -123,7 +127,8 @@ impl DatabaseFiles {
 
         // The rename deletes the old WAL first. If that WAL still had commits, a crash before the
         // new file is in place would leave the old database without them.
-        if !wal::checkpoint_and_truncate(old)? {
+        let is_wal_empty = wal::checkpoint_and_truncate(old_connection)?;
+        if !is_wal_empty {
             return Err("another program reads the database; end its transaction".into());
         }
         close_writer(writer);
@@ -133,6 +138,7 @@ impl DatabaseFiles {
         let Some(file_lock) =
             RetiredFileLock::lock_even_if_corrupt(self.path(), wal::READER_DRAIN_TIMEOUT)
         else {
+            // Continue with the old file. If it cannot be reopened, reads must fail.
             if self.open_writer(writer).is_err() {
                 pause.fail_future_reads();
             }
@@ -153,13 +159,17 @@ impl DatabaseFiles {
         pause: &ReadPause<'_>,
         writer: &mut Option<Writer>,
     ) -> Result<(), BoxError> {
-        // If the user has supplied (imported) the old file, it is kept under another name.
+        // If the user has supplied (imported) the old file, `rename_durably` preserves it under
+        // another name.
         let is_imported = self.server.progress().is_imported();
 
-        // Keep our handle of the old file open, because closing it would release the POSIX lock.
-        old_file_lock.handles.extend(lock(&self.file).take());
+        // Closing any handle of the old file would release its POSIX lock, so our handle must live
+        // as long as that lock.
+        let old_handle = lock(&self.file).take();
+        old_file_lock.handles.extend(old_handle);
 
-        let old_file_lock = release_unless_unix(old_file_lock);
+        // Only Unix keeps the lock and its handles, because Windows cannot replace an open file.
+        let unix_lock = release_unless_unix(old_file_lock);
 
         // After a failure, the path may name the old file, the new file or none, so reads must
         // fail.
@@ -170,11 +180,13 @@ impl DatabaseFiles {
         self.reopen_writer_or_fail_reads(writer, pause)?;
 
         if is_imported {
-            // Unlock the file for the user.
-            drop(old_file_lock);
+            // Unlock the preserved file for the user, and any file that was replaced earlier.
+            drop(unix_lock);
             *lock(&self.retired) = None;
         } else {
-            self.keep_locked(old_file_lock);
+            // A process that opened the old file just before the rename would corrupt the new WAL,
+            // so keep that file locked until the next replacement.
+            self.keep_locked(unix_lock);
         }
         Ok(())
     }

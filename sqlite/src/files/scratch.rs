@@ -70,14 +70,14 @@ impl ScratchCopy {
         let number = version + 1;
         let sql = &options.migrations[version as usize];
 
-        // Build the command that a server would propose, in the newest format and without a limit
-        // on its steps.
+        // Build the command that a server would propose, in the newest format.
+        let no_step_limit = 0;
         let inputs = ProposerInputs {
             has_foreign_keys: options.has_foreign_keys,
             is_version_8: true,
             time: u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?,
             seed: SeedPool::default().take()?,
-            max_steps: 0,
+            max_steps: no_step_limit,
         };
         let operation = Operation::Migrate { number, failed_attempts: 0, sql };
         let command =
@@ -89,9 +89,11 @@ impl ScratchCopy {
             is_typed: false,
             has_envelopes: true,
         };
-        let end = self.writer.apply(context, &[command], None, &mut Vec::new())?;
+        let peer_resolution = None;
+        let mut responses = Vec::new();
+        let batch_end = self.writer.apply(context, &[command], peer_resolution, &mut responses)?;
 
-        let reason = match end {
+        let failure_reason = match batch_end {
             // A server would ask its peers whether this error is local. The copy has no peers.
             BatchEnd::Ambiguous(error) => Some(error.reason),
             // A rejected migration completes the batch, too, but records its failure.
@@ -99,7 +101,7 @@ impl ScratchCopy {
                 self.server.progress().history.failure.take().map(|failure| failure.reason)
             }
         };
-        match reason {
+        match failure_reason {
             Some(reason) => Err(Error::Migration { number, reason }.into()),
             None => Ok(()),
         }

@@ -18,11 +18,14 @@ use crate::connect::WAL_TRUNCATE_BYTES;
 impl DatabaseFiles {
     /// Empties SQLite's WAL if it has become large. Call this with the writer's connection.
     ///
-    /// Open read transactions prevent the truncation. Attempts begin at half of `max_wal_bytes` at
-    /// the latest, but reads are cancelled only above that limit.
+    /// Open read transactions prevent the truncation. Reads are cancelled for it only if the WAL
+    /// exceeds `max_wal_bytes`.
     pub(crate) fn limit_wal(&self, connection: &Connection) -> Result<()> {
         let max_bytes = self.server.options.max_wal_bytes;
         let bytes = self.wal_bytes();
+
+        // An attempt is due each time the WAL has grown by a fixed step, which is at most half of
+        // `max_bytes`.
         let is_due = self.schedule_truncation(bytes);
         if !is_due {
             return Ok(());

@@ -100,8 +100,10 @@ impl BlockingMachine {
 
         // A scan, such as a snapshot transfer, keeps WAL checkpoints from completing. SQLite would
         // still sort the growing WAL at each commit, so disable automatic WAL checkpoints.
-        let pages = if self.files.readers.has_scans() { 0 } else { WAL_AUTOCHECKPOINT_PAGES };
-        writer.set_wal_autocheckpoint(pages)?;
+        let disabled = 0;
+        let threshold =
+            if self.files.readers.has_scans() { disabled } else { WAL_AUTOCHECKPOINT_PAGES };
+        writer.set_wal_autocheckpoint(threshold)?;
 
         // Maintenance (a vacuum or a divergence check) runs outside a transaction, so it splits the
         // batch. Only the newer command format, the envelope, can request it.
@@ -110,9 +112,10 @@ impl BlockingMachine {
         for part in commands.split_inclusive(|command| maintenance_of(command).is_some()) {
             let (last, before_last) = part.split_last().expect("a split has no empty parts");
             let maintenance = maintenance_of(last);
-            let batch = if maintenance.is_some() { before_last } else { part };
+            let ordinary_commands = if maintenance.is_some() { before_last } else { part };
 
-            let end = writer.apply(context, batch, resolution.take(), responses)?;
+            // The resolution is for the first command, so only the first part gets it.
+            let end = writer.apply(context, ordinary_commands, resolution.take(), responses)?;
             if matches!(end, BatchEnd::Ambiguous(_)) {
                 return Ok(end);
             }
@@ -272,7 +275,7 @@ impl BlockingStateMachine for BlockingMachine {
                 History { functions, ..History::load(&transaction)? }.store(&transaction)?;
             }
 
-            // Change the new file before it replaces the database, so that content, position and
+            // Set the position and clear the owner in the new file, so that content, position and
             // owner change atomically. With the sender as its owner, this server could not restart.
             position::reset(&transaction, meta.log_id)?;
             transaction.commit()?;
@@ -280,7 +283,7 @@ impl BlockingStateMachine for BlockingMachine {
         });
         replaced.map_err(with_operator_advice)?;
 
-        // Earlier comparisons and checks describe the old content.
+        // Earlier divergence checks and the last schema check describe the old content.
         files.server.comparisons.clear(files.server.peers().ok());
         self.checked_version = None;
         self.check_new_schema()

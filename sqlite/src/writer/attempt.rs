@@ -165,33 +165,41 @@ impl<'a> Attempt<'a> {
         let mut counter_reset = position::prepare_counter_reset(connection)?;
         let mut reprepare_count = None;
         for command in commands {
+            // Tell the node which command to report if the state machine fails or hangs.
             command.started();
             // A command must not see the `last_insert_rowid()` and `changes()` of the previous one.
             counter_reset.execute([])?;
 
+            // If SQLite had to prepare that statement again, the previous command may have changed
+            // the connection's flags. Note that they must be set again.
             self.detect_changed_flags(&counter_reset, &mut reprepare_count);
 
-            let executed = if self.context.has_envelopes {
-                self.execute_envelope(&transaction, command, &mut row_queries)
+            // An error that is local to this server returns here. A failure of the command itself
+            // is handled below.
+            let command_result = if self.context.has_envelopes {
+                self.execute_envelope(&transaction, command, &mut row_queries)?
             } else {
-                self.execute_legacy(&transaction, command)
+                self.execute_legacy(&transaction, command)?
             };
-            match executed? {
+            match command_result {
                 Ok(response) => responses.push(response::applied(&response)),
                 Err(failure) => {
+                    // If SQLite has also rolled back the earlier commands, this one may have read a
+                    // state without them, and must be retried.
                     let offset = responses.len();
                     let failure = retry_if_predecessors_are_lost(connection, offset, failure);
                     return Ok(self.failed_at(offset, failure));
                 }
             }
 
-            // Executing the command may have set either flag.
+            // End the transaction early if this command could affect the next one.
             if self.must_commit || self.has_changed_connection {
                 break;
             }
         }
         drop((row_queries, counter_reset));
 
+        // Commit the commands that were executed.
         self.commit(connection, transaction, commands, responses)
     }
 
@@ -232,20 +240,21 @@ impl<'a> Attempt<'a> {
         responses: Vec<Bytes>,
     ) -> Result<AttemptOutcome, BoxError> {
         // A transaction executes at least one command.
-        let last = responses.len() - 1;
+        let last_offset = responses.len() - 1;
 
         // Storing the position also reads the state of the schema, for the summary below.
         let SchemaUpdate { schema_version, has_tables } =
-            self.store_position(connection, &commands[last])?;
+            self.store_position(connection, &commands[last_offset])?;
 
         if let Err(error) = transaction.commit() {
             let failure = classify_commit_error(error, responses.len())?;
-            return Ok(self.failed_at(last, failure));
+            return Ok(self.failed_at(last_offset, failure));
         }
 
         let mut progress = self.server.progress();
-        progress.record_commit(commands[last].log_id.index, &self.hashes);
+        progress.record_commit(commands[last_offset].log_id.index, &self.hashes);
         progress.schema_version = schema_version;
+        // Each of these is `None` if the transaction cannot have changed it.
         if let Some(history) = &self.history {
             progress.history = history.clone();
         }
@@ -312,8 +321,9 @@ impl<'a> Attempt<'a> {
         command: &Command,
         row_queries: &mut RowQueries<'_>,
     ) -> CommandResult {
-        let unknown = || Error::Encoding("the envelope of the command is unknown".to_owned());
-        let envelope = Envelope::decode(&command.data).ok_or_else(unknown)?;
+        let unknown_envelope =
+            || Error::Encoding("the envelope of the command is unknown".to_owned());
+        let envelope = Envelope::decode(&command.data).ok_or_else(unknown_envelope)?;
         let before = self.state_before(db, envelope.operation, &envelope.inputs)?;
 
         let SandboxRun { result, rules, effects, max_steps } =
@@ -324,17 +334,20 @@ impl<'a> Attempt<'a> {
             return Ok(Err(failure));
         }
 
+        // Reject inserts into a table with the largest rowid, where SQLite picks random rowids.
         if let Some(rejection) = self.random_rowid_rejection(&before) {
             return Ok(Err(Failure::Rejected(rejection)));
         }
 
         let response = match check_result(db, result, &rules, &effects)? {
             Ok(response) => response,
-            failed => return Ok(failed),
+            Err(failure) => return Ok(Err(failure)),
         };
 
-        if let Err(error) = self.check_and_hash_changes(db, command, &effects, &before, row_queries)
-        {
+        let checked = self.check_and_hash_changes(db, command, &effects, &before, row_queries);
+        if let Err(error) = checked {
+            // A migration first runs with foreign keys off. If that leaves a violation, and its
+            // script turns them on, retry it so that its deletes cascade.
             let failure = if self.needs_cascading_deletes(&error, &before) {
                 Failure::Retry(Retry::WithCascades)
             } else {
@@ -377,11 +390,13 @@ impl<'a> Attempt<'a> {
     ) -> rusqlite::Result<SandboxRun> {
         let Envelope { operation, inputs } = *envelope;
         let is_migration = before.migration.is_some();
+        // Migrations, and commands that turn foreign keys off, run without SQLite's enforcement.
         let has_foreign_keys =
             inputs.has_foreign_keys && !self.checks_keys_afterwards(is_migration);
 
-        // Statements of earlier commands may still be cached. But a retry in its own transaction
-        // begins with empty caches, and a migration bypasses the cache.
+        // The sandbox must know whether statements of earlier commands may be cached, because a
+        // schema change makes them stale. A retry in its own transaction begins with empty caches,
+        // and a migration bypasses the cache.
         let has_warm_cache = !self.mode.has_own_transaction && !is_migration;
         let rules = Rules::Envelope { inputs, is_migration, has_foreign_keys, has_warm_cache };
 
@@ -395,8 +410,8 @@ impl<'a> Attempt<'a> {
         let execute = || self.execute_operation(db, log_id, operation, before);
         let (result, effects) = self.sandbox.run(rules, execute);
 
-        // Remove the progress handler even without a step limit. The command may have installed its
-        // own handler, which would interrupt later statements.
+        // Remove SQLite's progress handler, which enforces the step limit. Even without a limit,
+        // the command may have installed its own handler, which would interrupt later statements.
         self.sandbox.limit_steps(db, None);
         self.record_effects(db, &effects, is_migration);
         Ok(SandboxRun { result, rules, effects, max_steps })
@@ -573,8 +588,11 @@ impl<'a> Attempt<'a> {
         before: &StateBeforeCommand<'_>,
         row_queries: &mut RowQueries<'_>,
     ) -> Result<(), Error> {
+        const UNCHANGED_SCHEMA_HASH: u64 = 0;
+
         let change_count = db.changes();
         if let Some(migration) = &before.migration {
+            // Drop the script's temporary objects, and check that it has not broken the schema.
             migration.finish(db)?;
         }
 
@@ -582,6 +600,8 @@ impl<'a> Attempt<'a> {
         let has_new_schema = new_schema.is_some();
         let schema = new_schema.as_ref().unwrap_or(&self.schema_cache.schema);
 
+        // Full-text indexes buffer their changes. Without a flush, what the next command sees would
+        // depend on whether this server commits in between.
         if !schema.virtual_tables.is_empty() {
             flush_full_text_indexes(db)?;
         }
@@ -590,9 +610,9 @@ impl<'a> Attempt<'a> {
 
         // Take the keys of the changed rows out of their mutex until they are hashed, because the
         // queries below may call SQL functions that lock it.
-        let mut rows = std::mem::take(&mut self.sandbox.execution().rows);
+        let mut changed_rows = std::mem::take(&mut self.sandbox.execution().rows);
         if effects.reads_current_time
-            && let Some(call) = rows.find_forbidden_now(db, schema, has_new_schema)?
+            && let Some(call) = changed_rows.find_forbidden_now(db, schema, has_new_schema)?
         {
             let place = "an index, a CHECK constraint or a generated column";
             return Err(Error::rejected(format!(
@@ -603,11 +623,11 @@ impl<'a> Attempt<'a> {
         // Hash the changed rows, and the schema if it has changed. `row_queries` was prepared for
         // the old schema, so a new schema needs new queries.
         let (rows_hash, schema_hash) = if has_new_schema {
-            (rows.hash(&mut RowQueries::new(db), schema)?, schema::hash(db)?)
+            (changed_rows.hash(&mut RowQueries::new(db), schema)?, schema::hash(db)?)
         } else {
-            (rows.hash(row_queries, schema)?, 0)
+            (changed_rows.hash(row_queries, schema)?, UNCHANGED_SCHEMA_HASH)
         };
-        self.sandbox.execution().rows = rows;
+        self.sandbox.execution().rows = changed_rows;
 
         let index = command.log_id.index;
         let outcome = [index, change_count, rows_hash, schema_hash].map(u64::to_le_bytes);

@@ -102,7 +102,8 @@ impl ChangedRows {
         let tables: Vec<(&Table, Option<&ChangedKeys>)> = if has_new_schema {
             schema.tables.values().map(|table| (table, None)).collect()
         } else {
-            self.0
+            let Self(keys_by_table) = self;
+            keys_by_table
                 .iter()
                 .filter(|(_, keys)| !keys.is_empty())
                 .filter_map(|(name, keys)| Some((schema.tables.get(name)?, Some(keys))))

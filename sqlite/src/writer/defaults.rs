@@ -10,14 +10,19 @@ use crate::schema;
 /// Returns a warning for each column default that replicated commands cannot evaluate, for example
 /// because it depends on the time zone. The table still works if commands set the column.
 pub(super) fn default_value_warnings(db: &Connection, sandbox: &Sandbox) -> Result<Vec<String>> {
+    // Positions in a row of `PRAGMA table_info`.
+    const NAME_FIELD: usize = 1;
+    const DEFAULT_FIELD: usize = 4;
+
     // Collect the defaults that may call a function.
-    let mut calls = Vec::new();
-    for table in schema::names(db, "main", "type = 'table' AND rootpage > 0")? {
+    let mut defaults = Vec::new();
+    let non_virtual_tables = "type = 'table' AND rootpage > 0";
+    for table in schema::names(db, "main", non_virtual_tables)? {
         db.pragma(None, "table_info", &table, |row| {
-            let column = schema::text(row, 1)?;
-            let default = schema::text(row, 4)?;
+            let column = schema::text(row, NAME_FIELD)?;
+            let default = schema::text(row, DEFAULT_FIELD)?;
             if default.contains('(') {
-                calls.push((format!("{table}.{column}"), default));
+                defaults.push((format!("{table}.{column}"), default));
             }
             Ok(())
         })?;
@@ -31,9 +36,9 @@ pub(super) fn default_value_warnings(db: &Connection, sandbox: &Sandbox) -> Resu
         has_warm_cache: false,
     };
     let mut warnings = Vec::new();
-    for (column, default) in calls {
+    for (column, default) in defaults {
         let evaluate = || db.query_row(&format!("SELECT {default}"), [], |_| Ok(()));
-        let (result, _) = sandbox.run(rules, evaluate);
+        let (result, _effects) = sandbox.run(rules, evaluate);
         if let Err(error) = result {
             warnings.push(format!(
                 "the default of {column} cannot be evaluated ({error}), so commands that need it \

@@ -47,6 +47,7 @@ pub(super) enum Retry {
 /// server. An ambiguous error may be either, so the server then queries its peers for their
 /// outcomes.
 pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result<Failure, Error> {
+    // Handle the errors that do not come from SQLite, and unwrap those that do.
     let error = match error {
         Error::Rejected(reason) => return Ok(Failure::Rejected(Rejection::new(reason))),
         // A peer with another release may decode and apply the command.
@@ -62,18 +63,20 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
             )
         }
         Error::Sqlite(error) => error,
-        other => return Err(other),
+        local_error => return Err(local_error),
     };
 
     // An error of rusqlite itself has no result code.
     let code = extended_code(&error).unwrap_or(0);
     let reason = describe(&error, rules, effects);
+    // A peer may have a SQL function, collation or module that this server lacks.
     if peer_may_have_function(&error, code, rules) {
         return Ok(ambiguous_error(code, reason));
     }
 
     let is_extended_code = code != primary_code(code);
     match primary_code(code) {
+        // Deterministic errors reject the command. A misuse gets a hint at its cause.
         ffi::SQLITE_MISUSE => {
             let reason = format!("{reason}, for example a statement that is only a comment");
             Ok(Failure::Rejected(Rejection { reason, code }))
@@ -95,6 +98,8 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
                 format!("{reason}: {causes}; a full-text index may need a 'rebuild'"),
             ))
         }
+        // Either the disk is full (local), or an `AUTOINCREMENT` counter is exhausted
+        // (deterministic). The writer tells them apart later.
         ffi::SQLITE_FULL => {
             Ok(Failure::Full { error, has_changed_sequence: effects.changes_autoincrement })
         }

@@ -23,33 +23,36 @@ use crate::lock::lock;
 /// same results. Times and random numbers then derive from values that the proposer has stored in
 /// the command. Functions that describe the local server fail.
 pub(super) fn install(connection: &Connection, sandbox: &Arc<Sandbox>) -> Result<()> {
+    type Replacement = fn(&DeterministicFunctions, &str, &Context<'_>) -> Result<Value>;
+
     // The replacements hide SQLite's built-in functions, so they call those on a second connection.
     let builtins = Mutex::new(Connection::open_in_memory()?);
     let functions = Arc::new(DeterministicFunctions { sandbox: Arc::clone(sandbox), builtins });
-    let add =
-        |name, flags, call: fn(&DeterministicFunctions, &str, &Context<'_>) -> Result<Value>| {
-            let functions = AssertUnwindSafe(Arc::clone(&functions));
-            let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-            connection.create_scalar_function(name, ANY_ARGUMENTS, flags, move |context| {
-                call(&functions, name, context).map_err(preserve_local_error_code)
-            })
-        };
+
+    let register = |name, flags, replacement: Replacement| {
+        let functions = AssertUnwindSafe(Arc::clone(&functions));
+        // `INNOCUOUS` permits the function in triggers and views of an untrusted schema.
+        let flags = flags | FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+        connection.create_scalar_function(name, ANY_ARGUMENTS, flags, move |context| {
+            replacement(&functions, name, context).map_err(preserve_local_error_code)
+        })
+    };
 
     let nondeterministic = FunctionFlags::empty();
     for name in ["sqlite_source_id", "sqlite_version", "total_changes"] {
-        add(name, nondeterministic, |_, name, _| Err(nondeterministic_error(name)))?;
+        register(name, nondeterministic, |_, name, _| Err(nondeterministic_error(name)))?;
     }
-    add("random", nondeterministic, DeterministicFunctions::random)?;
-    add("randomblob", nondeterministic, DeterministicFunctions::randomblob)?;
+    register("random", nondeterministic, DeterministicFunctions::random)?;
+    register("randomblob", nondeterministic, DeterministicFunctions::randomblob)?;
     for name in TIME_KEYWORDS {
-        add(name, nondeterministic, DeterministicFunctions::time_keyword)?;
+        register(name, nondeterministic, DeterministicFunctions::time_keyword)?;
     }
 
     // SQLite permits only functions with this flag in indexes and generated columns. A separate
     // check after each command rejects the use of `'now'` there.
     let deterministic = FunctionFlags::SQLITE_DETERMINISTIC;
     for name in TIME_FUNCTIONS {
-        add(name, deterministic, DeterministicFunctions::time)?;
+        register(name, deterministic, DeterministicFunctions::time)?;
     }
     Ok(())
 }

@@ -37,6 +37,7 @@ impl<'a> Migration<'a> {
     /// transaction. With `cascades`, the pragma is emulated, so that the script's deletes can
     /// cascade.
     pub(super) fn run(&self, db: &Connection, cascades: bool) -> Result<()> {
+        // Returns the new setting.
         let set_foreign_keys =
             |is_on| db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on);
         let mut executed_bytes = 0;
@@ -44,26 +45,27 @@ impl<'a> Migration<'a> {
 
         // Intercept a few statements, and run the text between them as is. A migration that was
         // proposed in a format before version 8 must run unchanged, as older releases run it.
-        let statements = if self.is_version_8 { statements(self.sql) } else { Vec::new() };
-        for statement in statements {
-            let preceding = executed_bytes..statement.range.start;
+        let candidates = if self.is_version_8 { statements(self.sql) } else { Vec::new() };
+        for statement in candidates {
+            // The part of the script before this statement that has not run yet.
+            let pending_text = executed_bytes..statement.range.start;
 
             match statement.words()[..] {
                 // Skip `VACUUM`: it cannot run in a transaction, and would change no content.
-                ["vacuum"] => self.execute(db, preceding)?,
+                ["vacuum"] => self.execute(db, pending_text)?,
                 ["pragma", "foreign_keys", value] if cascades => {
-                    self.execute(db, preceding)?;
+                    self.execute(db, pending_text)?;
                     has_foreign_keys = set_foreign_keys(!is_off(value))?;
                 }
                 // Scripts rebuild a table by copying and dropping it. With foreign keys on, the
                 // drop would cascade to all rows that refer to the table.
                 ["drop", "table", ..] if has_foreign_keys => {
-                    self.execute(db, preceding)?;
+                    self.execute(db, pending_text)?;
                     set_foreign_keys(false)?;
                     self.execute(db, statement.range.clone())?;
                     set_foreign_keys(true)?;
                 }
-                // Any other statement runs later, with `preceding` or the rest of the script.
+                // Any other statement runs later, with `pending_text` or the rest of the script.
                 _ => continue,
             }
             executed_bytes = statement.range.end;

@@ -201,6 +201,8 @@ impl Writer {
             self.apply_resolution(&mut batch, resolution)?;
         }
 
+        // A failed command rolls back its whole transaction. Its failure is postponed until the
+        // commands before it have been executed again and committed, and is handled then.
         while batch.done < commands.len() {
             match batch.take_failure_of_next() {
                 None => self.execute_next(&mut batch)?,
@@ -302,9 +304,9 @@ impl Writer {
     /// Executes a non-empty prefix of `commands` in one transaction.
     ///
     /// State that commands leave in the connection must not affect later ones, because a restarted
-    /// server lacks it. So the connection is reset whenever `schema_cache` is `None`. Commands in
-    /// the legacy format, without an envelope, must behave as in older releases, and cause no
-    /// resets.
+    /// server lacks it. So the connection is reset whenever `self.schema_cache` is `None`.
+    /// Commands in the legacy format, without an envelope, must behave as in older releases, and
+    /// cause no resets.
     fn attempt(
         &mut self,
         context: ApplyContext<'_>,
@@ -315,12 +317,14 @@ impl Writer {
             self.reopen()?;
         }
 
-        // Begin the transaction. Start over if another process has changed the schema.
-        let mut reusable = self.take_reusable_cache(context, mode);
+        // Begin the transaction. If SQLite's schema cookie shows that another process has changed
+        // the schema, roll back, and start over with a reset.
+        let mut reusable_cache = self.take_reusable_cache(context, mode);
         let (schema_cache, transaction) = loop {
-            let cache = match reusable.take() {
+            let cache = match reusable_cache.take() {
                 Some(cache) => cache,
                 None => {
+                    // The reset drops all prepared statements, including DDL.
                     self.has_prepared_ddl = false;
                     self.reset_connection(context.has_envelopes)?
                 }
@@ -333,6 +337,8 @@ impl Writer {
             }
         };
 
+        // Run the commands. Prepared DDL stays in the statement cache, where a later command can
+        // run it unnoticed, so that flag carries over between attempts.
         let mut attempt =
             Attempt::new(context, mode, &schema_cache, &self.sandbox, &self.settings, &self.server);
         attempt.has_prepared_ddl = self.has_prepared_ddl;
@@ -432,10 +438,11 @@ impl Writer {
         let log_id = command.log_id;
 
         // If the command is a migration, its failure may have to be added to the stored history.
-        let history = match Envelope::decode(&command.data) {
+        let new_history = match Envelope::decode(&command.data) {
             Some(envelope) if context.has_envelopes => {
                 self.note_migration_failure(&envelope, rejection)
             }
+            // Only a command with a valid envelope can be a migration.
             _ => None,
         };
 
@@ -444,24 +451,27 @@ impl Writer {
         position::set(&transaction, log_id)?;
         let mut new_hash = None;
         if context.has_envelopes {
+            // A rejected command has no changes, so only its index extends the hash.
             let hash = chain(self.server.progress().hash(), &log_id.index.to_le_bytes());
             position::set_hash(&transaction, hash)?;
             new_hash = Some(IndexedHash { index: log_id.index, hash });
         }
 
+        // This server needed a quorum to confirm the error. A lagging peer will query the outcome,
+        // too, when it reaches the command.
         if kind == RejectionKind::ConfirmedByQuorum {
             self.store_rejection_for_lagging_peers(&transaction, log_id.index)?;
         }
 
-        if let Some(history) = &history {
-            history.store(&transaction)?;
+        if let Some(new_history) = &new_history {
+            new_history.store(&transaction)?;
         }
         transaction.commit()?;
 
         // Update the summary in memory, from which this server responds to its peers.
         let mut progress = self.server.progress();
-        if let Some(history) = history {
-            progress.history = history;
+        if let Some(new_history) = new_history {
+            progress.history = new_history;
             progress.unrecorded_failure = None;
         }
         if kind == RejectionKind::ConfirmedByQuorum {

@@ -15,34 +15,34 @@ use crate::sql::tokens;
 /// columns of a `CREATE TABLE` or `CREATE INDEX` statement.
 pub(super) fn time_calls(sql: &str) -> Vec<&str> {
     let tokens = tokens(sql);
-    let text = |index: usize| tokens.get(index).map_or("", |range| &sql[range.clone()]);
+    let text = |position: usize| tokens.get(position).map_or("", |range| &sql[range.clone()]);
 
     // SQLite normalizes the leading keywords in `sqlite_schema`, so this comparison is reliable.
-    let is_index = !sql.starts_with("CREATE TABLE");
+    let is_create_index = !sql.starts_with("CREATE TABLE");
     let mut calls = Vec::new();
-    // The index of the token that ends the current expression.
+    // The tokens from the current position up to this one are inside an expression.
     let mut expression_end = 0;
 
-    for index in 0..tokens.len() {
+    for position in 0..tokens.len() {
         // Only a word before an opening parenthesis begins a call or an expression.
-        if text(index + 1) != "(" {
+        if text(position + 1) != "(" {
             continue;
         }
-        let word = text(index);
+        let word = text(position);
 
         // Outside an expression, `date(…)` may be the name of a table or a type.
-        if index < expression_end {
+        if position < expression_end {
             if is_time_function(word)
-                && let Some(last) = closing_parenthesis(sql, &tokens, index + 1)
+                && let Some(call_end) = closing_parenthesis(sql, &tokens, position + 1)
             {
-                calls.push(&sql[tokens[index].start..tokens[last].end]);
+                calls.push(&sql[tokens[position].start..tokens[call_end].end]);
             }
-        } else if is_index {
+        } else if is_create_index {
             // In an index, everything after `ON table (` may contain expressions.
             expression_end = tokens.len();
         } else if word.eq_ignore_ascii_case("as") || word.eq_ignore_ascii_case("check") {
-            // In a table, only `AS (…)` and `CHECK (…)` count.
-            expression_end = closing_parenthesis(sql, &tokens, index + 1).unwrap_or(index);
+            // In a table, only `AS (…)` and `CHECK (…)` count. An unclosed one counts as empty.
+            expression_end = closing_parenthesis(sql, &tokens, position + 1).unwrap_or(position);
         }
     }
     calls

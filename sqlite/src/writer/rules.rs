@@ -86,6 +86,8 @@ pub(super) fn authorize(
     let decision = match context.action {
         AlterTable { .. } | DropTable { .. } | DropView { .. } | DropVtable { .. } => {
             effects.changes_connection = true;
+            // Cached statements would still report the old columns, unlike on a restarted server.
+            // So abort the command, and let the writer retry it without them.
             if has_warm_cache {
                 retry_with_empty_cache(effects)
             } else {
@@ -112,6 +114,7 @@ pub(super) fn authorize(
         // Migration scripts from other tools often contain `BEGIN` and `COMMIT`. rusqlite reports
         // `COMMIT` as `Unknown`.
         Transaction { operation: Begin | Unknown } if is_migration => IGNORE,
+        // All other actions are only allowed or denied.
         _ => authorize_action(context, is_migration),
     };
 

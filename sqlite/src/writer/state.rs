@@ -99,27 +99,30 @@ impl ConnectionSettings {
         let is_defensive = has_envelopes && !schema.has_false_shadow_table;
         let has_foreign_keys = true;
         self.set_flags(connection, is_defensive, has_foreign_keys)?;
+
+        // Triggers record the changes of `WITHOUT ROWID` tables, which have no update hook.
         install_change_triggers(connection, &schema)?;
 
         // Drop the prepared statements, and make SQLite reload the schema.
         connection.flush_prepared_statement_cache();
         connection.execute_batch("PRAGMA writable_schema = RESET")?;
 
+        // With this statistics table, query plans depend on the constants in a statement.
         let find_stat4 = "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_stat4'";
         let has_stat4 = connection.prepare(find_stat4)?.exists([])?;
         let has_deferred_keys = has_deferred_keys(connection)?;
 
-        // Find the tables that contain the rowid `i64::MAX`, whose new rowids SQLite picks at
-        // random. The method filters the list in the cache, so begin with all tables.
-        let max_rowid_tables = schema.tables.keys().cloned().collect();
+        let all_tables = schema.tables.keys().cloned().collect();
         let mut schema_cache = SchemaCache {
             has_envelopes,
             schema_cookie,
             schema,
             has_deferred_keys,
             has_stat4,
-            max_rowid_tables,
+            max_rowid_tables: all_tables,
         };
+        // Narrow the list down to the tables that contain the rowid `i64::MAX`, whose new rowids
+        // SQLite picks at random.
         schema_cache.max_rowid_tables = schema_cache.max_rowid_tables(connection)?;
         Ok(schema_cache)
     }
