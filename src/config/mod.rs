@@ -348,31 +348,33 @@ impl Default for Config {
             exactly_once: false,
             sessions: SessionLimits::default(),
 
-            max_command_bytes: 1 << 20,
-            max_append_bytes: 1 << 20,
+            max_command_bytes: 1024 * 1024,
+            max_append_bytes: 1024 * 1024,
             max_inflight_appends: 32,
-            max_pending_bytes: 64 << 20,
+            max_pending_bytes: 64 * 1024 * 1024,
             max_pending_requests: 65_536,
             max_inbound_messages: 4_096,
-            max_log_cache_bytes: 64 << 20,
+            max_log_cache_bytes: 64 * 1024 * 1024,
 
             snapshot_after_entries: DEFAULT_SNAPSHOT_ENTRIES,
             snapshot_after_bytes: DEFAULT_SNAPSHOT_BYTES,
-            snapshot_after_time: Duration::ZERO,
+            snapshot_after_time: Duration::ZERO, // Disabled.
             check_snapshots: true,
-            max_log_bytes: 4 << 30,
+            max_log_bytes: 4 * 1024 * 1024 * 1024,
             apply_stall_timeout: Duration::from_secs(60),
-            max_snapshot_rate: 0,
-            compare_states_every: Duration::ZERO,
+            max_snapshot_rate: 0,                 // No limit.
+            compare_states_every: Duration::ZERO, // Disabled.
             min_snapshot_interval: Duration::from_secs(5),
             snapshots_to_keep: 1,
             trailing_entries: 10_240,
-            max_trailing_bytes: 512 << 20,
+            max_trailing_bytes: 512 * 1024 * 1024,
             fsync_watermark: false,
             scrub_every: DAY,
 
             seed: None,
             limits: Arc::default(),
+            // The data format that introduced witnesses. Extensions such as kontiki-sqlite raise
+            // it.
             kontiki_version: Version::WITNESS,
         }
     }
@@ -579,14 +581,15 @@ impl Config {
                 "must be at least two ticks more than heartbeat_interval",
             );
         }
-        if self.election_timeout.as_secs() > 3600 {
+        if self.election_timeout.as_secs() > 60 * 60 {
             return invalid("election_timeout", "must be at most an hour");
         }
 
         if self.apply_stall_timeout.is_zero() {
             return invalid("apply_stall_timeout", "must not be zero");
         }
-        if self.max_snapshot_rate != 0 && self.max_snapshot_rate < (64 << 10) {
+        let is_rate_limited = self.max_snapshot_rate != 0;
+        if is_rate_limited && self.max_snapshot_rate < 64 * 1024 {
             return invalid("max_snapshot_rate", "must be 0 or at least 64 KiB");
         }
         if !(self.tick..=DAY).contains(&self.request_timeout) {
@@ -597,6 +600,7 @@ impl Config {
 
     /// Checks the settings with which this server forms or joins a cluster.
     fn check_membership(&self) -> Result<(), ConfigError> {
+        // `cluster` lists the addresses of the servers with which to form or join the cluster.
         let has_cluster = !self.cluster.is_empty();
         if has_cluster && self.cluster.iter().all(|address| *address == self.address) {
             return invalid(
@@ -616,7 +620,7 @@ impl Config {
         }
 
         let cluster_bytes: usize = self.cluster.iter().map(String::len).sum();
-        if cluster_bytes > (32 << 10) {
+        if cluster_bytes > 32 * 1024 {
             return invalid("cluster", "must be at most 32 KiB long");
         }
         if has_cluster && self.id.is_some() {
@@ -636,6 +640,8 @@ impl Config {
 
     /// Checks the limits of sessions, storage, queues and commands.
     fn check_limits(&self) -> Result<(), ConfigError> {
+        const GIB: usize = 1 << 30;
+
         let has_valid_timeout = (1..=YEAR.as_secs()).contains(&self.sessions.timeout.as_secs());
         if !has_valid_timeout || self.sessions.max_sessions == 0 {
             return invalid(
@@ -664,7 +670,7 @@ impl Config {
             return invalid("max_pending_requests", "must not be zero");
         }
 
-        if !(1..=(1 << 30)).contains(&self.max_command_bytes) {
+        if !(1..=GIB).contains(&self.max_command_bytes) {
             return invalid("max_command_bytes", "must be 1 byte to 1 GiB");
         }
         if self.max_pending_bytes < self.max_command_bytes {
