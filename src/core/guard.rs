@@ -100,7 +100,7 @@ impl Core {
         has_passed_test && progress.is_some_and(|progress| progress.matched >= committed)
     }
 
-    /// Decides whether enough voters work to form a quorum `after` a membership change. If not,
+    /// Decides whether enough voters work to form a quorum of the `proposed` membership. If not,
     /// returns `InProgress` while test results may still arrive, and `WouldLoseQuorum` after that.
     ///
     /// `evidence` lists the voters that pass three increasingly strict tests: `healthy` ones have
@@ -108,18 +108,19 @@ impl Core {
     /// other.
     fn judge_evidence(
         &self,
-        after: &Membership,
+        proposed: &Membership,
         evidence: &VoterEvidence,
         waited_ticks: u64,
     ) -> Result<(), MembershipError> {
-        let Some(unconnected) = self.voter_missing_for_quorum(after, &evidence.connected) else {
+        // The change is safe if a quorum passes the strictest test.
+        let Some(unconnected) = self.voter_missing_for_quorum(proposed, &evidence.connected) else {
             return Ok(());
         };
         let election_ticks = self.health().election_ticks();
 
         // Too many voters have a known fault. Wait briefly, because the report of a server that has
         // just recovered may be on its way.
-        if let Some(unhealthy) = self.voter_missing_for_quorum(after, &evidence.healthy) {
+        if let Some(unhealthy) = self.voter_missing_for_quorum(proposed, &evidence.healthy) {
             if waited_ticks < election_ticks / 2 {
                 return Err(MembershipError::InProgress);
             }
@@ -127,12 +128,13 @@ impl Core {
         }
 
         // Enough voters are healthy, but some are still testing their disks or catching up.
-        if self.voter_missing_for_quorum(after, &evidence.proven).is_some() {
+        if self.voter_missing_for_quorum(proposed, &evidence.proven).is_some() {
             return Err(MembershipError::InProgress);
         }
 
         // Only links between the voters are missing. Give them time to connect.
-        if waited_ticks < LINK_TIMEOUTS * election_ticks {
+        let max_connect_ticks = LINK_TIMEOUTS * election_ticks;
+        if waited_ticks < max_connect_ticks {
             return Err(MembershipError::InProgress);
         }
         Err(MembershipError::WouldLoseQuorum { unreachable: unconnected })

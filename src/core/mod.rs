@@ -116,8 +116,10 @@ impl Core {
         // contain several commands. `positions` converts between the two.
         let positions = committed_membership(recovered, snapshot.as_ref())?.positions();
         let applied_index = last_applied_entry(applied, positions, recovered)?;
+        // The entry with the last applied command may have further commands to apply.
+        let last_begun = positions.entry_id(applied);
 
-        let engine = Engine::start(start, positions.entry_id(applied), applied_index)?;
+        let engine = Engine::start(start, last_begun, applied_index)?;
         let term = engine.log().term_of(applied_index).expect("the entry is in the log");
         let mut core = Self {
             engine,
@@ -128,9 +130,11 @@ impl Core {
             positions,
             applying: applied_index,
             applied: LogId { term, index: applied_index },
+            // No other server waits for a commit yet.
             awaited_commit: 0,
             catching_up: BTreeMap::new(),
             snapshot_receivers: BTreeMap::new(),
+            // Disk space does not limit the retained entries yet.
             max_kept_bytes: u64::MAX,
             confirmations: Confirmations::default(),
             leases: Leases::default(),

@@ -30,7 +30,8 @@ use crate::transport::health::SurveyRequest;
 use crate::transport::{MessageBody, Rejection, RequestBody};
 
 impl Driver {
-    /// Passes a call of the application to the component that executes it.
+    /// Passes a call of the application to the component that executes it. A component may return a
+    /// follow-up step for another component, which `pass` then runs.
     pub(super) fn handle_call(&mut self, call: Call) {
         // Each call wakes a node that has paused its ticks because it was idle.
         self.note_use();
@@ -60,8 +61,8 @@ impl Driver {
 
             // Membership and leadership.
             Call::Bootstrap { members, token, responder } => {
-                let write = self.forming.bootstrap(node, members, &token, responder);
-                self.start_first_write(write);
+                let founding_write = self.forming.bootstrap(node, members, &token, responder);
+                self.start_first_write(founding_write);
             }
             Call::Join { addresses, responder } => {
                 self.forming.join(node, addresses, responder, default_deadline);
@@ -83,6 +84,7 @@ impl Driver {
             // does not track, and a survey is a report on the health of the members.
             Call::Probe(to, probe) => node.send_probe(to, MessageBody::Probe(probe.encode())),
             Call::Progress(responder) => self.request_progress(responder),
+            // A query goes to all other members.
             Call::Query(query) => node.send_probes(query, |_| true),
             Call::Survey(query_id, request) => self.survey(self.node.env.id, query_id, request),
             // Lets the other server of a pair test its access to the witness, their tiebreaker.
@@ -143,6 +145,7 @@ impl Driver {
 
     /// Passes the result of work outside the event loop to the components that wait for it.
     pub(super) fn handle_job(&mut self, job: JobDone) {
+        // Resume the ticks if the node has paused them because it was idle.
         self.wake_up();
         let Self { node, commands, forming, machine, snapshots, .. } = self;
 
@@ -166,8 +169,8 @@ impl Driver {
                 machine.state_reported(node, server, at, digest);
             }
 
-            // Saving and sending the state. A new cluster begins with a snapshot, so a server that
-            // is forming one waits for this result.
+            // Saving and sending the state. While this server forms a cluster, the snapshot is the
+            // initial state of that cluster.
             JobDone::SnapshotTaken(result) if forming.is_founding() => {
                 self.handle_first_snapshot(result);
             }
@@ -197,6 +200,7 @@ impl Driver {
             JobDone::Pruned(log_id, result) => snapshots.pruned(node, log_id, result),
             JobDone::Scrubbed(corrupt) => snapshots.scrubbed(node, corrupt),
 
+            // A task has ended without a result, or with an error that stops the node.
             JobDone::Ended => {}
             JobDone::Failed(reason) => node.shutdown.fail(reason),
         }

@@ -148,6 +148,7 @@ async fn ask_cluster(
     // Distinguishes these requests from those of an earlier start of this process.
     let incarnation = runtime.random();
     let mut removal = None;
+    // Repeat the requests until a peer reports the removal, or all peers have responded.
     'rounds: for _ in 0..MAX_DISCOVERY_ROUNDS {
         for (&number, peer) in &pending {
             let id = RequestId { origin: identity.node, incarnation, number };
@@ -240,6 +241,8 @@ async fn reject_calls(
 ) {
     let directory = log.directory();
     let reason = loop {
+        // Wait for calls, but wake up regularly to check whether a disk was mounted over the data
+        // directory.
         let next_mount_check = runtime.now() + MOUNT_CHECK_INTERVAL;
         let calls =
             next_items(&shared.calls, &*runtime, next_mount_check).await.unwrap_or_default();

@@ -48,20 +48,22 @@ impl Engine {
         self.apply.ready_index
     }
 
-    /// Processes entries that are committed and durable on this node.
+    /// Processes entries that are committed and durable on this node. `ready_number` identifies the
+    /// `Ready` (a batch of output from raft-rs) that contains them.
     ///
     /// Configuration changes take effect in the engine now, in order and exactly once. All other
     /// entries wait for the state machine.
     pub(super) fn process_committed(&mut self, committed: &[eraftpb::Entry], ready_number: u64) {
         for entry in committed {
-            if entry.entry_type != EntryType::EntryNormal {
+            let is_change = entry.entry_type != EntryType::EntryNormal;
+            if is_change {
                 self.apply_change(entry);
                 if self.stop_reason.is_some() {
                     // The state machine must not see later entries.
                     return;
                 }
 
-                // Fsync the new commit index, with a write without entries, before the change is
+                // Fsync the new commit index, with an otherwise empty write, before the change is
                 // reported. An operator may shut a removed server down after the report. If this
                 // node forgot the commit in a restart, it might need the vote of that server to
                 // elect a leader.

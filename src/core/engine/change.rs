@@ -84,6 +84,8 @@ impl Engine {
 
     /// Puts a committed change into force. An invalid change has no effect on any server.
     pub(super) fn apply_change(&mut self, entry: &eraftpb::Entry) {
+        // The entry is decoded twice: as `change` for raft-rs, and as `record` for the history of
+        // memberships.
         let Some(change) = convert::parse_change(&entry.data) else { return };
         let record = convert::change_record(entry);
         let Some(membership) = self.history.current().after(record.as_ref(), entry.index) else {
@@ -97,12 +99,12 @@ impl Engine {
             return;
         }
 
-        // The engine computes the new configuration on its own. Both results must agree.
-        let state =
+        // raft-rs computes the new configuration on its own. Both results must agree.
+        let conf_state =
             self.raw.apply_conf_change(&change).expect("the engine accepts every valid change");
         assert!(
-            convert::same_conf_state(&membership, &state),
-            "the engine's configuration {state:?} differs from {}",
+            convert::same_conf_state(&membership, &conf_state),
+            "the engine's configuration {conf_state:?} differs from {}",
             notation(&membership)
         );
 

@@ -72,17 +72,17 @@ impl Engine {
     ///
     /// The message is mutable because an outdated hint in the rejection of an append is corrected.
     pub(super) fn inspect(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
-        // A witness (tiebreaker) is no process, so no message from the network can come from it.
+        // A witness (tiebreaker) is only an object in shared storage, so it sends no messages.
         let is_from_peer = from.is_valid() && from != self.id() && !self.is_witness(from);
         if !is_from_peer || !has_valid_fields(message) {
             return Inspection::Malformed;
         }
 
         // Check the version before the entries: those of a later version may have a format that
-        // this node cannot decode.
+        // this node cannot decode. A message of an earlier term cannot activate a version.
         if message.term >= self.raw.raft.term
-            && let Some(active) = active_version(message)
-            && let Err(error) = UnsupportedVersion::check(self.supported_version, active)
+            && let Some(required) = active_version(message)
+            && let Err(error) = UnsupportedVersion::check(self.supported_version, required)
         {
             return Inspection::UnsupportedVersion(error);
         }

@@ -73,9 +73,10 @@ impl LogCache {
         membership: &Membership,
         config: &Config,
     ) -> Self {
-        let changes = recovered.changes.iter().cloned().map(convert::entry_to_engine);
-        let count = recovered.last.index - recovered.base.log_id.index;
-        let bytes = recovered.bytes.saturating_add(count.saturating_mul(ENTRY_OVERHEAD_BYTES));
+        let membership_changes = recovered.changes.iter().cloned().map(convert::entry_to_engine);
+        let entry_count = recovered.last.index - recovered.base.log_id.index;
+        let overhead_bytes = entry_count.saturating_mul(ENTRY_OVERHEAD_BYTES);
+        let log_bytes = recovered.bytes.saturating_add(overhead_bytes);
 
         Self {
             initial: RaftState {
@@ -84,13 +85,14 @@ impl LogCache {
             },
             base: recovered.base.log_id,
             term_starts: recovered.terms.clone(),
-            changes: changes.map(|entry| (entry.index, entry)).collect_tree(),
+            changes: membership_changes.map(|entry| (entry.index, entry)).collect_tree(),
+            // The cache of recent entries starts empty, after the end of the stored log.
             tail: VecDeque::new(),
             tail_start: recovered.last.index + 1,
             tail_bytes: 0,
             max_bytes: config.max_log_cache_bytes,
             limits: Arc::clone(&config.limits),
-            sizes: Sizes::new(recovered.base.log_id.index, recovered.last.index, bytes),
+            sizes: Sizes::new(recovered.base.log_id.index, recovered.last.index, log_bytes),
             commands: CommandCounts::new(recovered.last.index),
             snapshot: None,
             wants_snapshot: Cell::new(false),

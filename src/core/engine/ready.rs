@@ -120,8 +120,13 @@ impl Engine {
 
     /// Converts a message of the engine, and queues it for its receiver.
     ///
-    /// `time` applies to the queue of ordinary messages, which snapshots and the witness bypass.
-    pub(super) fn plan_message(&mut self, engine_message: &mut eraftpb::Message, time: SendTime) {
+    /// `send_time` says whether the message must wait for the log write. It does not apply to
+    /// snapshots, or to messages for the witness.
+    pub(super) fn plan_message(
+        &mut self,
+        engine_message: &mut eraftpb::Message,
+        send_time: SendTime,
+    ) {
         let to = RaftId(engine_message.to);
         let snapshot = self.raw.store().snapshot_meta();
         let Some(mut message) = convert::message_from_engine(engine_message, snapshot) else {
@@ -143,7 +148,8 @@ impl Engine {
             return;
         }
 
-        // Appends are subject to flow control.
+        // Flow control drops the copies of a probing append that the follower may still
+        // acknowledge.
         if message.kind == RaftKind::Append {
             let is_admitted = self.admit_append(to, &message);
             if !is_admitted {
@@ -151,9 +157,10 @@ impl Engine {
             }
         }
 
+        // Responses carry more than raft-rs provides, such as the promise that lease reads rely on.
         self.amend_if_response(&mut message);
         let outgoing = Outgoing { to, message };
-        match time {
+        match send_time {
             SendTime::AfterWrite => self.writes.then_send(outgoing),
             SendTime::Now => self.output.messages.push(outgoing),
         }

@@ -76,12 +76,14 @@ impl Engine {
         // `guarded` skips the closure if the engine has stopped, and catches panics of raft-rs.
         let mut installed_index = None;
         self.guarded(|engine| {
-            // `meta.log_id` numbers commands, of which an entry can hold several. Converting it
-            // needs the snapshot's membership, which is encoded in `meta.system`.
+            // `is_valid_snapshot` has already checked that the membership can be decoded.
             let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+
+            // The snapshot counts commands, and raft-rs counts entries. The membership can convert
+            // between them, because it records since when an entry can hold several commands.
             let last_entry = membership.positions().entry_id(meta.log_id);
 
-            // Tell the engine that the snapshot is durable and applied.
+            // Tell raft-rs that the snapshot is durable and applied.
             engine.raw.mut_store().reset(last_entry);
             engine.raw.advance_append_async(ready);
             engine.raw.on_persist_ready(ready_number);

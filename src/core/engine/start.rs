@@ -18,8 +18,9 @@ impl Engine {
     /// Starts raft-rs from the recovered state. The error describes an inconsistency in that state,
     /// on which raft-rs would panic.
     ///
-    /// An entry can contain several commands. The state machine has applied at least a part of the
-    /// entry `last_begun`, and all of the entry at `applied_index`.
+    /// An entry can contain several commands, so the state machine may have stopped within one.
+    /// `start.applied` is its last command, `last_begun` is the entry with that command, and
+    /// `applied_index` is the last entry that it has applied completely.
     pub(crate) fn start(
         start: Start<'_>,
         last_begun: LogId,

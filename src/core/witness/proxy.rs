@@ -235,7 +235,8 @@ impl WitnessProxy {
         // `last_read` is fresh only in the first call after the read has completed.
         let is_fresh = std::mem::take(&mut self.is_fresh);
 
-        // A server that no longer votes only has to give up its solo record, after a fresh read.
+        // A server that no longer votes only has to give up its solo record. Discard a stale read,
+        // so that `release` reads the record again before it writes.
         if let Some(non_voter) = view.non_voter {
             if !is_fresh {
                 self.last_read = None;
@@ -243,8 +244,10 @@ impl WitnessProxy {
             return self.release(non_voter, view.term, nonce);
         }
 
-        let is_check_due = self.has_failed || self.age >= check_ticks;
-        if self.pause > 0 || !self.has_work(view, is_check_due) {
+        let ticks_since_check = self.age;
+        let is_check_due = self.has_failed || ticks_since_check >= check_ticks;
+        let is_backing_off = self.pause > 0;
+        if is_backing_off || !self.has_work(view, is_check_due) {
             return None;
         }
 

@@ -85,13 +85,13 @@ impl Commands {
             // All servers with queued commands get the same share of the log, including this one.
             let local_candidate = self.own.has_queued().then_some(node.env.id);
             let server = self.forwarded.next_server(local_candidate)?;
-            let Some(next_commands) = self.forwarded.peek(server) else {
-                // Only this server itself can be selected without having forwarded anything.
+            let Some(forwarded_commands) = self.forwarded.peek(server) else {
+                // The selected server has no forwarded commands, so it is this leader itself.
                 return self.next_own_proposal(node, allowance);
             };
 
             // Commands stay in their queue until the disk has space for them.
-            let has_space = allowance.take(disk_bytes_of(next_commands));
+            let has_space = allowance.take(disk_bytes_of(forwarded_commands));
             self.note_space(node, has_space);
             if !has_space {
                 return None;
@@ -147,15 +147,15 @@ impl Commands {
         // Count the commands against their server's share of the log.
         let server = match &from {
             Proposer::Callers(_) => node.env.id,
-            Proposer::Server(id) => id.origin,
+            Proposer::Server(request_id) => request_id.origin,
         };
         self.forwarded.proposed(server, &commands);
 
         // The result is a list of runs of consecutive positions, or `None` if nothing was appended.
-        let positions = node.core.handle_commands(time_entry, kind, commands);
+        let appended_runs = node.core.handle_commands(time_entry, kind, commands);
         match from {
             // Local callers wait until the state machine has applied these positions.
-            Proposer::Callers(callers) => match positions {
+            Proposer::Callers(callers) => match appended_runs {
                 Some(runs) => self.own.appended(&runs, callers, node.core.applied().index),
                 None => {
                     for caller in callers {
@@ -165,13 +165,13 @@ impl Commands {
             },
             // A follower only receives the positions. It responds to its callers when it has
             // applied the commands itself, so it must learn of their commit without delay.
-            Proposer::Server(id) => {
+            Proposer::Server(request_id) => {
                 node.core.note_awaited_commit();
-                let result = match positions {
+                let result = match appended_runs {
                     Some(runs) => Ok(Reply::appended(runs, node.core.positions())),
                     None => Err(Rejection::NotLeader),
                 };
-                node.respond_to(id, result);
+                node.respond_to(request_id, result);
             }
         }
     }
@@ -282,7 +282,8 @@ impl Commands {
                 self.own.put_back(bundle);
                 return Err(removed);
             }
-            // Fail the commands that exceed the leader's limit, and retry the others.
+            // The closure returns an error for each command that exceeds the leader's limit. These
+            // fail together with their atomic batches, and the others are retried.
             Rejection::TooLarge { max_bytes } => {
                 self.own.put_back_unless(bundle, |command, _| {
                     let bytes = command.len();
@@ -298,6 +299,7 @@ impl Commands {
                     is_late.then_some(ProposeError::Overloaded { limit })
                 });
             }
+            // Any other rejection is final if it corresponds to an error for the caller.
             _ => match ProposeError::from_rejection(&rejection) {
                 Some(error) => bundle.fail(&error),
                 // The cause is temporary, such as a leader change. Retry with a backoff.

@@ -39,8 +39,8 @@ impl Driver {
         }
 
         node.core.handle_tick();
-        // Followers usually learn the commit index with the next command. There may be none, so
-        // mark the commit as awaited, which lets the core announce it separately.
+        // Followers usually learn the commit index with the next command. In case no command
+        // follows, tell the core that they are waiting, so that it sends the index separately.
         node.core.note_awaited_commit();
         // End the pause after a request that could not be sent, or after a rejected read.
         node.requests.resume();

@@ -19,8 +19,9 @@ impl Driver {
         // could claim the node id of a member, and would then receive that member's messages.
         let has_cluster_id = !message.cluster.is_nil();
         if has_cluster_id {
-            let is_accepted = self.register_sender(&message);
-            if !is_accepted {
+            let is_id_unambiguous = self.register_sender(&message);
+            if !is_id_unambiguous {
+                // Raft uses shortened ids, and would mistake the sender for a member.
                 return;
             }
             self.record_contact(from, &message.body);
@@ -202,8 +203,8 @@ impl Driver {
         let Some(request) = node.requests.take(id.number) else { return };
         match request {
             RequestKind::Call(_) => request.respond(result),
-            // While forming or joining a cluster, the response may let this server store which
-            // cluster it belongs to. That is the "first write" here and for `Join`.
+            // A response to `Discover` or `Join` may let this server enter a cluster. Its first
+            // write to disk then stores which cluster that is.
             RequestKind::Discover { round, address } => {
                 let write = forming.handle_introduction(node, round, &address, result);
                 self.start_first_write(write);
@@ -214,6 +215,7 @@ impl Driver {
                 let write = forming.handle_join_response(node, result);
                 self.start_first_write(write);
             }
+            // A response to a proposal or a read may reveal that this server was removed.
             RequestKind::Propose { bundle, .. } => {
                 if let Err(removed) = commands.handle_response(node, id.number, bundle, result) {
                     self.reject_pending(removed);

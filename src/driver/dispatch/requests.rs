@@ -63,9 +63,11 @@ impl Driver {
     }
 
     /// Executes a request if this server leads, and forwards it to the leader otherwise.
+    /// `request.id.origin` has created the request, and `from` has delivered it to this server.
     fn handle_request_for_leader(&mut self, from: NodeId, request: Request, deadline: Instant) {
         let id = request.id;
-        // This server may have executed the request in an earlier term, and no longer remember it.
+        // Report an unknown outcome if this server may have executed the request in an earlier
+        // term, and no longer remembers it.
         if self.may_be_forgotten_duplicate(&request) {
             return self.node.respond_to(id, Err(Rejection::Unknown));
         }
@@ -73,20 +75,23 @@ impl Driver {
         if !self.node.core.is_leader() {
             return self.forward_request(request);
         }
-        // A request with side effects is valid only in the term for which it was sent.
+        // A request with side effects is addressed to the leader of one term. The leader of another
+        // term must not execute it.
         if request.is_outdated(self.node.core.term()) {
             return self.node.respond_to(id, Err(Rejection::NotLeader));
         }
 
-        // Check the membership of the origin last. The earlier checks find duplicates, and a
-        // duplicate of an executed request must not be rejected as if it had no effect.
+        // This rejection tells the origin that its request had no effect. It must therefore follow
+        // the check for forgotten duplicates, which may have had one.
         let members_only = request.body.properties().route == Route::MemberToLeader;
         if members_only && let Err(rejection) = self.require_member(id.origin, from) {
             return self.node.respond_to(id, Err(rejection));
         }
 
+        // A read needs no round of heartbeats if its origin and this leader form a quorum.
         if let Some(index) = self.immediate_read_index(from, &request) {
-            // The sender must apply this index, so do not delay the announcement of its commit.
+            // The origin must apply the log up to `index` before it reads. Let the core send the
+            // commit index without waiting for the next command.
             self.node.core.note_awaited_commit();
             return self.node.respond_to(id, Ok(Reply::ReadAt { index }));
         }
@@ -160,9 +165,10 @@ impl Driver {
                 let next = members.add_joiner(node, id, member, deadline, save_error);
                 self.pass(next);
             }
-            RequestBody::Propose { kind, commands: entries } => {
-                commands.queue_forwarded(node, id, kind, entries, deadline);
+            RequestBody::Propose { kind, commands: forwarded } => {
+                commands.queue_forwarded(node, id, kind, forwarded, deadline);
             }
+            // The replication progress of the members, including their snapshot transfers.
             RequestBody::Progress => {
                 let progress = snapshots.add_progress(members.progress(node));
                 let reply = Reply::Progress { progress: encode_progress(&progress) };

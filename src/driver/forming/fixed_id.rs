@@ -55,13 +55,14 @@ impl Forming {
         }
         checking.pending.remove(address);
 
-        // Each founder announces its version in the membership after it has stored the initial
-        // state. So if the same cluster knows this server's version, this server once had data.
+        // A founder adds its software version to the membership only after it has stored the
+        // initial state. So if the same cluster knows the version of this server, this server once
+        // had data, and has lost it.
         if let Ok(Reply::Introduced { introduction }) = result
-            && let Ok(Introduction { cluster: Some(reported), .. }) =
+            && let Ok(Introduction { cluster: Some(peer_cluster), .. }) =
                 Introduction::decode(introduction)
-            && reported.id == checking.cluster.id
-            && reported.announced(node.env.id).is_some()
+            && peer_cluster.id == checking.cluster.id
+            && peer_cluster.announced(node.env.id).is_some()
         {
             let responder = checking.responder.take();
             self.state = Phase::Searching;

@@ -113,10 +113,10 @@ impl Forming {
         let request_deadline = node.now + config.request_timeout;
         match decision {
             Decision::RepeatRound => {
-                let deadline = node.now + config.election_timeout;
-                let (round, addresses) = search.start_round(deadline);
+                let round_deadline = node.now + config.election_timeout;
+                let (round, addresses) = search.start_round(round_deadline);
                 for address in addresses {
-                    request_introduction(node, round, address, deadline);
+                    request_introduction(node, round, address, round_deadline);
                 }
             }
             Decision::Create(membership) => {
@@ -131,7 +131,9 @@ impl Forming {
             Decision::JoinAsFounder(cluster) => return Some(self.join_as_founder(node, cluster)),
             Decision::Wait(problem) => {
                 let transport = &**node.network.transport();
-                let error = search.explain(problem, request_deadline, &config.address, transport);
+                // If this server was rejected, `explain` also delays the next round.
+                let retry_at = request_deadline;
+                let error = search.explain(problem, retry_at, &config.address, transport);
                 self.report_join_error(node, Some(error));
             }
         }
@@ -308,7 +310,8 @@ impl Forming {
         let seems_to_have_data = node.env.existing_data == ExistingData::Unknown
             && snapshot.cost.bytes > MAX_EMPTY_BYTES as u64;
         if seems_to_have_data && founding.cluster.membership.members().count() > 1 {
-            warn_of_unprotected("and the other founders do not receive it");
+            let consequence = "and the other founders do not receive it";
+            warn_of_unprotected(consequence);
         }
 
         // Create a log that begins at the snapshot.
@@ -370,6 +373,8 @@ impl Forming {
             last_error: None,
         });
 
+        // This check follows the change of phase, because `fail_joining` takes the responder from
+        // `Phase::Joining`.
         if !node.env.member().is_valid() {
             let error = JoinError::Rejected { id: node.env.id, source: MembershipError::BadMember };
             self.fail_joining(node, error);
@@ -508,7 +513,7 @@ impl Forming {
             Phase::Founding(_) => return self.finish_founding(node),
             Phase::CatchingUp(CatchingUp { cluster, .. }) => {
                 node.shared.set_cluster(cluster);
-                warn_if_open(node);
+                warn_if_anyone_may_join(node);
             }
             Phase::Searching | Phase::Checking(_) | Phase::Joining(_) | Phase::Member => {}
         }
@@ -529,7 +534,7 @@ impl Forming {
             last: FIRST_LOG_ID,
             ..Recovered::default()
         };
-        let core = Core::start(Start {
+        let started = Core::start(Start {
             id: node.env.id,
             config: &node.env.config,
             ticks: node.env.ticks,
@@ -538,7 +543,7 @@ impl Forming {
             snapshot: log_write.map(|write| write.snapshot),
             applied: FIRST_LOG_ID,
         });
-        match core {
+        match started {
             Ok(core) => node.core = core,
             Err(reason) => {
                 let reason = StopReason::Engine(reason);
@@ -548,13 +553,14 @@ impl Forming {
             }
         }
 
+        // The only voter, or a preferred leader, may skip its first election timeout.
         let head_start = founder_head_start(node);
         node.core.give_head_start(head_start);
 
         // Publish the cluster before the caller of `bootstrap` receives its id.
         node.shared.set_cluster(id);
         node.publish();
-        warn_if_open(node);
+        warn_if_anyone_may_join(node);
         self.become_member(node);
         responder.respond_locally(Ok(id));
         Some(FIRST_LOG_ID)
@@ -569,29 +575,31 @@ impl Forming {
         let now = node.now;
         let timeout = node.env.config.request_timeout;
         let is_in_contact = node.network.take_contact();
-        let Phase::CatchingUp(state) = &mut self.state else { return };
+        let Phase::CatchingUp(catching_up) = &mut self.state else { return };
 
         // This sum only serves to detect that something was received or applied.
         let progress = node.shared.reception.bytes.load(Ordering::Relaxed)
             + node.core.last().index
             + node.core.applied().index;
         let is_loading_state = node.core.is_installing() || is_applying;
-        if is_loading_state || progress != state.progress {
-            state.progress = progress;
-            state.progressed_at = now;
+        if is_loading_state || progress != catching_up.progress {
+            catching_up.progress = progress;
+            catching_up.progressed_at = now;
         }
 
         // Loading the state always extends the deadline. Heartbeats alone do so for a while.
-        let has_recent_progress = now < state.progressed_at + MAX_TIMEOUTS_WITHOUT_STATE * timeout;
+        let has_recent_progress =
+            now < catching_up.progressed_at + MAX_TIMEOUTS_WITHOUT_STATE * timeout;
         if is_loading_state || (is_in_contact && has_recent_progress) {
-            state.deadline = state.deadline.max(now + timeout);
+            catching_up.deadline = catching_up.deadline.max(now + timeout);
         }
 
-        // A timeout only informs the caller and the status. The server continues to catch up.
-        if state.deadline <= now {
-            state.responder.take().fail(JoinError::CatchingUp);
+        // The caller gets an error at the extended `deadline`, and the status shows one from
+        // `report_at` on. In both cases, the server continues to catch up.
+        if catching_up.deadline <= now {
+            catching_up.responder.take().fail(JoinError::CatchingUp);
         }
-        if state.report_at <= now {
+        if catching_up.report_at <= now {
             self.report_join_error(node, Some(JoinError::CatchingUp));
         }
     }
@@ -750,7 +758,7 @@ fn founder_head_start(node: &NodeContext) -> HeadStart {
 
 /// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines
 /// who joins a group.
-fn warn_if_open(node: &NodeContext) {
+fn warn_if_anyone_may_join(node: &NodeContext) {
     if node.env.host.is_none() {
         node.shared.warn_if_open(&node.env.config);
     }

@@ -131,13 +131,16 @@ impl Forming {
         env: &Env,
         now: Instant,
     ) -> Self {
+        let knows_members = core.membership().members().next().is_some();
         let state = if cluster.is_nil() {
             Phase::Searching
-        } else if core.membership().members().next().is_some() {
+        } else if knows_members {
             Phase::Member
         } else {
             // A cluster accepted this server before the restart, but its snapshot has not arrived.
-            Phase::CatchingUp(CatchingUp::new(cluster, Responder::None, now, now))
+            // No caller waits, so the deadline can expire at once.
+            let deadline = now;
+            Phase::CatchingUp(CatchingUp::new(cluster, Responder::None, deadline, now))
         };
 
         // Until it is a member, the server searches at the configured addresses. If it has set its
@@ -292,13 +295,15 @@ impl Search {
         // In `problem`, a rejection by the join policy only appears as a missing response. An
         // operator has to fix it, so a quick retry is useless.
         if let Some(rejection) = self.rejection.take() {
+            // Extend the current round, which delays the next one.
             self.ends_at = retry_at;
             return rejection;
         }
         let FormationProblem::NoResponse { addresses } = &problem else { return problem.into() };
 
-        // The counter `wrong_node` also rises when this server connects to itself. If its own
-        // address is not listed, the list then probably has that address in another spelling.
+        // `wrong_node` counts handshakes that were meant for another server, as when this server
+        // connects to itself. If its own address is not listed, the list then probably has that
+        // address in another spelling.
         let is_listed = self.formation.addresses().iter().any(|listed| listed == own_address);
         if !is_listed && transport.stats().counters.wrong_node > 0 {
             let address = own_address.to_owned();

@@ -134,7 +134,8 @@ impl HealthExchange {
 
         match message {
             HealthMessage::Request { stamp, report, tests_disk, peers } => {
-                // Store the sender's report. Older releases send none, so its release is current.
+                // Store the sender's report. `Release::Current` records that its software supports
+                // health reports, which older releases do not.
                 let now = node.core.now();
                 self.note_report(node, from, report, Release::Current, now);
 
@@ -151,28 +152,34 @@ impl HealthExchange {
                 }
                 self.start_scheduled_disk_test(node, disk);
             }
-            HealthMessage::Response { stamp, report, has_stored, is_outpaced } => {
-                let Some(asked_at) = tick_of_stamp(node, stamp) else { return };
+            HealthMessage::Response {
+                stamp,
+                report,
+                has_stored: passed_disk_test,
+                is_outpaced,
+            } => {
+                let Some(requested_at) = tick_of_stamp(node, stamp) else { return };
 
                 // The report is outdated if the response to a later request has overtaken it.
-                let is_newest = node.core.observe().handle_answer(from, asked_at);
+                let is_newest = node.core.observe().handle_answer(from, requested_at);
                 if is_newest {
-                    self.note_report(node, from, report, Release::Current, asked_at);
+                    self.note_report(node, from, report, Release::Current, requested_at);
                     // A leader also says whether a quorum has much faster disks than this server.
                     self.readiness.handle_verdict(node, from, is_outpaced);
-                    // The response proves this link to the members that have asked for its test.
+                    // The round trip to `from` has succeeded. Tell the members that have asked this
+                    // server to test that link.
                     self.complete_tests(node, Subject::Link(from));
                 }
 
-                // The sender may also report that it has passed the test of its disk.
-                if has_stored {
-                    node.core.observe().handle_stored(from, asked_at);
+                // The result of a disk test counts even if the response was overtaken.
+                if passed_disk_test {
+                    node.core.observe().handle_stored(from, requested_at);
                 }
             }
             // The sender has passed the test of its link to `peer`.
             HealthMessage::Reached { stamp, peer } => {
-                if let Some(asked_at) = tick_of_stamp(node, stamp) {
-                    node.core.observe().handle_link(from, peer, asked_at);
+                if let Some(requested_at) = tick_of_stamp(node, stamp) {
+                    node.core.observe().handle_link(from, peer, requested_at);
                 }
             }
         }

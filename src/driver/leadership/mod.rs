@@ -66,8 +66,9 @@ impl Leadership {
         responder: Responder<TransferResult>,
         deadline: Instant,
     ) -> Next {
-        // The response depends on the membership. So this leader must have committed an entry of
-        // its term, and the application must already be able to see that membership.
+        // The response reveals who is a member, and an operator may act on it. So the membership
+        // must be up to date (this leader has committed an entry of its term), and already visible
+        // to the application.
         if !node.core.can_serve() || !node.is_membership_published() {
             let result = Err(NoLeader::default().into());
             return Next::Complete(Completion::Transfer(responder, result));

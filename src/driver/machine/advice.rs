@@ -14,7 +14,7 @@ pub(super) fn advice(
     supported: u32,
     membership: &Membership,
 ) -> String {
-    // Ignore this server's own entry, which still has the newer version after a rollback.
+    // Ignore this server itself: after a rollback, the membership still lists its newer version.
     let is_newer = |member: &&Member| member.id != id && member.version.application > supported;
     if let Some(newer) = membership.all_members().find(is_newer) {
         let name = newer.label();
@@ -27,8 +27,9 @@ pub(super) fn advice(
         );
     }
 
-    let skip = match failed {
+    let skip_argument = match failed {
         [only] => only.to_string(),
+        // The failed command is not known exactly, so show a placeholder.
         _ => "TERM:INDEX".to_owned(),
     };
     // No member is known to be newer, but one may still be: its release may not have increased the
@@ -36,6 +37,6 @@ pub(super) fn advice(
     format!(
         "if another server runs a newer release, finish the upgrade by installing it on this \
          server; otherwise, start a fixed release, or drop the command with \
-         `kontiki data recover --skip {skip}`"
+         `kontiki data recover --skip {skip_argument}`"
     )
 }

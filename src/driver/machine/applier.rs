@@ -48,10 +48,10 @@ impl Applier {
         env: &Env,
         shared: &Arc<SharedNode>,
     ) -> Self {
-        let is_comparable = machine.has_comparable_snapshots();
+        let has_comparable_snapshots = machine.has_comparable_snapshots();
         let is_new_server = core.applied().index == 0;
-        // A new server may have data from before it was replicated. If the state machine does not
-        // say whether it has, the task checks and warns before a snapshot overwrites the state.
+        // The state machine of a new server may contain data that was never replicated. If that is
+        // unknown, the task checks and warns before a snapshot overwrites the state.
         let may_be_unreplicated = is_new_server && env.existing_data == ExistingData::Unknown;
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
 
@@ -64,7 +64,7 @@ impl Applier {
             sessions,
             callbacks: Callbacks::default(),
             database: Database::new(may_be_unreplicated),
-            digests: Digests::new(is_comparable),
+            digests: Digests::new(has_comparable_snapshots),
             call_times: CallTimes::new(env),
             state_tests: StateTests::new(snapshot_bytes),
         }
@@ -85,6 +85,8 @@ impl Applier {
             for task in received.drain(..) {
                 let result = match task {
                     ApplyTask::Apply { job, keep_responses } => {
+                        // Responses are kept for forwarded commands whose log positions the leader
+                        // has not reported yet.
                         let kept_responses = keep_responses.then(RecentResponses::default);
                         match self.apply(job, kept_responses).await {
                             Ok(entries) => Ok(JobDone::Applied(entries)),
@@ -98,7 +100,7 @@ impl Applier {
                         Ok(JobDone::ApplierIdle)
                     }
                     ApplyTask::Export(meta, copies) => self.export(meta, copies).await,
-                    // Deliver the membership changes that have waited for such a validation.
+                    // Deliver the membership changes that were deferred to validate a backup.
                     ApplyTask::ReportChanges => {
                         self.report_or_defer_changes().await.map(|()| JobDone::ApplierIdle)
                     }

@@ -146,7 +146,8 @@ impl Applier {
         while let Some((position, data)) =
             commands.next_if(|(_, data)| buffer.has_space(data, limits))
         {
-            // After a restart, a state on disk may already contain a part of an entry's commands.
+            // Each command of an entry has its own position. After a restart, a state on disk may
+            // already contain the first few of them.
             if !self.progress.should_apply(position) {
                 continue;
             }
@@ -160,10 +161,12 @@ impl Applier {
             let Ok((id, command)) = decode_command(data) else { continue };
             let is_accepted = self.sessions.accept(id);
             if !is_accepted {
+                // The command still needs a response, for which the buffer must be flushed first.
                 return FillEnd::Rejected { id, position };
             }
-            // Remember which of the responses the session must store for retries.
-            buffer.command_ids.push((buffer.commands.len(), id));
+            // Remember the id, under which `flush` stores this command's response for retries.
+            let index_in_buffer = buffer.commands.len();
+            buffer.command_ids.push((index_in_buffer, id));
             buffer.push(position, command);
         }
 
@@ -178,7 +181,9 @@ impl Applier {
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
         let CommandBuffer { commands, command_ids, bytes, has_envelopes } = std::mem::take(buffer);
-        let Some(last) = commands.last().map(|command| command.log_id) else { return Ok(()) };
+        let Some(last_position) = commands.last().map(|command| command.log_id) else {
+            return Ok(());
+        };
 
         // Any command aborts an unfinished restore of a backup. Membership changes were deferred
         // while the state machine validated that backup, and must reach it before these commands.
@@ -190,14 +195,17 @@ impl Applier {
         // Record the work, on which the next snapshot test, snapshot and checkpoint depend.
         self.state_tests.applied(commands.len());
         self.progress.add_bytes(bytes);
-        self.database.last_command = last;
+        self.database.last_command = last_position;
 
         let stores_responses = kept_responses.is_some() || !command_ids.is_empty();
-        let method = self.choose_method(has_envelopes, stores_responses, last);
+        let method = self.choose_method(has_envelopes, stores_responses, last_position);
 
         let positions: Vec<LogId> = commands.iter().map(|command| command.log_id).collect();
         let responses = self.call_machine(commands, &positions, method).await?;
-        let Some(mut responses) = responses else { return Ok(()) };
+        let Some(mut responses) = responses else {
+            // The chosen method produces no responses, because none are needed.
+            return Ok(());
+        };
 
         // A client session stores each response for retries. The caller receives the response in
         // that stored encoding, exactly as a retry would.
@@ -244,12 +252,13 @@ impl Applier {
 
         // `tracker` records which command is in progress, and holds the replicated clock for it.
         let tracker = &self.node.shared.applying;
-        let first = positions.first().copied().unwrap_or_default();
+        let first_position = positions.first().copied().unwrap_or_default();
         tracker.set_time(Some(self.sessions.state_time));
 
-        // Run the call, measure it, and catch a panic. Then release the lock.
+        // `timed` measures the call, and `caught` turns a panic into the outer error of `result`.
+        // The inner error comes from the state machine.
         let (result, call_time) =
-            timed(&*self.node.runtime, pin!(caught(tracker.run(first, apply)))).await;
+            timed(&*self.node.runtime, pin!(caught(tracker.run(first_position, apply)))).await;
         drop(machine);
         let (last_started, tracks_each_command) = tracker.end();
 
@@ -321,11 +330,11 @@ impl Applier {
         kept_responses: &mut Option<RecentResponses>,
     ) {
         let shared = &self.node.shared;
-        let last = positions.last().map_or(0, |position| position.index);
+        let last_index = positions.last().map_or(0, |position| position.index);
 
         // Both the callers and the positions are sorted, so one pass matches them.
         let mut cursor = 0;
-        for (log_id, caller) in shared.applying_callers.take_up_to(last) {
+        for (log_id, caller) in shared.applying_callers.take_up_to(last_index) {
             while positions.get(cursor).is_some_and(|position| position.index < log_id.index) {
                 cursor += 1;
             }

@@ -103,7 +103,8 @@ impl Applier {
             // Keep the checkpoint of the previous attempt. Under load, a background fsync always
             // lags behind the newest change, so a new checkpoint in each attempt would starve.
             Some(earlier) if synced < last_change => earlier,
-            _ => (meta, Checkpoint { last_change, sessions }),
+            // There was no previous attempt, or the fsync has caught up.
+            Some(_) | None => (meta, Checkpoint { last_change, sessions }),
         };
 
         // A checkpoint permits log compaction. If the power failed before the fsync, the last
@@ -221,9 +222,9 @@ impl Applier {
     fn export_old_state(&mut self, meta: &SnapshotMeta, copies: usize) -> bool {
         let Some(upload) = self.uploads.current() else { return false };
 
-        // Each attempt consumes one capture, and a stream can be read only once. So without a file,
-        // reject a backup that needs several `copies`, which would use up the captures that a
-        // follower needs.
+        // A capture is a point-in-time view of the state, and each attempt consumes one. A file can
+        // serve any number of `copies`, but a stream only one. Streaming several would use up the
+        // captures that a follower needs.
         let mut old_states = lock(&upload.old_states);
         let is_first_attempt = !old_states.was_attempted;
         if !is_first_attempt && copies != 1 {
@@ -249,6 +250,7 @@ impl Applier {
                 export(&*snapshots, &shared, meta, sessions, vec![state]).await
             };
 
+            // The file replaces the spare captures, which keep the database from reusing space.
             if matches!(done, JobDone::SnapshotTaken(Ok(_))) {
                 release_captures(&spare_captures);
             }

@@ -36,7 +36,8 @@ impl Applier {
             self.claim_database().await?;
         }
 
-        // The oldest entries may no longer be in memory. Read them from the log, in chunks.
+        // `missing` is the range of older entries that are no longer in memory. Each `read_chunk`
+        // reads some from the log, and shortens the range.
         let ApplyJob { mut missing, entries, memberships, positions, last, .. } = job;
         while !missing.is_empty() {
             let chunk = self.read_chunk(&mut missing).await?;
@@ -111,20 +112,20 @@ impl Applier {
 
     /// Applies consecutive entries. `memberships` has the new membership for each change among them
     /// that the state machine must see. An entry can hold a batch of commands, each with its own
-    /// position, and `positions` maps an entry to the position of its last command.
+    /// position, and `numbering` maps an entry to the position of its last command.
     ///
     /// Commands are buffered, so that the state machine receives many in one call. To keep the
     /// order of the log, the buffer is flushed before any other entry takes effect.
     async fn apply_entries(
         &mut self,
         entries: Vec<Entry>,
-        positions: Positions,
+        numbering: Positions,
         memberships: &[Membership],
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
         let mut buffer = CommandBuffer::default();
         for entry in entries {
-            let position = positions.of_id(entry.log_id());
+            let position = numbering.of_id(entry.log_id());
             // Every entry counts as one command, except for a batch.
             let mut command_count = 1;
 
@@ -135,7 +136,7 @@ impl Applier {
                 }
                 // A system entry is either a batch of commands, or an entry of the library itself,
                 // such as the registration of a client session.
-                EntryKind::System => match Batch::of(&entry, positions) {
+                EntryKind::System => match Batch::of(&entry, numbering) {
                     Some(batch) => {
                         command_count = batch.len() as u64;
                         self.add_batch(batch, position, &mut buffer, kept_responses).await?;
@@ -147,7 +148,8 @@ impl Applier {
                     }
                 },
                 EntryKind::Change => {
-                    let membership = memberships.iter().find(|new| new.index() == position.index);
+                    let membership =
+                        memberships.iter().find(|changed| changed.index() == position.index);
                     if let Some(membership) = membership {
                         self.flush(&mut buffer, kept_responses).await?;
                         self.membership_changed(position, membership).await?;

@@ -31,45 +31,46 @@ impl Applier {
         };
 
         match content {
-            // `upload` is the id of an upload. The entries of an interrupted upload have no effect.
-            InternalEntry::Begin { upload } => {
+            // The entries of an interrupted upload have no effect.
+            InternalEntry::Begin { upload: upload_id } => {
                 // Cache the state machine's next TTL deadline now, because the state machine will
                 // be locked while it validates the backup.
                 self.refresh_deadline()?;
-                self.uploads.begin(upload, index, position, self.sessions.encode());
+                self.uploads.begin(upload_id, index, position, self.sessions.encode());
             }
-            InternalEntry::Part { upload, data } => {
-                if self.uploads.is_current(upload) {
+            InternalEntry::Part { upload: upload_id, data } => {
+                if self.uploads.is_current(upload_id) {
                     self.uploads.add_part(&data);
                     return Ok(EFFECTIVE);
                 }
             }
-            InternalEntry::Check { upload } => {
-                if self.uploads.is_current(upload) {
+            InternalEntry::Check { upload: upload_id } => {
+                if self.uploads.is_current(upload_id) {
                     self.validate_upload_once(index).await;
                     return Ok(EFFECTIVE);
                 }
             }
-            InternalEntry::Replace { upload } => {
-                if let Some(finished) = self.uploads.finish(upload) {
+            InternalEntry::Replace { upload: upload_id } => {
+                if let Some(finished) = self.uploads.finish(upload_id) {
                     self.install_upload(finished, index, position).await?;
                     return Ok(EFFECTIVE);
                 }
             }
-            InternalEntry::Cancel { upload } => {
+            InternalEntry::Cancel { upload: upload_id } => {
                 // Without an id, the entry cancels any upload.
-                if upload.is_none_or(|id| self.uploads.is_current(id)) {
+                if upload_id.is_none_or(|id| self.uploads.is_current(id)) {
                     self.uploads.cancel();
                 }
             }
 
-            // The replicated clocks: one for the state machine's TTLs, and one for client sessions.
+            // The replicated clock for the state machine's TTLs.
             InternalEntry::AdvanceStateTime { step, may_expire } => {
                 self.sessions.state_time += step;
                 if may_expire {
                     self.expire(position).await?;
                 }
             }
+            // Client sessions have a replicated clock of their own.
             InternalEntry::AdvanceTime { step } => self.sessions.advance(step),
             InternalEntry::RegisterSession { session, limits } => {
                 self.sessions.register(session, limits);

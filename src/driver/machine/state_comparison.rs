@@ -170,7 +170,10 @@ async fn compute_digest(
 ) -> Result<StateDigest, String> {
     let mut hash = Sha256::new();
     let mut bytes_since_pause = 0;
-    let mut is_binary = None;
+    // `None` until the first chunk arrives.
+    let mut is_message_pack = None;
+
+    // The sink stores nothing, and passes each written chunk to this closure.
     let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| {
         if shared.stop_reason().is_some() {
             return Poll::Ready(Err(io::Error::other("the node is shutting down")));
@@ -185,8 +188,8 @@ async fn compute_digest(
         bytes_since_pause += chunk.len();
 
         // The first chunk shows the format.
-        if is_binary.is_none() {
-            is_binary = Some(chunk.starts_with(&MESSAGE_PACK));
+        if is_message_pack.is_none() {
+            is_message_pack = Some(chunk.starts_with(&MESSAGE_PACK));
         }
         hash.update(chunk);
         Poll::Ready(Ok(chunk.len()))
@@ -195,7 +198,7 @@ async fn compute_digest(
 
     // Mark the format in the digest, so that states in different formats are not compared.
     let mut digest: StateDigest = hash.finalize().into();
-    if is_binary == Some(true) {
+    if is_message_pack == Some(true) {
         digest[..BINARY_PREFIX.len()].copy_from_slice(BINARY_PREFIX);
     }
     Ok(digest)

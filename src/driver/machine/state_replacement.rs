@@ -58,6 +58,7 @@ impl Applier {
         end: EntryIndex,
         position: LogId,
     ) -> Result<(), StopReason> {
+        // `parts` streams the backup from the log, and stores a read error in `log_failure`.
         let log_failure = LogFailure::default();
         let mut parts = self.read_parts(&upload, end, &log_failure);
         let meta = SnapshotMeta { log_id: position, ..SnapshotMeta::default() };
@@ -77,8 +78,8 @@ impl Applier {
             Err(error) => Err(error.into()),
         };
 
-        // The reader of the parts stores its errors in `log_failure`. If the log could not be read,
-        // report that, because neither the backup nor the state machine is at fault.
+        // If the log could not be read, report that, because neither the backup nor the state
+        // machine is at fault.
         restored.map_err(|error| match log_failure.get() {
             Some(log_error) => log_error.clone().into(),
             None => not_restored(position, &error),

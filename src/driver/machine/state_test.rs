@@ -80,8 +80,8 @@ impl StateTests {
         runtime: &dyn Runtime,
         shared: &Arc<SharedNode>,
     ) {
-        // The result goes to two places: this slot, which decides when the next test is due, and
-        // the event loop.
+        // The result goes to two places. This slot gets a summary, which decides when the next test
+        // is due. The event loop gets the full outcome, in which `None` means a cancelled test.
         let result_slot = Arc::new(OnceLock::new());
         self.commands_at_last_test = Some(self.commands);
         self.last_result = Arc::clone(&result_slot);
@@ -98,12 +98,12 @@ impl StateTests {
         let job_shared = Arc::clone(shared);
         spawn_job(runtime, shared, async move {
             let outcome = write_and_decode(state, decoder, &job_shared).await;
-            let result = match outcome {
+            let summary = match outcome {
                 Some(Ok(())) => TestResult::Passed,
                 Some(Err(_)) => TestResult::Failed,
                 None => TestResult::Cancelled,
             };
-            let _ = result_slot.set(result);
+            let _ = result_slot.set(summary);
             JobDone::StateTested(outcome)
         });
     }
