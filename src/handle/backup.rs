@@ -64,15 +64,16 @@ impl Raft {
             // each reader. Other snapshots are opened in the snapshot store.
             let export = |responder| Call::Export(N, responder);
             let overloaded = |limit| SnapshotError::Overloaded { limit };
-            let (meta, readers) = match self.call(export, overloaded).await? {
+            let (meta, open_result) = match self.call(export, overloaded).await? {
                 Export::Live(captures) => (captures.meta, Ok(captures.readers)),
                 Export::Stored(meta) => {
-                    let readers = try_join_all((0..N).map(|_| store.open(&meta, 0))).await;
-                    (meta, readers)
+                    let offset = 0;
+                    let open_result = try_join_all((0..N).map(|_| store.open(&meta, offset))).await;
+                    (meta, open_result)
                 }
             };
 
-            match readers {
+            match open_result {
                 Ok(readers) => {
                     let Ok(readers) = <[ByteReader; N]>::try_from(readers) else {
                         unreachable!("each call has returned a reader");

@@ -407,6 +407,7 @@ impl Builder<Raft> {
         config.name = server_name(&config, bound.name)?;
         let name = config.name.clone();
 
+        // Start a standalone node. `wrap` is a hook that can replace its parts.
         let parts = Parts {
             config,
             group: GroupId::default(),
@@ -416,10 +417,14 @@ impl Builder<Raft> {
             snapshots,
             state_machine: self.state_machine,
         };
-        let raft = Raft::start_with((self.wrap)(parts), None, server_env).await?;
+        let wrapped_parts = (self.wrap)(parts);
+        let host = None;
+        let raft = Raft::start_with(wrapped_parts, host, server_env).await?;
         raft.handle.net.get_or_init(|| self.net);
 
         raft.shared().warn_of_ignored(&ignored_settings);
+        // A single server that has gained peers would form a second cluster after losing its disk,
+        // unless it may only join.
         if self.is_single && !joins_only {
             warn_if_not_alone(&raft);
         }

@@ -69,24 +69,24 @@ impl Raft {
         mut task: impl FnMut(Leadership) -> F,
     ) -> StopReason {
         let mut watch = self.watch();
-        let mut node = self.node_state();
+        let mut state = self.node_state();
         loop {
             // Wait until this server leads and can serve requests.
-            if let Some(reason) = node.stop_reason {
+            if let Some(reason) = state.stop_reason {
                 return reason;
             }
-            if !node.can_serve {
-                node = watch.next_state().await;
+            if !state.can_serve {
+                state = watch.next_state().await;
                 continue;
             }
 
             // Run the task until the leadership of this term is lost.
-            let term = node.term;
+            let term = state.term;
             let leadership_lost = async {
                 loop {
-                    let node = watch.next_state().await;
-                    if !node.can_serve || node.term != term {
-                        return node;
+                    let new_state = watch.next_state().await;
+                    if !new_state.can_serve || new_state.term != term {
+                        return new_state;
                     }
                 }
             };
@@ -95,8 +95,9 @@ impl Raft {
                 // A task that has ended must not start again during the same leadership.
                 pending().await
             };
-            // The first future is polled first, so the task never continues after the loss.
-            (node, _) = select(pin!(leadership_lost), pin!(work)).await.factor_first();
+            // `work` never completes, so this yields the state from `leadership_lost`. That future
+            // is polled first, so the task never continues after the loss.
+            (state, _) = select(pin!(leadership_lost), pin!(work)).await.factor_first();
         }
     }
 }

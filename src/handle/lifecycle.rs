@@ -89,6 +89,7 @@ impl Raft {
         };
         let raft = Self { handle: Arc::new(handle) };
 
+        // A state machine may have a companion: a component that talks to the other servers.
         raft.start_companion(&config).await?;
         Ok(raft)
     }

@@ -82,6 +82,8 @@ impl Raft {
     ///
     /// See [`ReadError`]. A retry is always safe.
     pub async fn ensure_fresh(&self, freshness: Freshness) -> Result<u64, ReadError> {
+        const UNREACHABLE_INDEX: u64 = u64::MAX;
+
         // A call from inside `apply` could wait for the state machine that it blocks.
         if self.shared().applying.is_on_this_thread() {
             return Err(ReadError::InsideApply);
@@ -105,7 +107,7 @@ impl Raft {
                     return self.ensure_linearizable().await;
                 }
                 // Without a leader, no index is sufficient, so wait for a change of the status.
-                Freshness::MaxLag(_) if !progress.has_leader => u64::MAX,
+                Freshness::MaxLag(_) if !progress.has_leader => UNREACHABLE_INDEX,
                 Freshness::MaxLag(max_lag) if progress.lag <= max_lag => {
                     return Ok(progress.applied);
                 }
@@ -123,12 +125,14 @@ impl Raft {
                 continue;
             };
             let change = self.until(*deadline, watch.changed_or_applied(required_index)).await;
-            if change.is_none() {
+            let has_timed_out = change.is_none();
+            if has_timed_out {
                 let error = if progress.has_leader {
                     ReadError::TimedOut
                 } else {
                     NoLeader::default().into()
                 };
+                // Add advice on the cause if there is no leader.
                 return self.advise(Err(error));
             }
         }

@@ -182,14 +182,16 @@ async fn read_server_env(
     path: &Path,
     mount: &MountChecks,
 ) -> Result<ServerEnv, StorageError> {
-    // Check that the volume is mounted, and only then complete interrupted moves of the stores.
-    let directory = DataDir::new(path, move |path| runtime.directory(path))?;
+    // Check that the volume is mounted before anything is written to it.
+    let directory = DataDir::new(path, move |dir_path| runtime.directory(dir_path))?;
     if mount.requires_mount {
         directory.check_mount().await?;
     }
     if let Some(marker) = &mount.marker {
         directory.check_marker(marker).await?;
     }
+
+    // A crash may have interrupted moving old data aside or deleting it, so complete that.
     directory.finish_moves().await?;
 
     // A server that rejoins under a new id has moved its old data aside, and may join only the

@@ -136,16 +136,17 @@ impl Host {
             Err(error) => return Err(BoxError::from(error).into()),
         }
 
-        // Only a server with a replica can restore the group. Unless the replicas are all on other
-        // servers, restore the group directly.
+        // Only a server with a replica can restore the group.
         let planned_servers: Vec<NodeId> = match self.group(id) {
             Err(GroupError::Elsewhere { servers, .. }) => {
                 servers.iter().map(|server| server.id).collect()
             }
-            _ => return self.replace_state(id, from).await,
+            // The normal case: this server has a replica. `replace_state` looks the group up again,
+            // and reports any other error.
+            Ok(_) | Err(_) => return self.replace_state(id, from).await,
         };
 
-        // This server has no replica, so move the last replica here for the time of the restore.
+        // This server has no replica, so move one of the replicas here during the restore.
         let mut temporary_servers = planned_servers.clone();
         temporary_servers.pop();
         temporary_servers.push(self.raft().id());

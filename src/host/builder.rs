@@ -243,9 +243,9 @@ impl HostBuilder {
             location.open(&self.runtime, &self.mount, self.store_config).await?;
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
-        let limits = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
+        let host_share = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
         if let Some(directory) = &server_env.data_dir {
-            limits.data_dir.get_or_init(|| Arc::clone(directory));
+            host_share.data_dir.get_or_init(|| Arc::clone(directory));
         }
 
         // All groups send through one link, which wraps the transport. The node of the catalog
@@ -254,7 +254,7 @@ impl HostBuilder {
         let link_slot = Arc::new(OnceLock::new());
         let shared_transport = SharedTransport {
             transport,
-            limits: Arc::clone(&limits),
+            limits: Arc::clone(&host_share),
             election_timeout: config.election_timeout,
             link: Arc::clone(&link_slot),
         };
@@ -268,11 +268,12 @@ impl HostBuilder {
             .snapshot_store(snapshots)
             .transport(shared_transport)
             .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server_env })
+            // The catalog's ticks and heartbeats are most of the work of an idle host.
             .configure(halve_heartbeat_rate)
             .start()
             .await?;
         #[cfg(feature = "metrics")]
-        limits.set_name(catalog.raft().name());
+        host_share.set_name(catalog.raft().name());
 
         // Assemble the host, and let the node of the catalog query its groups.
         let link = Arc::clone(link_slot.get().expect("the node has opened its transport"));
@@ -283,7 +284,7 @@ impl HostBuilder {
             config,
             stores,
             link: Arc::clone(&link),
-            limits,
+            limits: host_share,
             on_deleted: self.on_deleted,
         };
         let shared = Arc::new(SharedHost::new(parts));

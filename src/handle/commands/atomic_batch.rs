@@ -147,14 +147,14 @@ impl Raft {
         // Reserve the pending bytes of the whole batch at once, so that all commands fit or none.
         let overloaded = |limit| ProposeError::Overloaded { limit };
         let bytes_of = |command: &Bytes| command.len() + COMMAND_OVERHEAD_BYTES;
-        let bytes: usize = commands.iter().map(bytes_of).sum();
-        let mut permit = self.shared().budget.take(bytes).map_err(overloaded)?;
+        let total_bytes: usize = commands.iter().map(bytes_of).sum();
+        let mut permit = self.shared().budget.take(total_bytes).map_err(overloaded)?;
 
         // Each command gets its own response, and its share of the reserved bytes.
         let mut batch = Vec::with_capacity(commands.len());
-        let mut responses = Vec::with_capacity(commands.len());
+        let mut receivers = Vec::with_capacity(commands.len());
         for (index, command) in commands.into_iter().enumerate() {
-            let (responder, response) = Responder::local();
+            let (responder, receiver) = Responder::local();
             let caller = ProposeCaller {
                 responder,
                 deadline,
@@ -165,11 +165,11 @@ impl Raft {
                 has_entry_index: false,
             };
             batch.push((command, caller));
-            responses.push(response);
+            receivers.push(receiver);
         }
 
         self.send(Call::ProposeMany(batch), overloaded)?;
-        Ok(responses)
+        Ok(receivers)
     }
 }
 

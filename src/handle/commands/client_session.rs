@@ -167,8 +167,8 @@ impl Sequence {
                 self.may_be_applied = false;
                 self.unresolved = None;
             }
-            // An invalid command can never succeed, so restore the state from before this call. If
-            // it stayed unresolved, it would be repeated before each later command, and block them.
+            // An invalid command can never succeed. Unless this call repeats an unresolved command,
+            // restore the earlier state, or the invalid command would block all later ones.
             Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }) if is_new => {
                 self.may_be_applied = had_unknown_attempt;
                 self.unresolved = None;
@@ -185,7 +185,7 @@ impl Sequence {
                 self.may_be_applied = false;
                 self.unresolved = None;
             }
-            // The command stays unresolved.
+            // The outcome is unknown, so the command stays unresolved.
             Err(_) => {}
         }
         result

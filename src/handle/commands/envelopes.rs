@@ -72,6 +72,7 @@ impl Raft {
         let runtime = self.runtime();
         let mut watch = self.watch();
 
+        // In a Raft group that a `Host` has just created, members may still announce support.
         let max_wait = self.max_envelope_wait();
         let may_be_new_group = self.is_replica_younger_than(max_wait);
 
@@ -88,12 +89,12 @@ impl Raft {
             && runtime.now() < wait_end
             && self.expects_envelopes(may_be_new_group)
         {
-            let may_continue =
-                self.wait_for_change(&mut watch, wait_end.min(request_deadline)).await;
+            let is_wait_over =
+                !self.wait_for_change(&mut watch, wait_end.min(request_deadline)).await;
 
             // Reaching `wait_end` is no error. An earlier end means that the node has stopped or
             // the request has timed out.
-            if !may_continue && runtime.now() < wait_end {
+            if is_wait_over && runtime.now() < wait_end {
                 return Err(self.interrupted_wait_error());
             }
         }

@@ -129,25 +129,28 @@ impl Raft {
                 },
             };
 
-            // Propose the commands, with retries.
+            // Propose the commands, unless the first attempt has done so, and retry those that
+            // fail.
             let entries = session.encode(&numbers, remaining);
             let attempts = self.retry(kind, &entries, deadline, first_results).await;
 
             // Let later calls reuse the numbers of the commands that had no effect, because a
             // number that is never applied would eventually end the session.
-            session.release_numbers(&numbers[attempts.count_proposed()..]);
+            let unused_numbers = &numbers[attempts.count_proposed()..];
+            session.release_numbers(unused_numbers);
             results.extend(attempts.outcomes());
 
             // The results are final unless the first command that failed found its session expired.
-            let applied = count_applied(&results);
-            let has_expired = results.get(applied) == Some(&Err(ProposeError::SessionExpired));
+            let applied_count = count_applied(&results);
+            let has_expired =
+                results.get(applied_count) == Some(&Err(ProposeError::SessionExpired));
             if !has_expired {
                 return results;
             }
 
             // No command was applied after the expiry, so a new session can repeat the rest.
             // `forget` needs a deadline, because it waits while another call registers a session.
-            results.truncate(applied);
+            results.truncate(applied_count);
             self.until(deadline, own_session.forget(session.id)).await;
         }
     }
@@ -191,14 +194,16 @@ impl Raft {
             attempts.results.extend(results.into_iter().map(|result| outcome_of(kind, result)));
 
             // The first error, if there is one, decides how to continue.
-            let applied = count_applied(&attempts.results);
-            let Some(Err(error)) = attempts.results.get(applied) else {
+            let applied_count = count_applied(&attempts.results);
+            let Some(Err(error)) = attempts.results.get(applied_count) else {
                 return attempts;
             };
             if attempts.results.contains(&Err(ProposeError::Unknown)) {
                 attempts.may_be_applied = true;
             }
 
+            // Back off before a retry. Once per term, there is no pause if the error suggests that
+            // a new leader was elected.
             let term = self.with_state(|node| node.term);
             let pause = backoff.take_pause(error, term);
             let retry_at = self.runtime().now() + pause.unwrap_or_default();
@@ -209,7 +214,7 @@ impl Raft {
 
             // Each attempt contains all entries after those that were applied. Otherwise, a late
             // attempt could apply a later entry before an earlier one.
-            attempts.results.truncate(applied);
+            attempts.results.truncate(applied_count);
             if pause.is_some() {
                 self.runtime().timer(retry_at).await;
             }

@@ -26,34 +26,34 @@ struct Evidence<'a> {
 }
 
 impl Raft {
-    /// Waits until a quorum without `server` has shown that it responds, stores and applies
-    /// entries.
+    /// Waits until a quorum without `stopping_server` has shown that it responds, stores and
+    /// applies entries.
     ///
     /// This polls the leader for the replication progress of the members, and for a survey: the
     /// results of the disk and link tests that it lets them run. A witness (tiebreaker) is assumed
     /// to work, so the caller must check it separately.
     pub(super) async fn check_voters(
         &self,
-        server: NodeId,
+        stopping_server: NodeId,
         members: &Membership,
         leader: NodeId,
     ) -> Result<(), MayStopError> {
         // If the leader stops, the other voters must reach each other to elect a new one. `linked`
         // lists the servers that must test this.
         let mut request = SurveyRequest { since: SurveyRequest::FROM_NOW, linked: Vec::new() };
-        if server == leader {
-            let others = members.voters().filter(|voter| voter.id != server);
+        if stopping_server == leader {
+            let others = members.voters().filter(|voter| voter.id != stopping_server);
             request.linked = others.map(|voter| voter.id.to_raft()).collect();
         }
 
-        // The first response fixes the tick of the leader from which test results count, and how
-        // much of the log the voters must store and apply.
+        // The first response sets the baseline: only tests since then count, and the voters must
+        // store and apply the log as far as it has advanced by then.
         let (progress, survey) = self.ask_leader(&request).await?;
-        let began = self.runtime().now();
+        let survey_began_at = self.runtime().now();
         request.since = survey.since;
         let evidence = Evidence {
             members,
-            server,
+            server: stopping_server,
             leader,
             must_store: progress.iter().map(|member| member.matched).max().unwrap_or_default(),
             must_apply: survey.commit,
@@ -62,7 +62,7 @@ impl Raft {
             survey,
         };
 
-        self.poll_until_proven(evidence, request, began).await
+        self.poll_until_proven(evidence, request, survey_began_at).await
     }
 
     /// Repeats `request` until the evidence shows a working quorum. The timeout counts from

@@ -8,28 +8,33 @@ use crate::membership::{Member, Membership, WitnessStatus};
 use crate::results::may_stop::MayStopError;
 
 impl Raft {
-    /// Checks that, after `server` stops, the other one of two voters can form a quorum with the
-    /// witness. The witness is a tiebreaker that consists of `object` in a shared store.
+    /// Checks that, after `stopping_server` stops, the other one of two voters can form a quorum with
+    /// the witness. The witness is a tiebreaker that consists of `object` in a shared store.
     pub(super) async fn check_witness(
         &self,
-        server: NodeId,
+        stopping_server: NodeId,
         members: &Membership,
         object: ObjectId,
         term: u64,
     ) -> Result<(), MayStopError> {
-        let stopping_voter = members.voters().find(|voter| voter.id == server);
-        let remaining_voter = members.voters().find(|voter| voter.id != server);
-        let node = self.node_state();
-        let this_server_stops = server == self.id();
+        let stopping_voter = members.voters().find(|voter| voter.id == stopping_server);
+        let remaining_voter = members.voters().find(|voter| voter.id != stopping_server);
+        let local_state = self.node_state();
+        let this_server_stops = stopping_server == self.id();
 
-        if !members.is_voter(node.id) {
+        if !members.is_voter(local_state.id) {
             let reason = "a learner cannot test that, so ask a voter".to_owned();
             return Err(unusable(remaining_voter, reason));
         }
-        if !this_server_stops && node.can_serve && node.witness == Some(WitnessStatus::Alone) {
+        if !this_server_stops
+            && local_state.can_serve
+            && local_state.witness == Some(WitnessStatus::Alone)
+        {
             // This leader already commits without the other server.
             return Ok(());
         }
+
+        // The witness must be ready for a failover.
         self.check_witness_status()?;
 
         // Test the store from this server, and from the other one if that one remains.
