@@ -334,10 +334,12 @@ impl Driver {
 
         // Respond to the operations that have completed.
         self.finish_reads();
-        let changes = mem::take(&mut self.node.core.output().changes);
-        self.members.finish_changes(&mut self.node, changes);
-        let next = self.leadership.finish_transfer(&mut self.node);
-        self.pass(next);
+        let change_results = mem::take(&mut self.node.core.output().changes);
+        self.members.finish_changes(&mut self.node, change_results);
+
+        // A leadership transfer that has ended may leave work for another component.
+        let follow_up = self.leadership.finish_transfer(&mut self.node);
+        self.pass(follow_up);
 
         // Start the work of the network, the disk and the state machine.
         self.start_io(cx);
@@ -350,7 +352,8 @@ impl Driver {
         self.event_loop.timings.turn_ended(&self.node.core, self.node.now, &self.node.metrics);
         self.node.metrics.turn_ended(&self.node.core);
         // A pending `join` may have waited for the membership that was just published.
-        self.forming.finish_joining(&self.node, self.machine.queue.has_restore());
+        let is_restore_pending = self.machine.queue.has_restore();
+        self.forming.finish_joining(&self.node, is_restore_pending);
     }
 
     /// Handles the ReadIndex rounds that a quorum has confirmed, and starts the next round.

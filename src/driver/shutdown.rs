@@ -90,7 +90,8 @@ impl Driver {
     /// Completes a shutdown: detaches the transport, finishes the log writes, and waits for the
     /// tasks of the node. Gives up one request timeout after `start`.
     ///
-    /// After data loss, `protect_data` marks the data directory so that it is not deleted.
+    /// `protect_data` has an effect only after data loss: it then marks the data directory so that
+    /// it is not deleted.
     async fn finish(
         &mut self,
         start: Instant,
@@ -99,8 +100,8 @@ impl Driver {
     ) {
         let timeout = self.node.env.config.request_timeout;
 
-        // The transport gets only half of the time, so that a hanging transport leaves time for the
-        // last log write. Its tasks may then outlive the shutdown.
+        // Detaching and protecting the data are abandoned after half of the time, so that a hang
+        // leaves time for the last log write. The transport's tasks may then outlive the shutdown.
         let mut deadline = self.node.env.runtime.timer(start + timeout / 2);
         let detach = self.node.network.transport().detach(self.node.env.group);
         select(join(detach, protect_data), &mut deadline).await;
@@ -110,13 +111,13 @@ impl Driver {
         self.log.stop_maintenance();
         self.finish_writes(reason, &mut deadline).await;
 
-        // Stop the other tasks that use the stores.
+        // Stop the state machine and the background jobs, which also use the stores.
         self.snapshots.cancel_transfers();
         self.machine.queue.stop();
         finish_jobs(&self.node.shared, &mut deadline).await;
 
-        // Stragglers are threads of cancelled snapshots, which keep the database open until they
-        // end.
+        // Unless the timer has expired above, wait for the threads of cancelled snapshots
+        // (stragglers), which keep the database open until they end.
         if self.node.env.runtime.now() < start + timeout {
             select(pin!(self.node.shared.stragglers.wait()), deadline).await;
         }

@@ -18,29 +18,30 @@ use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
 impl Members {
-    /// Handles a request to join on the leader. `save_error` is the reason why the state cannot be
-    /// saved, if any. A new server needs a snapshot, so it is rejected in that case.
+    /// Handles a request to join on the leader. `save_error` is set if this leader cannot save a
+    /// snapshot. A new server needs one, so it is rejected in that case.
     pub(crate) fn add_joiner(
         &mut self,
         node: &mut NodeContext,
-        id: RequestId,
+        request_id: RequestId,
         member: Member,
         deadline: Instant,
         save_error: Option<&str>,
     ) -> Next {
         if let Err(rejection) = self.admission.check_approval(node, &member) {
-            node.network.respond_to_joiner(id, member.address, Err(rejection));
+            node.network.respond_to_joiner(request_id, member.address, Err(rejection));
             return Next::Nothing;
         }
 
-        // This error is sent only after a quorum has confirmed that this server still leads.
+        // A deposed leader may have outdated information, so send this error only after a quorum
+        // has confirmed that this server still leads.
         if let Err(error) = check_joiner(node, member.id, save_error) {
-            let responder = Responder::joiner(id, member.address);
+            let responder = Responder::joiner(request_id, member.address);
             return Next::Confirm(Completion::change(responder, Err(error)), deadline);
         }
 
         let is_member = node.core.membership().member(member.id).is_some();
-        let joiner = Joiner { id, member, deadline };
+        let joiner = Joiner { id: request_id, member, deadline };
         if is_member {
             // The response to an earlier request may have been lost.
             return self.admit(node, joiner);

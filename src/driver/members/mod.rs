@@ -76,8 +76,8 @@ impl Members {
         Next::Nothing
     }
 
-    /// Begins a membership change on the leader. A leader that is to be removed or demoted
-    /// transfers its leadership first.
+    /// Begins a membership change on the leader. The previous change must have ended, and its
+    /// membership must be visible to the application (published).
     pub(super) fn change(&mut self, node: &mut NodeContext, request: ChangeRequest) -> Next {
         if !node.core.can_serve() {
             return request.reject(NoLeader::default());
@@ -102,6 +102,7 @@ impl Members {
         }
 
         match plan {
+            // The change removes or demotes this leader, so transfer the leadership first.
             Ok(Some(record)) if !record.after.is_voter(node.env.id) => {
                 Next::Leave(request, Box::new(record.after))
             }
@@ -131,9 +132,10 @@ impl Members {
             return self.finish_without_entry(request, Err(MembershipError::InProgress));
         }
 
-        // Plan an update again if it has failed only because its new address or name is still
-        // listed for a member that has moved away.
-        let record = match replan_if_holder_moved(node, &mut request, plan) {
+        // An update of a member fails if another member holds the new address or name. If that
+        // holder has moved away, plan the update again.
+        let plan = replan_if_holder_moved(node, &mut request, plan);
+        let record = match plan {
             Ok(Some(record)) => record,
             Ok(None) => {
                 let unchanged = node.core.membership().clone();
@@ -148,6 +150,7 @@ impl Members {
         let changes_voters = !node.core.membership().has_voters_of(&record.after);
         let needs_confirmation = changes_voters && !request.options.is_forced;
 
+        // Append the change to the log.
         if let Err(error) = node.core.handle_change(&record) {
             return self.finish_without_entry(request, Err(error));
         }

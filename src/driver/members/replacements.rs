@@ -201,7 +201,7 @@ impl PendingReplacements {
             ReplacementMessage::Request { old, asked_at, step }
                 if membership.member(old).is_some() =>
             {
-                // Remember for the status what the replacement waits for.
+                // Record the leader's progress, so that this server's status can show it.
                 let received_at = node.core.now();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
 
@@ -210,9 +210,9 @@ impl PendingReplacements {
             ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica }
                 if membership.member(from).is_some() =>
             {
-                if let Some(request) = self.requests.get_mut(&old) {
+                if let Some(replacement) = self.requests.get_mut(&old) {
                     let report = SilenceReport { asked_at, silent_for, has_failed_replica };
-                    request.add_report(from, report, node.core.now());
+                    replacement.add_report(from, report, node.core.now());
                 }
                 None
             }
@@ -317,6 +317,8 @@ impl ReplacementRequest {
     /// Decides whether the voter `old`, which seems to have lost its disk, may be removed now. If
     /// not, returns the first reason to wait.
     fn decide(&mut self, node: &NodeContext, old: NodeId) -> Verdict {
+        // A message from `old` proves that it still had its data, so only the time since then
+        // counts.
         self.restart_wait_at_last_message(node, old);
 
         // Waiting cannot help if replacements are switched off, so report that obstacle first.
@@ -324,6 +326,8 @@ impl ReplacementRequest {
         if obstacle == Some(LostDiskStep::SwitchedOff) {
             return Verdict::Wait(LostDiskStep::SwitchedOff);
         }
+
+        // `old` is alive if it still sends messages after a new server has claimed its address.
         if self.is_address_used_twice(node, old) {
             return Verdict::Wait(LostDiskStep::OldServerResponds);
         }

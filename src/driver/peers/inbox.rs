@@ -148,7 +148,8 @@ impl SharedNode {
         }
     }
 
-    /// Returns whether a message is meant for this server, and its sender may send it.
+    /// Returns whether a message is meant for this server, and its sender may send it. This
+    /// compares the ids in the message with the `local` cluster, group and node id.
     fn accepts_message(&self, message: &Message) -> bool {
         let local = Self::local(self);
         let from_other_server = message.group == local.group && message.from != local.node;
@@ -169,7 +170,7 @@ impl SharedNode {
             };
         }
 
-        // This server has no cluster: apart from discovery, it accepts only responses.
+        // Of all other messages, a server without a cluster accepts only responses.
         if local.cluster.is_nil() {
             return matches!(message.body, MessageBody::Response(_));
         }

@@ -30,24 +30,25 @@ impl SharedNode {
     ) -> Result<(), StreamRejected> {
         let earlier = self.reception.take().filter(|part| part.meta == *meta);
         let part = match earlier {
-            // The sender has accepted the offer.
+            // The sender has accepted the offer of the earlier part.
             Some(part) if offset.is_some_and(|offset| part.is_offered_to(sender, offset)) => part,
             // Offer the part, unless the sender keeps ignoring the offers.
             Some(part) if offset.is_none() && part.bytes > 0 && part.offers() < MAX_OFFERS => {
-                let received = self.offer_part(sender, part);
-                return Err(StreamRejected::Partial(received));
+                let offer = self.offer_part(sender, part);
+                return Err(StreamRejected::Partial(offer));
             }
             // The sender resumes, but this server has no matching part.
             _ if offset.is_some_and(|offset| offset > 0) => {
                 return Err(StreamRejected::Failed("the beginning is missing".to_owned()));
             }
             // The sender starts over, so the earlier part must not keep its disk space.
-            useless => {
-                drop(useless);
+            obsolete_part => {
+                drop(obsolete_part);
                 self.create_part(meta).await?
             }
         };
 
+        // Append the body. `Receiving` keeps the part for a retry if the transfer is dropped.
         let receiving = Receiving { shared: self, part: Some(part) };
         let snapshot = receiving.copy(body).await?;
         snapshot.sink.commit().await.map_err(|error| failed(&error))?;

@@ -269,9 +269,9 @@ impl Reads {
             return 0;
         }
 
-        // This is normally the applied index. It is lower while the state machine is busy
-        // validating a backup and has not received an applied membership change yet. A client may
-        // have seen that change on another server, so a linearizable read must wait for it.
+        // Local reads see the log up to `readable`, which is normally the applied index. While the
+        // state machine validates a backup, the core may count a membership change as applied that
+        // the state does not show yet. `readable` then stays below that change.
         let readable = node.shared.readable(node.core.applied().index);
 
         // Only local reads wait for the state machine. A server that has forwarded a read waits
@@ -288,12 +288,15 @@ impl Reads {
                     responder.respond_locally(Ok(readable));
                 }
                 Completion::Read(responder, _) => {
-                    // The sender must apply this index, so do not delay announcing its commit.
+                    // The forwarding server waits until it has applied the read index, so it must
+                    // learn the commit index without delay.
                     node.core.note_awaited_commit();
                     node.respond(responder, Ok(index));
                 }
-                // The result of a membership change or a transfer, which needs no index.
-                decision => node.complete(decision),
+                // These results need no index.
+                completion @ (Completion::Change(..) | Completion::Transfer(..)) => {
+                    node.complete(completion);
+                }
             }
         }
         local_reads

@@ -15,7 +15,8 @@ impl NodeContext {
     /// `source`. Records an event for each new step, but not if only a remaining time has changed.
     pub(crate) fn report_lost_disks(&mut self, source: Source, lost: Vec<LostDisk>) {
         let reports = &mut self.reporter.lost_disks;
-        let previous = reports.iter().filter(|(from, _)| *from == source).map(|(_, disk)| disk);
+        let previous =
+            reports.iter().filter(|(reported_by, _)| *reported_by == source).map(|(_, disk)| disk);
         if previous.clone().eq(&lost) {
             return;
         }
@@ -26,19 +27,20 @@ impl NodeContext {
             .filter(|disk| !previous.clone().any(|old| is_same_step(old, disk)))
             .cloned()
             .collect();
-        let should_notify_watchers = !new_steps.is_empty() || previous.count() != lost.len();
+        let has_count_changed = previous.count() != lost.len();
+        let should_notify_watchers = !new_steps.is_empty() || has_count_changed;
 
         // Replace the reports of this source.
-        reports.retain(|(from, _)| *from != source);
+        reports.retain(|(reported_by, _)| *reported_by != source);
         reports.extend(lost.into_iter().map(|disk| (source, disk)));
-        reports.sort_by_key(|(from, _)| *from);
+        reports.sort_by_key(|(reported_by, _)| *reported_by);
 
         // Publish the reports of all sources. A multi-group `Host` also needs to know which of the
         // servers cannot be removed because its Raft groups still depend on them.
-        self.shared.status.publish(|node, status| {
+        self.shared.status.publish(|node_state, status| {
             let disks = reports.iter().map(|(_, disk)| disk);
             let waiting = disks.clone().filter(|disk| disk.step == LostDiskStep::GroupsNeedIt);
-            node.waiting_for_groups = waiting.filter_map(|disk| disk.old_id).collect();
+            node_state.waiting_for_groups = waiting.filter_map(|disk| disk.old_id).collect();
             status.lost_disks = disks.cloned().collect();
             should_notify_watchers
         });

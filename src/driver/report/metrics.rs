@@ -26,7 +26,7 @@ type Labels = Arc<[Label]>;
 pub(crate) struct Metrics {
     labels: Labels,
     /// Whether the other groups of a host have the same labels.
-    is_shared: bool,
+    has_shared_labels: bool,
     pub(crate) commit_time: Timer,
     /// The time for which the oldest of the commands in a proposal has waited.
     pub(crate) queue_time: Timer,
@@ -75,7 +75,7 @@ impl Metrics {
             queue_time: Timer { name: "raft.queueTime", labels: Arc::clone(&labels) },
             write_time: Timer { name: "raft.log.write", labels: Arc::clone(&labels) },
             labels,
-            is_shared: env.host.is_some(),
+            has_shared_labels: env.host.is_some(),
             role: RaftRole::Follower,
             counters: Counters::default(),
             peers: PeerGauges::default(),
@@ -100,7 +100,7 @@ impl Metrics {
         counter!(name, Arc::clone(&self.labels)).increment(1);
     }
 
-    /// Publishes the status of the node. Call this once per tick.
+    /// Exports the status of the node as metrics. Call this once per tick.
     pub(crate) fn publish(
         &mut self,
         now: Instant,
@@ -112,7 +112,7 @@ impl Metrics {
 
         // The Raft groups of a `Host` share their labels, so their gauges would overwrite each
         // other.
-        if self.is_shared {
+        if self.has_shared_labels {
             return;
         }
 
@@ -140,7 +140,7 @@ impl Metrics {
     fn publish_counters(&mut self, shared: &SharedNode) {
         let current = shared.status.with_status(|status| status.counters);
         let previous = std::mem::replace(&mut self.counters, current);
-        if self.is_shared && current == previous {
+        if self.has_shared_labels && current == previous {
             return;
         }
 
@@ -153,7 +153,7 @@ impl Metrics {
 impl Drop for Metrics {
     /// Reports that the node has stopped, for any reason.
     fn drop(&mut self) {
-        if self.is_shared {
+        if self.has_shared_labels {
             return;
         }
         let publish = || {

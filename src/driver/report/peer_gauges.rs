@@ -47,8 +47,8 @@ impl PeerGauges {
         }
 
         for member in status.membership.members().filter(|member| member.id != status.id) {
-            // Wait until a responding member has announced its name and its version, because its
-            // label changes then.
+            // The label of a gauge depends on the member's name. Skip a responding member until it
+            // has announced itself, so that its gauges do not change their label.
             let is_silent = status.silent.contains(&member.id);
             let is_unannounced = member.name.is_empty() && member.version.is_unknown();
             if is_unannounced && !is_silent {
@@ -57,17 +57,18 @@ impl PeerGauges {
             let peer = label(member.id, &member.name);
             values.insert((IS_SILENT, peer.clone()), f64::from(is_silent));
 
-            let Some(time) = round_trip(member, connections) else { continue };
+            // Track when the round-trip time has last changed.
+            let Some(rtt) = round_trip(member, connections) else { continue };
             let changed_at = match previous_round_trips.get(&member.id) {
-                Some(previous) if previous.time == time => previous.changed_at,
+                Some(previous) if previous.time == rtt => previous.changed_at,
                 _ => now,
             };
-            self.round_trips.insert(member.id, RoundTrip { time, changed_at });
+            self.round_trips.insert(member.id, RoundTrip { time: rtt, changed_at });
 
             // Omit a stale value: a transport keeps the last measurement of a connection that is
             // idle or lost.
             if !is_silent && (is_in_contact(member.id) || now < changed_at + MAX_AGE) {
-                values.insert((ROUND_TRIP, peer), time.as_secs_f64() * 1_000.0);
+                values.insert((ROUND_TRIP, peer), rtt.as_secs_f64() * 1_000.0);
             }
         }
         values

@@ -192,9 +192,9 @@ pub(crate) fn publish_status(
     shared: &SharedNode,
 ) -> Option<Vec<NodeId>> {
     let mut changed_members = None;
-    let mut details = String::new();
+    let mut change_summary = String::new();
     shared.status.publish(|node, status| {
-        let before = WatchedFields::of(node, status);
+        let watched_before = WatchedFields::of(node, status);
 
         copy_leadership(core, leader, now, node, status);
         copy_log_positions(core, shared, node, status);
@@ -203,20 +203,20 @@ pub(crate) fn publish_status(
         status.counters.malformed += newly_malformed;
 
         // Publish a membership only when this server would remember it after a restart.
-        let is_new = node.membership.index() != core.membership().index();
-        if is_new && core.is_membership_durable() {
+        let is_membership_new = node.membership.index() != core.membership().index();
+        if is_membership_new && core.is_membership_durable() {
             let old = std::mem::replace(&mut node.membership, core.membership().clone());
             changed_members = Some(removed_or_changed(&old, &node.membership));
-            details = differences(&old, &node.membership);
+            change_summary = differences(&old, &node.membership);
         }
         node.update_joined();
 
         // Return whether to notify watchers. Progress of the log alone does not wake them.
-        changed_members.is_some() || before != WatchedFields::of(node, status)
+        changed_members.is_some() || watched_before != WatchedFields::of(node, status)
     });
 
     if changed_members.is_some() {
-        shared.record_with(membership_changed(core.membership()), details);
+        shared.record_with(membership_changed(core.membership()), change_summary);
     }
     changed_members
 }
@@ -312,7 +312,7 @@ fn differences(old: &Membership, new: &Membership) -> String {
         let verb = match (old.voting_witness(), new.voting_witness()) {
             (None, _) => "added",
             (_, None) => "removed",
-            _ => "replaced",
+            (Some(_), Some(_)) => "replaced",
         };
         changes.push(format!("{verb} the witness"));
     }

@@ -122,7 +122,8 @@ impl SharedNode {
         budget: Arc<Budget>,
     ) -> Self {
         let name = config.name.as_str();
-        // Without a subscriber, the feature `log` of `tracing` would report the span as an error.
+        // The span has the level `ERROR`, so that it is enabled at every log level. Omit it without
+        // a subscriber, because the `log` feature of `tracing` would log it as an error.
         let span = if tracing::span_enabled!(tracing::Level::ERROR, node, name) {
             tracing::error_span!("raft", node = %local.node, name)
         } else {
@@ -161,6 +162,7 @@ impl SharedNode {
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
             written_bytes: AtomicU64::new(0),
+            // No limit: reads see all applied entries.
             max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),
         }

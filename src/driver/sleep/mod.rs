@@ -133,7 +133,7 @@ impl Driver {
     /// heartbeats. This leader falls asleep when all of them have agreed.
     fn ask_members(&mut self) {
         let membership = self.node.core.membership();
-        let last = self.node.core.last();
+        let last_entry = self.node.core.last();
 
         // Members on failed servers are not asked.
         let failed = self.failed_members();
@@ -143,6 +143,7 @@ impl Driver {
             .filter(|id| *id != self.node.env.id && !failed.contains(id))
             .collect_tree();
 
+        // All asked members must respond and have the whole log, and a quorum must be alive.
         if !self.is_up_to_date_quorum(&asked, &failed) {
             return;
         }
@@ -161,10 +162,10 @@ impl Driver {
         self.node.send_messages();
 
         // Send the request, and suspend the heartbeats while the members respond.
-        let ticks = self.response_ticks();
-        self.node.core.pause(ticks);
-        let number = self.sleep.start_attempt(asked.clone(), ticks);
-        let request = SleepMessage::Request { number, last, failed };
+        let response_ticks = self.response_ticks();
+        self.node.core.pause(response_ticks);
+        let attempt = self.sleep.start_attempt(asked.clone(), response_ticks);
+        let request = SleepMessage::Request { number: attempt, last: last_entry, failed };
         self.node.send_probes(request, |member| asked.contains(&member.id));
     }
 

@@ -147,6 +147,8 @@ impl Snapshots {
         meta: SnapshotMeta,
         body: TransferBody,
     ) {
+        // If the follower's address is unknown, drop any view of the live database kept for it, and
+        // report the transfer as failed.
         let Some(peer) = node.network.peers.find(node.core.membership(), to) else {
             self.live.cancel(to);
             let arrived = false;
@@ -154,19 +156,19 @@ impl Snapshots {
             return;
         };
 
-        // The follower gets a snapshot file, so drop any view of the live database kept for it.
+        // A follower that gets a snapshot file does not need such a view either.
         if matches!(body, TransferBody::Stored(_)) {
             self.live.cancel(to);
         }
 
         // The stream begins with a Raft message that describes the snapshot.
-        let raft = RaftMessage {
+        let description = RaftMessage {
             kind: RaftKind::Snapshot,
             term: node.core.term(),
             snapshot: Some(meta.clone()),
             ..RaftMessage::default()
         };
-        let head = node.network.envelope(peer.id, MessageBody::Raft(raft));
+        let head = node.network.envelope(peer.id, MessageBody::Raft(description));
 
         let transport = Arc::clone(node.network.transport());
         let runtime = Arc::clone(&node.env.runtime);

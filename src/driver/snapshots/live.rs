@@ -223,6 +223,7 @@ impl AsyncRead for LiveReader {
         cx: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
+        // A reader has only a weak reference, so the snapshot may have been dropped.
         let Some(buffer) = self.source.0.upgrade() else {
             return Poll::Ready(Err(transfer_ended()));
         };
@@ -232,9 +233,11 @@ impl AsyncRead for LiveReader {
         if buffer.current_reader != self.id || buffer.cannot_resume {
             return Poll::Ready(Err(transfer_ended()));
         }
+
+        // Wake this reader if it is superseded, or if the snapshot is dropped.
         buffer.waker.register(cx.waker());
 
-        // At the end of the buffer, read new bytes, and keep a copy for a later attempt.
+        // At the end of the buffer, read from the state machine, and keep a copy for a retry.
         if self.offset == buffer.end {
             let max_len = into.len().min(CHUNK_BYTES);
             let read = ready!(buffer.unread.as_mut().poll_read(cx, &mut into[..max_len]));

@@ -43,8 +43,8 @@ pub(super) async fn check_written(
 /// Feeds a written snapshot to the decoder that verifies it, until the snapshot ends or the decoder
 /// stops reading.
 async fn copy(
-    mut state: ByteReader,
-    to: &mut mpsc::Sender<io::Result<Vec<u8>>>,
+    mut snapshot: ByteReader,
+    to_decoder: &mut mpsc::Sender<io::Result<Vec<u8>>>,
     shared: &SharedNode,
 ) -> io::Result<()> {
     loop {
@@ -56,7 +56,7 @@ async fn copy(
         // Mark the read as pending while it runs, so that a hanging store is detected.
         let mut chunk = vec![0; CHUNK_BYTES];
         shared.store_call_started();
-        let read = state.read(&mut chunk).await;
+        let read = snapshot.read(&mut chunk).await;
         shared.store_call_finished();
         let len = read?;
         if len == 0 {
@@ -64,14 +64,14 @@ async fn copy(
         }
 
         chunk.truncate(len);
-        let sent = to.send(Ok(chunk)).await;
+        let sent = to_decoder.send(Ok(chunk)).await;
         if sent.is_err() {
             // The decoder has stopped reading.
             break;
         }
     }
 
-    to.close_channel();
+    to_decoder.close_channel();
     Ok(())
 }
 

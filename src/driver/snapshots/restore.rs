@@ -264,8 +264,8 @@ impl StartAttempt<'_> {
     ) -> Result<Restored, StartError> {
         let (oldest, newer) = usable.split_last().expect("there is a usable file");
         for meta in newer {
-            let read_failure = FailureSlot::default();
-            let error = match self.start_from(meta, &read_failure).await {
+            let failure_slot = FailureSlot::default();
+            let error = match self.start_from(meta, &failure_slot).await {
                 Ok(restored) => return Ok(restored),
                 // The database has not reached this checkpoint, but an older file may fit.
                 Err(StartError::Database(DatabaseMismatch::TooOld { .. })) => continue,
@@ -273,7 +273,7 @@ impl StartAttempt<'_> {
             };
 
             // After any other error, an older file helps only if this file could not be read.
-            let Some(read_failure) = read_failure.get() else { return Err(error) };
+            let Some(read_failure) = failure_slot.get() else { return Err(error) };
             tracing::warn!(
                 at = %meta.log_id,
                 error = %Chain(&error),
@@ -285,6 +285,8 @@ impl StartAttempt<'_> {
                 corrupt_files.push(meta);
             }
         }
+
+        // The oldest file has no fallback, so its error is final.
         self.start_from_oldest(oldest).await
     }
 
@@ -328,6 +330,8 @@ impl StartAttempt<'_> {
     ) -> Result<Restored, StartError> {
         let began = self.parts.runtime.now();
         let mut reader = open_watched(&*self.parts.snapshots, meta, failure).await?;
+
+        // Only a checkpoint has a `last_change`: the last entry that has changed the database.
         let head = read_head(&mut reader).await;
         let (sessions, last_change) = head.map_err(StorageError::io("reading a snapshot"))?;
 
@@ -348,6 +352,7 @@ impl StartAttempt<'_> {
         self.bind_owner().await?;
         self.check_in_log(meta, last_change)?;
 
+        // Describe what was restored. A full snapshot of a database is called a copy.
         let kind = match last_change {
             Some(_) => SnapshotKind::Checkpoint,
             None if self.is_database => SnapshotKind::Copy,

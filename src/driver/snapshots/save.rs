@@ -74,23 +74,24 @@ pub(crate) async fn write_checkpoint(
 /// Turns point-in-time views of a database into streams in the format of a snapshot file, for a
 /// follower or a backup. Writes a snapshot file instead if their size is unknown.
 ///
-/// Each view can be read only once, so `states` has one for each reader, and at least one.
+/// Each view can be read only once, so `views` has one for each reader, and at least one.
 pub(crate) async fn export(
     store: &dyn SnapshotStore,
     shared: &SharedNode,
     mut meta: SnapshotMeta,
     sessions: Bytes,
-    mut states: Vec<Box<dyn Snapshot>>,
+    mut views: Vec<Box<dyn Snapshot>>,
 ) -> JobDone {
     // A stream must announce its size in advance.
-    let size = match size_until_stop(shared, &mut *states[0]).await {
+    let size = match size_until_stop(shared, &mut *views[0]).await {
         Ok(Some(size)) => size,
         Ok(None) => {
-            // A file can be read repeatedly, so keep one view, and release the others now.
-            let state = states.swap_remove(0);
-            drop(states);
+            // The size is unknown, so write a file. All readers can share that file, so keep one
+            // view, and release the others now.
+            let view = views.swap_remove(0);
+            drop(views);
             let kind = SnapshotKind::Copy;
-            let written = write_snapshot(store, shared, meta, sessions, state, kind).await;
+            let written = write_snapshot(store, shared, meta, sessions, view, kind).await;
             return JobDone::SnapshotTaken(written);
         }
         Err(error) => {
@@ -105,9 +106,9 @@ pub(crate) async fn export(
     let head = head.into_bytes();
     meta.size_bytes = size.saturating_add(head.len() as u64);
 
-    let readers = states
+    let readers = views
         .into_iter()
-        .map(|state| read_captured(head.clone(), state, meta.size_bytes, shared.snapshot_decoder()))
+        .map(|view| read_captured(head.clone(), view, meta.size_bytes, shared.snapshot_decoder()))
         .collect();
     JobDone::Exported(Captures { meta, readers })
 }
@@ -159,7 +160,8 @@ async fn write_file(
         let _ = sink.flush().await;
     }
     if let Some(error) = sink.failure {
-        return Err(StorageError::io("writing a snapshot")(error).into());
+        let with_context = StorageError::io("writing a snapshot");
+        return Err(with_context(error).into());
     }
 
     // Make the snapshot durable before any older one is removed.
@@ -168,10 +170,10 @@ async fn write_file(
     shared.store_call_finished();
     let meta = committed?;
 
-    let keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
-    let oldest = prune(store, shared, meta.log_id, keep).await;
+    let files_to_keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
+    let oldest_kept = prune(store, shared, meta.log_id, files_to_keep).await;
     let cost = Cost { bytes: meta.size_bytes.saturating_sub(head_bytes), ..Cost::default() };
-    Ok(TakenSnapshot { meta, oldest, kind, cost })
+    Ok(TakenSnapshot { meta, oldest: oldest_kept, kind, cost })
 }
 
 /// Reads the sessions at the beginning of a snapshot. The state of the state machine follows.

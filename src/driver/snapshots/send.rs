@@ -249,7 +249,8 @@ pub(super) enum TransferBody {
     Stored(Arc<dyn SnapshotStore>),
 }
 
-/// Streams a snapshot to `peer`. Returns whether the peer has it or does not need it.
+/// Streams a snapshot to `peer`, preceded by the message `head` that describes it. Returns whether
+/// the peer has the snapshot or does not need it.
 pub(super) async fn send_snapshot(
     source: TransferBody,
     transport: Arc<dyn Transport>,
@@ -389,7 +390,8 @@ async fn begins_with(
     part: ReceivedPart,
     transfer: &SnapshotTransfer,
 ) -> bool {
-    let Ok(snapshot) = store.open(meta, 0).await else { return false };
+    let offset = 0;
+    let Ok(snapshot) = store.open(meta, offset).await else { return false };
     let mut prefix = snapshot.take(part.bytes);
 
     // Restart the progress counter. The receiver has ignored the bytes that were sent before it
@@ -401,14 +403,15 @@ async fn begins_with(
     while !transfer.is_cancelled.load(Ordering::Relaxed) {
         match prefix.read(&mut chunk).await {
             Ok(0) => return hash.finalize() == part.digest.into(),
-            Ok(read) => {
+            Ok(len) => {
                 // Count hashed bytes as progress. The transfer would otherwise seem stalled, and a
                 // newer snapshot could replace this one.
-                transfer.sent.fetch_add(read as u64, Ordering::Relaxed);
-                hash.update(&chunk[..read]);
+                transfer.sent.fetch_add(len as u64, Ordering::Relaxed);
+                hash.update(&chunk[..len]);
             }
             Err(_) => return false,
         }
+        // Let other tasks run while a large part is hashed.
         yield_now().await;
     }
     false

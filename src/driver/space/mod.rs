@@ -152,20 +152,23 @@ impl Space {
         self.written_growth = snapshots.written_growth;
         self.is_restoring = is_restoring;
 
-        // Measure what is left for commands, now and after a full compaction. It is negative if the
-        // reservation does not fit. `room` is `None` if the log knows of no limit.
+        // Reserve that space. `room` describes what is left, and is `None` if no limit is known.
         let room = self.claim_room(node);
+
+        // Calculate the bytes that are free for commands, now and after a full log compaction. A
+        // negative number means that the reservation does not fit.
         let free_bytes = room.map_or(i64::MAX, |room| room.for_commands);
         let reclaimable_bytes = self.reclaimable_bytes(node, room, snapshots);
         let free_after_compaction = free_bytes.saturating_add_unsigned(reclaimable_bytes);
 
-        let was_short = self.shortage.is_some();
+        let had_shortage = self.shortage.is_some();
         let shortage = self.update_shortage(node.now, free_bytes, free_after_compaction);
 
         // Inform the operator and the leader.
         let recommended_bytes = room.map_or(0, |room| room.recommended);
+        // Report the level of free space to the operator, and a shortage or its end to the leader.
         self.update_level(node, free_after_compaction, recommended_bytes);
-        self.inform_leader(node, room, was_short);
+        self.inform_leader(node, room, had_shortage);
 
         match room {
             Some(room) => pressure(room, shortage),

@@ -53,6 +53,8 @@ pub(super) fn start_core(
         applied: restored.replayed.last,
     };
     let mut core = Core::start(start).map_err(StartError::Inconsistent)?;
+
+    // Where it is safe, campaign without waiting for a whole election timeout.
     shorten_first_election(&mut core, &parts.config, is_in_memory);
 
     // After a restart, a member may replay the entry that once added it. Record that it was a
@@ -78,15 +80,15 @@ pub(super) fn start_removed(
     let Identity { cluster, node, group } = stored.identity;
 
     // The Raft core never runs. It only derives the status from the log, so any seed will do.
-    let snapshot = stored.snapshots.into_iter().next();
-    let applied = snapshot.as_ref().map(|meta| meta.log_id).unwrap_or_default();
+    let newest_snapshot = stored.snapshots.into_iter().next();
+    let applied = newest_snapshot.as_ref().map(|meta| meta.log_id).unwrap_or_default();
     let start = Start {
         id: node,
         config: &config,
         ticks: settings.ticks,
         seed: 0,
         recovered: stored.recovered,
-        snapshot,
+        snapshot: newest_snapshot,
         applied,
     };
     let core = Core::start(start).map_err(StartError::Inconsistent)?;
@@ -100,6 +102,7 @@ pub(super) fn start_removed(
         SharedNode::new(&config, local, status, snapshots, runtime.clone(), decoder, budget);
     let shared = Arc::new(shared);
 
+    // Publish the removal, and spawn a task that rejects calls until the shutdown.
     spawn_removed(&shared, &runtime, log, removed);
     Ok(shared)
 }

@@ -48,16 +48,15 @@ pub(super) async fn recover_stores(
 
     // Check that no disk was mounted over the directory, and that no other process has moved the
     // data. A group of a multi-group server (`host`) leaves the mount check to that server.
-    let log_directory = match settings.host {
-        Some(_) => None,
-        None => parts.log.directory(),
-    };
+    let is_group_of_host = settings.host.is_some();
+    let log_directory = if is_group_of_host { None } else { parts.log.directory() };
     if let Some(directory) = &log_directory {
         check_not_replaced(&**directory).await?;
     }
     settings.server.check_not_moved().await?;
 
     (parts.log, parts.snapshots) = format_0::adapt(&mut recovered, parts.log, parts.snapshots);
+
     // A server that has stopped because of data loss must be recovered before it starts again.
     check_data_loss(&parts.config, settings, &recovered)?;
 

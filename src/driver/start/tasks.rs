@@ -42,7 +42,7 @@ pub(super) async fn spawn_tasks(
     let summary = RestoreSummary::of(&restored);
 
     // Collect what both tasks need.
-    let maintenance = parts.log.maintenance().map(|maintenance| maintenance.0);
+    let maintenance = parts.log.maintenance().map(|wrapper| wrapper.0);
     let apply_queue = ApplyQueue::new();
     let log = LogWriter::new(parts.log, Arc::clone(&parts.runtime));
     let log_reader = log.reader();
@@ -81,8 +81,8 @@ pub(super) async fn spawn_tasks(
     // Prepare the event loop. From here on, other servers can reach this node.
     let context = connect(parts.transport, core, env, &shared, now);
     let mut driver = new_driver(context, log, log_directory, apply_queue, witness, summary);
-    // The replay may have ended amid the entries that restore a backup (an upload). The event loop
-    // must know that, because a snapshot would compact the parts that have arrived so far.
+    // A backup is restored by uploading it in several log entries. Tell the event loop if the
+    // replay has ended amid such an upload, because a snapshot would compact its first entries.
     driver.machine.replacement.set_applied(applier.current_upload(), now);
 
     driver.spawn(applier);
@@ -187,7 +187,8 @@ fn new_driver(
     log.start_maintenance(&node);
     let snapshots = Snapshots::new(&node, summary.position, summary.kind, summary.cost);
 
-    // The status shows if this server still keeps data from before it rejoined under a new id.
+    // If this server has rejoined under a new id and still keeps its old data, the status lists it
+    // among the lost disks.
     let directory = Directory::new(&node, log_directory);
     node.report_lost_disks(Source::Directory, directory.lost_disks(&node));
 

@@ -44,6 +44,8 @@ impl Health {
         election_ticks: u64,
     ) {
         match result {
+            // A read does not prove that writes work, so only a successful write resets the
+            // backoff.
             Ok(Outcome::Read(..)) => {}
             Ok(Outcome::Replaced) => {
                 self.failures = 0;
@@ -54,13 +56,14 @@ impl Health {
 
                 // Even a correct network share fails the test if it is unmounted meanwhile. The
                 // witness cannot vote during a pause, so begin with a single election timeout.
-                let timeouts = 2_u64.saturating_pow(self.failed_tests).min(QUIET_TIMEOUTS);
-                self.resume_at = now + timeouts * election_ticks;
+                let pause_in_timeouts = 2_u64.saturating_pow(self.failed_tests).min(QUIET_TIMEOUTS);
+                self.resume_at = now + pause_in_timeouts * election_ticks;
                 self.failed_tests = self.failed_tests.saturating_add(1);
             }
             Ok(Outcome::Unknown) | Err(_) => {
-                // The first failure causes no pause. A compare-and-swap normally fails once after
-                // the other server has written the record.
+                // Pause for 0, 1, 3, 7, ... ticks. The first failure causes no pause, because a
+                // compare-and-swap normally fails once after the other server has written the
+                // record.
                 let pause_ticks = (1_u64 << self.failures.min(MAX_DOUBLINGS)) - 1;
                 self.resume_at = now + pause_ticks.min(election_ticks);
                 self.failures = self.failures.wrapping_add(1);

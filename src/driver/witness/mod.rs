@@ -125,33 +125,39 @@ impl Witnessing {
     pub(super) fn tick(&mut self, node: &mut NodeContext) -> Next {
         let witness = node.core.membership().witness();
         let has_store = node.env.config.witness.is_some();
-        // `self.current` is still the witness of the previous tick. Without a witness or a store,
-        // only a pending request for a witness needs cancelling.
+        // `self.current` is still the witness of the previous tick.
         let has_or_had_witness = witness.is_some() || self.current.is_some();
         if !has_or_had_witness && !has_store {
+            // There is nothing to maintain. A request to add a witness cannot succeed without a
+            // store, so cancel it if it holds up another server.
             return cancel_without_store(node);
         }
 
+        // Let an old backoff expire, and save the number of the newest record seen in the witness,
+        // by which a restarted server recognizes a stale copy.
         self.set_current_witness(witness);
         self.health.tick(node.core.now(), node.env.ticks.election as u64);
         self.numbers.tick(node.core.now(), health_read_ticks(node));
 
-        // Find out whether an old witness must be retired, or a new one is needed.
+        // Find out whether an old witness must be retired, or a successor is needed.
         self.exchange.note_removal(node);
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
 
-        // The record is unknown while the leader refreshes it, which must not make the status flap.
+        // Keep the status `Ready` while the leader refreshes the witness's record. The record is
+        // unknown during that time, so an update would make the status flap.
         if self.stays_ready_during_operation(node) {
             return Next::Nothing;
         }
         self.update_status(node);
 
-        // A new witness takes precedence over the current one.
+        // Adding a successor takes precedence over checking the current witness.
         if let Some(next) = self.exchange.add_successor(node, &mut self.sharing) {
             return next;
         }
 
+        // Announce the nonce that the leader has written to the witness, so that the other server
+        // can check that both see the same object.
         if node.core.is_leader()
             && let Some(witness) = witness
         {
@@ -354,8 +360,9 @@ impl Witnessing {
         purpose: Purpose,
         result: Result<Outcome, Problem>,
     ) {
-        // Each error counts as an unknown outcome, even a missing object. Creating that again would
-        // forget that one server has committed alone, and could elect the other one.
+        // Each error counts as an unknown outcome. Even a missing object must not be created again:
+        // it may have recorded that one server has committed alone, and without that record, the
+        // server that lacks those entries could be elected.
         let has_succeeded = result.is_ok();
         let outcome = result.unwrap_or(Outcome::Unknown);
 
@@ -368,11 +375,11 @@ impl Witnessing {
             Purpose::ProxyRead(witness) | Purpose::ProxyWrite { witness, .. } => {
                 node.core.handle_witness_outcome(witness, outcome);
             }
-            // A follower checks that it sees the record that the leader has written.
+            // A follower checks that it sees the leader's record, which it recognizes by the nonce.
             Purpose::FindNonce { witness, nonce } => {
                 let record_number = match outcome {
                     Outcome::Read(record, _) if record.nonce == nonce => Some(record.number),
-                    _ => None,
+                    Outcome::Read(..) | Outcome::Replaced | Outcome::Unknown => None,
                 };
                 self.sharing.handle_read(node, witness, nonce, record_number);
             }

@@ -87,6 +87,7 @@ impl PeerTest {
         match message {
             TestMessage::Request { process, number } => {
                 node.send_to_voters(TestMessage::Received { process, number });
+                // Only one test runs at a time. A repeated request can start the next one.
                 if self.running.is_none() {
                     self.running = Some(start_test(node, process, number));
                 }
@@ -95,7 +96,8 @@ impl PeerTest {
                 self.acknowledged = self.acknowledged.max(number);
             }
             TestMessage::Tested { process, number, result } if process == own_process => {
-                // Keep the result of the request with the highest number, which is compared first.
+                // Keep the newest result: tuples are ordered by `number` first, and `None` is
+                // lowest.
                 let new_result = Some((number, result));
                 if new_result > self.result {
                     self.result = new_result;

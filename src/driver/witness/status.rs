@@ -97,12 +97,14 @@ impl Witnessing {
             return WitnessStatus::Alone;
         }
 
-        let is_shared = self.voters_see_same_object(node);
-        if is_shared == Some(false) {
+        // This is `None` on a follower, and until the leader has found out.
+        let see_same_object = self.voters_see_same_object(node);
+        if see_same_object == Some(false) {
             return WitnessStatus::NotShared { server: other_voter(node) };
         }
 
-        // The witness must be in the membership, and must not refuse its vote to this server.
+        // The witness must be in the membership. If it refuses its vote to this server, report the
+        // server for which it waits.
         let Some(witness) = node.core.membership().witness() else {
             return WitnessStatus::NotAdded;
         };
@@ -117,7 +119,8 @@ impl Witnessing {
             return WitnessStatus::NotReady;
         }
 
-        let leader_sees_ready = matches!(state, State::InSync { .. }) && is_shared == Some(true);
+        let leader_sees_ready =
+            matches!(state, State::InSync { .. }) && see_same_object == Some(true);
         if leader_sees_ready || self.follower_sees_ready(node, witness) {
             WitnessStatus::Ready
         } else {
