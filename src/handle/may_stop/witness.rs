@@ -8,7 +8,7 @@ use crate::membership::{Member, Membership, WitnessStatus};
 use crate::results::may_stop::MayStopError;
 
 impl Raft {
-    /// Checks that, after `stopping_server` stops, the other one of two voters can form a quorum with
+    /// Checks that, after `stopping_server` stops, the other of two voters can form a quorum with
     /// the witness. The witness is a tiebreaker that consists of `object` in a shared store.
     pub(super) async fn check_witness(
         &self,
