@@ -44,9 +44,9 @@ impl SharedHost {
     /// During a move, the catalog (the replicated list of groups) has the new replicas in
     /// `plan.replicas`, and the old ones in `plan.leaving`. This call swaps their roles.
     ///
-    /// Call this only if none of the new replicas can take over the group. Even if one did, no data
-    /// would be lost: leaving replicas are deleted only after a leader has reported that its
-    /// membership matches the current plan.
+    /// Call this only if none of the new replicas can take over the group. A needless call loses no
+    /// data, though: leaving replicas are deleted only after a leader has reported that the group's
+    /// `membership` matches the current plan.
     pub(super) async fn cancel_move(
         &self,
         group: GroupId,
@@ -71,15 +71,16 @@ impl SharedHost {
             return false;
         }
 
-        // Reverse the move: the new replicas now leave the group.
+        // Reverse the move: the new replicas now leave the group. The desired `size` must cover all
+        // replicas that return.
         leaving.extend(&plan.replicas);
         let size = plan.size.max(replicas.len());
         let reversed = GroupPlan { replicas, leaving, size, ..plan.clone() };
 
-        let is_done = self.try_replace_plan(group, plan, reversed).await;
+        let is_cancelled = self.try_replace_plan(group, plan, reversed).await;
 
         self.is_replacing_catalog.store(false, Ordering::Release);
-        is_done
+        is_cancelled
     }
 
     /// Makes one attempt to [replace the plan](Self::replace_plan) of a group, and returns whether

@@ -124,10 +124,10 @@ impl State for Catalog {
     ///
     /// The number of a removed group can be reused, so commands also name the group's random
     /// `token`.
-    fn apply(&mut self, at: LogId, command: CatalogCommand) -> Self::Response {
+    fn apply(&mut self, log_id: LogId, command: CatalogCommand) -> Self::Response {
         match command {
             CatalogCommand::Create { group, kind, token, replicas, size, version } => {
-                let new = GroupPlan {
+                let plan = GroupPlan {
                     kind,
                     token,
                     founders: replicas.clone(),
@@ -136,17 +136,17 @@ impl State for Catalog {
                     size,
                     is_formed: false,
                     is_settled: false,
-                    placed_at: at.index,
+                    placed_at: log_id.index,
                     version,
                 };
-                self.create(group, new)?;
+                self.create(group, plan)?;
             }
-            // The data of these discarded replicas no longer exists.
+            // Obsolete replicas stay in `discarded` until this command reports their data as gone.
             CatalogCommand::Deleted { replicas } => self.forget(replicas),
             // The group should move to these replicas.
             CatalogCommand::Place { group, token, replicas, size } => {
-                let placed = self.find(group, &token)?.placed(replicas, size, at.index);
-                self.replace(group, placed)?;
+                let new_plan = self.find(group, &token)?.placed(replicas, size, log_id.index);
+                self.replace(group, new_plan)?;
             }
             CatalogCommand::Remove { group, token } => {
                 let removed = self.find(group, &token)?;
@@ -159,7 +159,7 @@ impl State for Catalog {
             }
         }
 
-        self.revision = at.index;
+        self.revision = log_id.index;
         Ok(())
     }
 

@@ -198,8 +198,8 @@ impl SharedHost {
         match self.propose(group, command).await {
             Ok(()) => self.reached(group, Goal::Formed).await,
             Err(error @ GroupError::Exists { .. }) => {
-                // Wait here too, because another call may have created the group just now. The
-                // result does not matter: the group may also be removed again.
+                // A concurrent call may have created the group just now, so wait until it has
+                // formed. Report `Exists` even if the wait fails, as when the group is removed.
                 let _ = self.reached(group, Goal::Formed).await;
                 Err(error)
             }

@@ -194,12 +194,14 @@ impl SharedHost {
         let mut opening = replicas.values().filter(|replica| replica.state.is_opening()).count();
         for (number, plan) in &catalog.groups {
             let Some(replica) = plan.member_on(this_server) else { continue };
+            // A stale catalog may list a deleted replica, which has forgotten its votes.
             if !may_open(replica.id) {
                 continue;
             }
 
-            // Open a new replica at once, and a failed one when its backoff has ended.
-            let attempts = match replicas.get(&replica.id).map(|known| &known.state) {
+            // Open a new replica at once, and a failed one when its backoff has ended. Skip
+            // replicas in any other state.
+            let failed_attempts = match replicas.get(&replica.id).map(|known| &known.state) {
                 None => 0,
                 Some(HostState::Failed(failure)) if failure.retry_at <= now => failure.attempts,
                 Some(_) => continue,
@@ -212,7 +214,8 @@ impl SharedHost {
             opening += 1;
             let group = GroupId(*number);
             replicas.insert(replica.id, OpenReplica { group, state: HostState::Opening });
-            let task = Arc::clone(self).run_replica(group, Arc::clone(plan), *replica, attempts);
+            let task =
+                Arc::clone(self).run_replica(group, Arc::clone(plan), *replica, failed_attempts);
             self.runtime.spawn(Box::pin(task));
         }
     }
@@ -380,12 +383,15 @@ impl SharedHost {
         let new_id = &mut || self.new_id();
         let commands = placement::plan(catalog, &servers, &inputs.failed, MAX_PLANNED, new_id);
         if commands.is_empty() {
+            // Nothing is left to do, which also ends a series of plans dropped as outdated.
             *last_idle_inputs = Some(inputs);
             self.outdated_plans.store(0, Ordering::Relaxed);
             return;
         }
         self.is_executing_plan.store(true, Ordering::Release);
 
+        // The task normally drops the plan as outdated if the log has grown past `applied`. It
+        // clears `is_executing_plan` when it ends.
         let execution = self.choose_execution(catalog, &commands, applied);
         let task = Arc::clone(self).execute(commands, execution);
         self.runtime.spawn(Box::pin(task));

@@ -38,8 +38,8 @@ impl SharedHost {
     ) {
         // Box the future of `open`. Its memory would otherwise be a part of this task, which lives
         // as long as the replica.
-        let outcome = Box::pin(caught(self.open(group, &plan, &replica))).await;
-        let opened = outcome.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
+        let opened_or_panic = Box::pin(caught(self.open(group, &plan, &replica))).await;
+        let opened = opened_or_panic.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
         let running = match opened {
             Ok(running) => running,
             Err(reason) => {
@@ -53,19 +53,20 @@ impl SharedHost {
         let raft = running.raft.clone();
         let opened_at = self.runtime.now();
         self.set_state(replica.id, HostState::Running(running));
-        let reason = self.watch_replica(group, &raft).await;
+        let stop_reason = self.watch_replica(group, &raft).await;
 
         // It is no failure if the host has stopped the node, to shut down or to delete the replica.
         if self.is_stopping() || !self.is_marked_running(replica.id) {
             return;
         }
 
+        // An idle group sends no heartbeats, so its other members would not notice the failure.
         self.wake_other_members(group, replica.id, &raft);
 
         // The backoff begins anew if the replica has run for long.
-        let has_lasted = self.runtime.now() >= opened_at + MAX_PAUSE;
+        let has_lasted = self.runtime.now() >= opened_at + MAX_BACKOFF;
         let attempts = if has_lasted { 0 } else { attempts };
-        self.record_failure(replica.id, Chain(&reason).to_string(), attempts);
+        self.record_failure(replica.id, Chain(&stop_reason).to_string(), attempts);
     }
 
     /// Wakes the other members of `group` after the node `raft` of `replica` has failed. An idle
@@ -82,7 +83,7 @@ impl SharedHost {
     /// the state machine may be temporary, and the group needs a quorum.
     fn record_failure(self: &Arc<Self>, replica: NodeId, reason: String, attempts: u32) {
         let backoff = MIN_PAUSE * 2_u32.saturating_pow(attempts);
-        let pause = backoff.min(MAX_PAUSE);
+        let pause = backoff.min(MAX_BACKOFF);
         let retry_at = self.runtime.now() + pause;
 
         let failure = Failure { reason, attempts: attempts.saturating_add(1), retry_at };
@@ -128,21 +129,22 @@ impl SharedHost {
             return Err(format!("this program has no kind {:?}", plan.kind));
         };
 
-        // Open the stores and the state machine.
+        // Open the stores and the application's state machine. `Chain` prints an error with its
+        // causes.
         let stores = self.open_stores(group, plan, replica.id).await;
         let (log, snapshots) = stores.map_err(|error| Chain(&error).to_string())?;
         let application = (kind.open)(group, replica.id);
 
         // Start the node, with the transport and the limits that all groups share. `wrap` is a hook
         // that by default returns the parts unchanged.
-        let priority = priority(plan, replica.id);
-        let config = self.replica_config(kind, replica.id, priority);
-        let link = self.link().ok_or("the host has stopped")?;
+        let leader_priority = priority(plan, replica.id);
+        let config = self.replica_config(kind, replica.id, leader_priority);
+        let shared_transport = self.link().ok_or("the host has stopped")?;
         let parts = (kind.wrap)(Parts {
             config,
             group,
             runtime: Arc::clone(&self.runtime),
-            transport: link.for_group(),
+            transport: shared_transport.for_group(),
             log,
             snapshots,
             state_machine: application.state_machine,
@@ -159,7 +161,7 @@ impl SharedHost {
         // Run the `on_start` callbacks of the application.
         let handle = (application.into_handle)(raft.clone());
         kind.started(group, &*handle);
-        Ok(Running { raft, state: application.state, priority })
+        Ok(Running { raft, state: application.state, priority: leader_priority })
     }
 
     /// Opens the log and the snapshots of a replica.
@@ -272,4 +274,4 @@ pub(super) fn priority(group: &GroupPlan, replica: NodeId) -> i32 {
 
 /// The pause before the first attempt to open a replica again. It doubles with each further one.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);

@@ -57,15 +57,16 @@ impl SharedHost {
     /// ends if this server loses the leadership.
     async fn settle(self: Arc<Self>, group: GroupId, raft: Raft) {
         while !self.is_stopping() {
-            let node = raft.node_state();
+            // Stop if the group was removed, or if this replica has no step to take now.
+            let node_state = raft.node_state();
             let Some(plan) = self.find(group) else { break };
-            let Some(step) = self.choose_step(&raft, &node, &plan) else { break };
+            let Some(step) = self.choose_step(&raft, &node_state, &plan) else { break };
 
             let has_succeeded = match step {
                 // The local catalog may be stale, and these steps cannot safely rely on it.
                 // `change_members` therefore catches up, and chooses the step again.
                 NextStep::CancelMove | NextStep::Change(_) | NextStep::GiveUp(_) => {
-                    self.change_members(group, &raft, &node).await
+                    self.change_members(group, &raft, &node_state).await
                 }
                 NextStep::Report => self.report_settled(group, &plan).await,
                 NextStep::Transfer(successor) => raft.transfer_leadership(successor).await.is_ok(),
@@ -78,8 +79,8 @@ impl SharedHost {
             }
         }
 
-        // While this task was listed in `settling`, no second one could start for the replica. So
-        // start one now if the node or the catalog has changed since the last step.
+        // While this task was listed in `settling`, no second one could start, so a change since
+        // the last step could be missed. `begin_settling` starts a new task if work remains.
         lock(&self.settling).remove(&raft.id());
         if let Some(plan) = self.find(group) {
             self.begin_settling(group, &plan, &raft);
@@ -131,23 +132,26 @@ impl SharedHost {
             return self.cancel_move(group, &plan, &node.membership).await;
         }
 
-        let members = match next_membership_step(node, &plan, &self.lost_servers()) {
-            Some(NextStep::Change(members)) => members,
+        let target = match next_membership_step(node, &plan, &self.lost_servers()) {
+            Some(NextStep::Change(target)) => target,
             // Some new replicas can never catch up, so drop them from the plan.
-            Some(NextStep::GiveUp(replicas)) => {
-                return self.set_planned_replicas(group, &plan, replicas).await;
+            Some(NextStep::GiveUp(viable_replicas)) => {
+                return self.set_planned_replicas(group, &plan, viable_replicas).await;
             }
-            _ => return true,
+            // The current plan needs no change of the members now.
+            Some(NextStep::CancelMove | NextStep::Report | NextStep::Transfer(_)) | None => {
+                return true;
+            }
         };
 
         // A disaster recovery may have removed planned replicas from the group. They cannot rejoin,
         // so drop them from the plan, too.
-        if members.iter().any(|member| node.membership.removal(member.id).is_some()) {
+        if target.iter().any(|member| node.membership.removal(member.id).is_some()) {
             return self.give_up_removed(group, &plan, &node.membership).await;
         }
 
         let expected_index = node.membership.index();
-        raft.change_membership_from(expected_index, Change::SetTarget(members)).await.is_ok()
+        raft.change_membership_from(expected_index, Change::SetTarget(target)).await.is_ok()
     }
 
     /// Takes replicas out of the catalog that a recovery has removed from their group, because

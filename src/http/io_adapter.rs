@@ -75,19 +75,21 @@ impl HyperIo {
 }
 
 impl rt::Read for HyperIo {
+    /// Reads from the stream into `buffer`, and copies the bytes to hyper's `destination`.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        mut into: rt::ReadBufCursor<'_>,
+        mut destination: rt::ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
         let Self { stream, buffer, side, .. } = &mut *self;
-        let len = into.remaining().min(buffer.len());
+        let max_len = destination.remaining().min(buffer.len());
 
         match side {
             #[cfg(feature = "http-client")]
             Side::Client { has_written, unread } => {
+                // `unread` counts the bytes at the front of `buffer` that hyper has not got yet.
                 if *unread == 0 {
-                    *unread = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
+                    *unread = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..max_len]))?;
                 }
 
                 // A server may reject a connection before it has received a request. hyper would
@@ -98,17 +100,17 @@ impl rt::Read for HyperIo {
                 }
 
                 // Hand over as much as fits, and move the rest to the front of the buffer.
-                let read = len.min(*unread);
-                into.put_slice(&buffer[..read]);
-                buffer.copy_within(read..*unread, 0);
-                *unread -= read;
+                let len = max_len.min(*unread);
+                destination.put_slice(&buffer[..len]);
+                buffer.copy_within(len..*unread, 0);
+                *unread -= len;
             }
             Side::Server(clock) => {
-                let read = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..len]))?;
-                if read > 0 {
+                let len = ready!(Pin::new(stream).poll_read(cx, &mut buffer[..max_len]))?;
+                if len > 0 {
                     clock.received();
                 }
-                into.put_slice(&buffer[..read]);
+                destination.put_slice(&buffer[..len]);
             }
         }
         Poll::Ready(Ok(()))

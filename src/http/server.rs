@@ -147,7 +147,7 @@ impl Server {
         let listener = net.listen(address).await.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
         })?;
-        let address = listener.local_address()?;
+        let local_address = listener.local_address()?;
 
         let state = Mutex::new(ServerState {
             // The accepting task, which is spawned below.
@@ -166,9 +166,10 @@ impl Server {
             all_ended: Flag::default(),
         });
 
+        // The guard decrements `running` when the task ends.
         let guard = RunningTask { shared: Arc::clone(&shared), connection: None };
         shared.runtime.spawn(Box::pin(accept(guard, listener)));
-        Ok(Self { shared, address })
+        Ok(Self { shared, address: local_address })
     }
 
     /// Sets the time without a request after which a connection is closed. Applies to connections
@@ -257,7 +258,7 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
     let shared = &guard.shared;
     loop {
         // Wait for the next connection, or for the shutdown, which results in `None`.
-        let accepted = {
+        let accepted_or_shutdown = {
             let mut accepting = listener.accept();
             poll_fn(|cx| {
                 if shared.closing.poll_set(cx).is_ready() {
@@ -268,15 +269,16 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
             .await
         };
 
-        match accepted {
+        match accepted_or_shutdown {
             Some(Ok((stream, from))) => {
                 shared.admit(listener.handshake(stream), &from);
-                // Let the tasks of the connections run before accepting more. An evicted connection
-                // is closed, and a new one is read, only when its task runs.
+                // Let the tasks of the connections run before accepting more. Only then is the new
+                // connection read, and an old one closed if `admit` has evicted it to make room.
                 yield_now().await;
             }
             Some(Err(error)) => {
                 tracing::debug!(%error, "accepting a connection failed");
+                // An immediate retry would probably fail too.
                 let pause = shared.runtime.timer(shared.runtime.now() + ACCEPT_PAUSE);
                 pause.await;
             }
@@ -358,16 +360,16 @@ impl SharedServer {
     /// Serves the requests of a connection until it ends or is evicted, and then closes it.
     ///
     /// A connection above the normal limits (`is_reserved`) uses a small pool for important
-    /// requests, the reserve. It is provisional until its first request arrives, and is rejected if
-    /// that takes too long.
+    /// requests. It must send its first request soon, or it is rejected with status 429.
     async fn serve(self: &Arc<Self>, stream: BoxStream, accepted: Accepted) {
         let Accepted { number, from, clock, is_reserved } = accepted;
+        // An unread request body must be drained before closing, or the response may be lost.
         let has_unread_body = Arc::new(AtomicBool::new(false));
-        let is_provisional = AtomicBool::new(is_reserved);
+        let needs_first_request = AtomicBool::new(is_reserved);
 
         let io = HyperIo::server(stream, self.stall_timeout(), clock.clone());
         let service = service_fn(|request| {
-            is_provisional.store(false, Ordering::Relaxed);
+            needs_first_request.store(false, Ordering::Relaxed);
             let request = self.convert_request(request, &from, &has_unread_body);
             self.begin(number, request).map(Ok::<_, std::convert::Infallible>)
         });
@@ -391,8 +393,9 @@ impl SharedServer {
 
             let served = Pin::new(&mut connection).poll(cx);
 
-            // The first request cancels the timer. If the timer fires first, abort the connection.
-            if !is_provisional.load(Ordering::Relaxed) {
+            // The first request cancels the timer. Until then, stay pending while both hyper and
+            // the timer are, and abort the connection when the timer fires.
+            if !needs_first_request.load(Ordering::Relaxed) {
                 first_request_timer = None;
             }
             if served.is_pending()
@@ -408,10 +411,12 @@ impl SharedServer {
         // Take the stream back from hyper, and close it.
         let mut stream = connection.into_parts().io.into_stream();
         match ending {
-            Ending::Aborted if is_provisional.load(Ordering::Relaxed) => {
-                reject_with_429(stream, &from.0)
+            Ending::Aborted if needs_first_request.load(Ordering::Relaxed) => {
+                let client_address = &from.0;
+                reject_with_429(stream, client_address)
             }
             Ending::Aborted => {
+                // Try once to close cleanly, without waiting for the client.
                 let _ = stream.close().now_or_never();
             }
             Ending::Finished(result) => {

@@ -41,11 +41,12 @@ impl Host {
         server: NodeId,
         wait: Duration,
     ) -> Result<(), MayStopError> {
+        // `LONGEST` caps the wait at a duration that the runtime supports.
         let deadline = self.raft().runtime().now() + wait.min(LONGEST);
-        let mut last_failed = None;
+        let mut last_failed_group = None;
         loop {
             let result = if server == self.raft().id() {
-                self.check_stop(last_failed).await
+                self.check_stop(last_failed_group).await
             } else {
                 self.shared().check_other_server(server).await
             };
@@ -54,13 +55,13 @@ impl Host {
                 return Err(error);
             }
 
-            let may_retry = self.raft().pause_before_check(deadline).await;
-            if !may_retry {
+            let had_time_left = self.raft().pause_before_check(deadline).await;
+            if !had_time_left {
                 return Err(error);
             }
 
             // Remember which group has failed the check, so that the next attempt begins with it.
-            last_failed = match error {
+            last_failed_group = match error {
                 MayStopError::Group { group, .. } => Some(group),
                 // Other errors concern the group of the servers themselves, which has the default
                 // id.

@@ -65,7 +65,8 @@ impl SharedHost {
     /// Handles the request of another server to check whether `groups` keep their quorums without
     /// `server`. Only a server with replicas of these groups can check that.
     ///
-    /// The check runs in a new task, which responds to the query `number` of `requester`.
+    /// The check runs in a new task. Its response repeats the `number` that identifies the query of
+    /// `requester`.
     pub(in crate::host) fn check_for(
         self: Arc<Self>,
         (requester, number): (NodeId, u64),
@@ -85,15 +86,16 @@ impl SharedHost {
 
         let host = Arc::clone(&self);
         self.catalog.raft().spawn(move |raft| async move {
-            // The response is empty if `server` may stop, and otherwise names a group that needs
-            // it.
+            // The refusal is empty if `server` may stop. Otherwise it has the group that has failed
+            // the check, and the reason.
             let refusal: Refusal = match host.check_groups(server, &groups).await {
                 Ok(()) => Vec::new(),
                 Err((group, error)) => vec![(group, host.with_names(error).to_string())],
             };
             host.is_checking.store(false, Ordering::Release);
 
-            // Let the node send the response. If it is lost, the query times out.
+            // Queries travel as `Probe` messages, which the node sends. If the response is lost,
+            // the query times out.
             let response =
                 Probe::Query(QueryMessage::Response { number, content: encode(&refusal) });
             let _ = raft.shared().calls.push(Call::Probe(requester, Box::new(response)));
@@ -125,8 +127,8 @@ impl SharedHost {
         &self,
         groups: &[AffectedGroup],
     ) -> Result<Vec<Assignment>, MayStopError> {
-        // Ask the leader of the cluster about the health of all servers. A checker must respond,
-        // and must not run an old release that lacks this check.
+        // Get the health of all servers from the leader of the cluster. A remote server can check
+        // if it responds, and does not run an old release that lacks this check.
         let cluster = self.catalog.raft();
         let deadline = self.runtime.now() + cluster.election_timeout();
         let Some(survey) = cluster.survey(&SurveyRequest::default(), deadline).await else {
@@ -142,12 +144,15 @@ impl SharedHost {
 
         let mut assignments: Vec<Assignment> = Vec::new();
         for group in groups {
+            // `other_servers` lacks only the server that is to stop, so it may include this server.
             let voters = group.other_servers.len() + 1;
             if voters < MIN_FAULT_TOLERANT_SIZE {
-                return Err(self.needed_by(group.id, MayStopError::NoRedundancy { voters }));
+                let group_error = self.needed_by(group.id, MayStopError::NoRedundancy { voters });
+                return Err(group_error);
             }
 
-            // Prefer a server that can check the group, and among those this server.
+            // Prefer a server that can check the group, and among those this server. If none can,
+            // one is selected anyway.
             let candidates = group.other_servers.iter().copied();
             let checker = candidates
                 .max_by_key(|&server| (can_check(server, group.id), server == self.id()))

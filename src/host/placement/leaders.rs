@@ -62,16 +62,16 @@ impl<'a> Leaders<'a> {
     /// Prepares leader balancing: counts the groups that each of the `servers` should lead
     /// according to `catalog`, and collects the groups whose preferred leader may change.
     fn new(catalog: &'a Catalog, servers: &[NodeId]) -> Self {
-        // Number the servers in the order of their ids.
+        // Number the servers in the order of their ids. Below, a server is such an index.
         let ids: BTreeSet<u64> = servers.iter().map(|server| server.raft_id()).collect_tree();
         let server_indexes: BTreeMap<u64, usize> = ids.into_iter().zip(0..).collect_tree();
 
-        let mut groups = Vec::new();
+        let mut movable = Vec::new();
         let mut movable_by_leader = vec![BTreeSet::new(); server_indexes.len()];
         let mut leader_counts = vec![0; server_indexes.len()];
         for (number, group) in &catalog.groups {
-            // The first replica is the preferred leader. A server that was removed from the cluster
-            // has no index, and cuts this list short.
+            // The first replica is the preferred leader. Stop at a server that was removed from the
+            // cluster: skipping it could make the next replica count as the leader.
             let group_servers: Vec<usize> = group
                 .replicas
                 .iter()
@@ -84,9 +84,9 @@ impl<'a> Leaders<'a> {
             // of its servers was removed.
             let has_all_servers = group_servers.len() == group.replicas.len();
             if group.is_settled && has_all_servers {
-                let group_index = groups.len();
+                let group_index = movable.len();
                 movable_by_leader[leader].insert(group_index);
-                groups.push(Movable { number: *number, group, servers: group_servers, leader });
+                movable.push(Movable { number: *number, group, servers: group_servers, leader });
             }
         }
 
@@ -96,7 +96,7 @@ impl<'a> Leaders<'a> {
             .enumerate()
             .map(|(server, &count)| Candidate { count, server })
             .collect_tree();
-        Self { groups, movable_by_leader, leader_counts, candidates }
+        Self { groups: movable, movable_by_leader, leader_counts, candidates }
     }
 
     /// Changes at most `max` leaders, or fewer if no other distribution is more even.

@@ -53,8 +53,8 @@ pub(crate) fn choose<'a>(
     chosen
 }
 
-/// Plans up to `max` commands that improve the placement of the Raft groups in `catalog` on the
-/// `servers` of the cluster. The result is empty if nothing remains to be done.
+/// Plans up to `max_commands` commands that improve the placement of the Raft groups in `catalog`
+/// on the `servers` of the cluster. The result is empty if nothing remains to be done.
 ///
 /// Replicas of removed servers get new servers, and groups with too few replicas get more. After
 /// that, the preferred leaders are spread evenly. A group whose members are still changing stays as
@@ -65,7 +65,7 @@ pub(crate) fn plan(
     catalog: &Catalog,
     servers: &[NodeId],
     failed: &[NodeId],
-    max: usize,
+    max_commands: usize,
     new_id: &mut dyn FnMut() -> NodeId,
 ) -> Vec<CatalogCommand> {
     if servers.is_empty() {
@@ -73,11 +73,14 @@ pub(crate) fn plan(
         return Vec::new();
     }
 
+    // Count the replicas and leaders of each server. The seed breaks ties between servers.
+    let seed = catalog.revision;
+    let mut load = Load::new(servers, existing_roles(catalog), seed);
+
     // A removed server can never confirm that it has deleted its discarded replicas, so let the
     // catalog forget them.
-    let mut load = Load::new(servers, existing_roles(catalog), catalog.revision);
     let mut commands = Vec::new();
-    if max > 0
+    if max_commands > 0
         && let Some(command) = forget_replicas(catalog, &load)
     {
         commands.push(command);
@@ -85,7 +88,7 @@ pub(crate) fn plan(
 
     // Repair the groups that lack replicas.
     for (number, group) in &catalog.groups {
-        if commands.len() == max {
+        if commands.len() == max_commands {
             break;
         }
         if let Some(replicas) = repair(group, &mut load, failed, new_id) {
@@ -97,7 +100,7 @@ pub(crate) fn plan(
     if !commands.is_empty() || load.has_even_leaders() {
         return commands;
     }
-    leaders::spread(catalog, servers, max)
+    leaders::spread(catalog, servers, max_commands)
 }
 
 /// Drops discarded replicas of removed servers, which cannot confirm that they deleted the data.
@@ -127,10 +130,12 @@ fn repair(
         return None;
     }
 
-    // Add replicas on the servers with the lowest load. A server can have only one replica of a
-    // group, even while that replica is leaving.
+    // Keep the replicas whose servers are still in the cluster.
     let remaining = group.replicas.iter().filter(|replica| load.has_server(replica.server));
     let mut replicas: Vec<PlannedReplica> = remaining.copied().collect();
+
+    // Add replicas on the servers with the lowest load, which `take_server` then increases. A
+    // server can have only one replica of a group, even while that replica is leaving.
     let members = group.members().map(|replica| replica.server);
     let mut excluded: Vec<NodeId> = members.chain(failed.iter().copied()).collect();
     while replicas.len() < group.size
@@ -140,6 +145,7 @@ fn repair(
         excluded.push(server);
     }
 
+    // If no server was free, the list may be empty or unchanged.
     if replicas.is_empty() || replicas == group.replicas {
         return None;
     }
