@@ -94,19 +94,22 @@ impl Membership {
             ..Self::default()
         };
 
-        // The other fields are optional. The active version determines which of them can follow.
-        let version = membership.version.kontiki;
+        // The other fields are optional. Which of them can follow depends on the version that the
+        // cluster has activated, not on the `VERSION` of the encoding above.
+        let active_version = membership.version.kontiki;
         if !bytes.is_empty() {
             membership.read_autopilot(bytes)?;
         }
 
-        // A planned change has neither an index nor `batches_after` until it is in force.
-        if version >= Version::BATCHES && membership.index != Self::PENDING_INDEX {
+        // `batches_after` is the log index after which an entry can hold several commands. A change
+        // that is not in the log yet (`PENDING_INDEX`) lacks this field.
+        if active_version >= Version::BATCHES && membership.index != Self::PENDING_INDEX {
             membership.read_batches_after(bytes)?;
         }
 
-        // `KONTIKI` is the newest version that this release can read.
-        let has_voter_slots = (Version::VOTER_SLOTS..=Version::KONTIKI).contains(&version);
+        // `KONTIKI` is the newest version that this release supports. With a newer one, the
+        // remaining bytes may be unknown fields, so they stay unread.
+        let has_voter_slots = (Version::VOTER_SLOTS..=Version::KONTIKI).contains(&active_version);
         if has_voter_slots && !bytes.is_empty() {
             membership.read_vacancy_and_witness_slot(bytes)?;
         }

@@ -53,12 +53,12 @@ impl Membership {
     /// Missing members are added as learners now. Everything else happens when they have caught up,
     /// and is only marked here: promotions in `staging`, and removals and demotions in `leaving`.
     pub(super) fn set_target(&mut self, target: &[Member]) -> Result<Vec<Step>, MembershipError> {
-        let ids: BTreeSet<_> = target.iter().map(|member| member.id).collect_tree();
+        let ids: BTreeSet<_> = target.iter().map(|desired| desired.id).collect_tree();
         let has_duplicates = ids.len() < target.len();
         if has_duplicates {
             return Err(MembershipError::BadMember);
         }
-        if !target.iter().any(|member| member.role == Role::Voter) {
+        if !target.iter().any(|desired| desired.role == Role::Voter) {
             return Err(MembershipError::LastVoter);
         }
 
@@ -67,22 +67,23 @@ impl Membership {
         self.staging.clear();
 
         let mut steps = Vec::new();
-        for member in target {
-            let Some(known) = self.members.get(&member.id) else {
-                steps.push(self.add(member)?);
+        for desired in target {
+            let Some(current) = self.members.get(&desired.id) else {
+                steps.push(self.add(desired)?);
                 continue;
             };
 
             // An existing member stays. Its role changes only when the target is reached.
-            self.leaving.remove(&member.id);
-            match (known.role, member.role) {
+            self.leaving.remove(&desired.id);
+            match (current.role, desired.role) {
                 (Role::Learner, Role::Voter) => {
-                    self.staging.insert(member.id);
+                    self.staging.insert(desired.id);
                 }
                 (Role::Voter, Role::Learner) => {
-                    self.leaving.insert(member.id, Leaving::Voters);
+                    // A demoted member leaves only the voters, not the cluster.
+                    self.leaving.insert(desired.id, Leaving::Voters);
                 }
-                _ => {}
+                (Role::Learner, Role::Learner) | (Role::Voter, Role::Voter) => {}
             }
         }
         Ok(steps)

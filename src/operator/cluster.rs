@@ -110,8 +110,8 @@ impl RequestedChange {
 impl OperatorApi {
     /// Returns the state of the cluster, as far as this server knows it.
     pub(super) async fn cluster_status(&self, deadline: Instant) -> ApiReply {
-        // Read the commit index before the progress of the members. The leader keeps committing in
-        // the meantime, so against a later index they would seem to be behind.
+        // Read the commit index first, not from `status` below. The leader keeps committing while
+        // `contacts` is collected, so against a later index the members would seem to lag.
         let commit = self.raft.status().commit;
         let contacts = self.contacts_with_health(deadline).await;
         let status = self.status();
@@ -164,34 +164,37 @@ impl OperatorApi {
     /// the leader has reported it, or no progress if the leader did not respond.
     fn server_states(&self, status: &Status, contacts: &PeerContacts, commit: u64) -> Vec<Value> {
         let transport_peers = self.raft.transport_stats().peers;
-        let lag_reference = lag_reference(status, contacts, commit);
+        // The lag is measured against this index, which is normally `commit`.
+        let expected_index = lag_reference(status, contacts, commit);
 
         let mut servers = Vec::new();
         for member in status.membership.members() {
             let is_leader = status.leader == Some(member.id);
-            let mut server = server(member, &status.membership);
-            server["KontikiVersion"] = member.version.kontiki.into();
-            server["Leader"] = is_leader.into();
+            let mut description = server(member, &status.membership);
+            description["KontikiVersion"] = member.version.kontiki.into();
+            description["Leader"] = is_leader.into();
 
-            server["MatchedIndex"] = matched_index(member.id, status, contacts).into();
-            server["MissingEntries"] =
-                missing_entries(member.id, status, contacts, lag_reference).into();
+            description["MatchedIndex"] = matched_index(member.id, status, contacts).into();
+            description["MissingEntries"] =
+                missing_entries(member.id, status, contacts, expected_index).into();
 
             // Report the health of the member. `responds` is `None` if that is unknown. The last
             // round-trip time is omitted only if the member is known to be silent.
             let progress = contacts.progress_of(member.id);
             let responds = contacts.responds(member.id);
+            let is_silent = responds == Some(false);
             let round_trip = match transport_peers.iter().find(|peer| peer.id == Some(member.id)) {
-                Some(peer) if responds != Some(false) => peer.round_trip,
+                Some(peer) if !is_silent => peer.round_trip,
                 _ => None,
             };
-            server["Problem"] = contacts.problem(member.id).into();
-            server["Responds"] = responds.into();
-            server["SilentMs"] = progress.map(|progress| milliseconds(progress.silent_for)).into();
-            server["RoundTripMs"] = round_trip.map(milliseconds).into();
-            server["Snapshot"] = progress.and_then(snapshot_transfer).into();
+            description["Problem"] = contacts.problem(member.id).into();
+            description["Responds"] = responds.into();
+            description["SilentMs"] =
+                progress.map(|progress| milliseconds(progress.silent_for)).into();
+            description["RoundTripMs"] = round_trip.map(milliseconds).into();
+            description["Snapshot"] = progress.and_then(snapshot_transfer).into();
 
-            servers.push(server);
+            servers.push(description);
         }
         servers
     }
@@ -275,7 +278,8 @@ impl OperatorApi {
             return result;
         }
 
-        // The request has timed out, but the change may still take effect.
+        // The request has timed out, but the change may still take effect: its outcome is
+        // `Unknown`. A removal that this server already sees is `Unconfirmed` instead.
         match removed_server {
             Some(id) => Err(self.removal_timed_out(id)),
             None => Err(MembershipError::Unknown),

@@ -91,7 +91,8 @@ impl PeerContacts {
         let is_commit_stuck = survey.commit_wait >= hang_timeout;
         let any_member_applies =
             survey.members.iter().any(|member| member.health.responds && member.health.applies);
-        let is_apply_stuck = status.stalled_at.is_some() && !any_member_applies;
+        let is_stalled_here = status.stalled_at.is_some();
+        let is_apply_stuck = is_stalled_here && !any_member_applies;
         let effect = if is_commit_stuck || disks_prevent_quorum(survey, status) {
             "nothing can commit"
         } else if is_apply_stuck {
@@ -172,8 +173,9 @@ impl OperatorApi {
         }
     }
 
-    /// Returns which members respond, together with the leader's report on their health (the
-    /// survey). The survey is missing if the leader does not respond.
+    /// Returns which members respond, together with the leader's latest report on their health (the
+    /// survey). The survey is missing if the leader never responds, and may be incomplete if the
+    /// leader stops responding.
     ///
     /// An idle member must first test its disk with an fsync, so this polls the leader for a
     /// limited time. A disk whose test has not finished by then is reported as hung.
@@ -182,7 +184,7 @@ impl OperatorApi {
         let runtime = self.raft.runtime();
         let (tick, hang_timeout) =
             self.raft.shared().with_config(|config| (config.tick, config.hang_timeout()));
-        let max_wait = (hang_timeout / 2).min(MAX_TEST_TIME);
+        let disk_test_timeout = (hang_timeout / 2).min(MAX_TEST_TIME);
         let started_at = runtime.now();
 
         // `progress` comes from the leader, so without it there is no leader to poll.
@@ -202,10 +204,12 @@ impl OperatorApi {
             // repeat it, so that they wait for the same tests.
             request.since = survey.since;
 
+            // A result is pending while a member tests its disk, or may still respond.
             let waited = runtime.now().saturating_duration_since(started_at);
             let is_complete =
                 !survey.members.iter().any(|member| contacts.is_result_pending(member, waited));
-            if is_complete || waited >= max_wait {
+            if is_complete || waited >= disk_test_timeout {
+                // Untested disks remain only after the timeout.
                 mark_untested_disks_as_hung(&mut survey);
                 contacts.survey = Some(survey);
                 return contacts;

@@ -361,20 +361,21 @@ impl OperatorApi {
             return Err(ApiError::leader_unknown());
         };
 
-        let success = nomad::transferred(leader, &target);
+        let reply_on_success = nomad::transferred(leader, &target);
         if leader.id == target.id {
-            return Ok(success);
+            return Ok(reply_on_success);
         }
 
         let mut attempt = 1;
         loop {
             let transfer = self.raft.transfer_leadership(target.id);
             let Some(result) = self.raft.until(deadline, transfer).await else {
+                // The deadline has passed, so the outcome is unknown.
                 return Err(ApiError::transfer_failed(attempt, &TransferError::Unknown));
             };
 
             match result {
-                Ok(()) => return Ok(success),
+                Ok(()) => return Ok(reply_on_success),
                 Err(TransferError::NotVoter { id }) => return Err(ApiError::not_voter(id)),
                 Err(TransferError::NoLeader(_)) => return Err(ApiError::no_leader()),
                 // The target was removed in the meantime.
@@ -386,7 +387,9 @@ impl OperatorApi {
                 Err(error) if attempt == TRANSFER_ATTEMPTS => {
                     return Err(ApiError::transfer_failed(attempt, &error));
                 }
-                Err(_) => attempt += 1,
+                Err(
+                    TransferError::InProgress | TransferError::TimedOut | TransferError::Unknown,
+                ) => attempt += 1,
             }
         }
     }

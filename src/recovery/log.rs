@@ -25,8 +25,9 @@ impl StoppedLog {
         }
     }
 
-    /// Overwrites a suffix of the log with the entries that `suffix` yields, and then writes
-    /// `final_batch`. Both take effect atomically. A disaster recovery uses this to drop commands.
+    /// Overwrites the log with the entries that `suffix` yields, from the index of the first one,
+    /// and then writes `final_batch`. Both take effect atomically. A disaster recovery uses this to
+    /// drop commands.
     pub(super) async fn replace_end(
         self,
         mut suffix: LogSuffix,
@@ -34,7 +35,8 @@ impl StoppedLog {
     ) -> Result<(), RecoveryError> {
         match self {
             Self::Custom(mut log) => {
-                // A custom store writes only a single batch atomically.
+                // A custom store guarantees atomicity only within a batch, so merge everything into
+                // one.
                 let mut entries = suffix.read_all(MAX_CUSTOM_BYTES).await?;
                 entries.extend(final_batch.entries);
                 Ok(log.write(WriteBatch { entries, ..final_batch }).await?)
@@ -43,14 +45,14 @@ impl StoppedLog {
             Self::Files(log) => {
                 // The batches go to new segments, which join the log only at the commit.
                 let mut writer = log.replace_end();
-                let written = async {
+                let write_batches = async {
                     while let Some(entries) = suffix.next().await? {
                         writer.write(&WriteBatch { entries, ..WriteBatch::default() }).await?;
                     }
                     writer.write(&final_batch).await
                 };
 
-                if let Err(error) = written.await {
+                if let Err(error) = write_batches.await {
                     writer.discard().await;
                     return Err(error.into());
                 }

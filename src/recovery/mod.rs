@@ -190,6 +190,7 @@ impl StoppedServer {
         format_0::convert(&mut recovered);
         let snapshots = format_0::adapt_snapshots(snapshots);
 
+        // Without an identity and a cluster id, the server has never been part of a cluster.
         let identity = match recovered.identity {
             Some(identity) if !identity.cluster.is_nil() => identity,
             _ => return Err(RecoveryError::Uninitialized),
@@ -199,6 +200,9 @@ impl StoppedServer {
         let end_of_log = u64::MAX;
         let membership =
             membership_at(&recovered, end_of_log).map_err(RecoveryError::Inconsistent)?;
+
+        // By default, no commands are dropped (`skipped`), and no terms or positions are left
+        // out (`bump`).
         let skipped = Skipped::new(membership.positions());
         let witness = witness_in_use(&recovered, &membership);
 
@@ -307,20 +311,21 @@ impl StoppedServer {
     }
 
     /// Asks the other members, in the name of this stopped server, whether the cluster still has a
-    /// leader. Returns the server that has confirmed it, which may have joined after this one was
-    /// stopped, or `None` at the timeout.
+    /// leader. Returns the server that has confirmed its leadership, or `None` at the timeout. That
+    /// server may have joined after this one was stopped.
     ///
-    /// A cluster with a leader needs no recovery. `bound` must listen at the address that the
-    /// members know, because they send their responses there.
+    /// A cluster with a leader needs no recovery. The transport in `bound` must listen at the
+    /// address that the members know, because they send their responses there.
     pub async fn find_leader(
         &self,
         runtime: &dyn Runtime,
         bound: Bound,
         timeout: Duration,
     ) -> Option<Member> {
+        // `LONGEST` caps the timeout at a duration that the runtime supports.
         let deadline = runtime.now() + timeout.min(LONGEST);
-        let (responses, mut first_response) = ResponseInbox::new(self.identity);
-        bound.transport.attach(responses);
+        let (response_inbox, mut first_success) = ResponseInbox::new(self.identity);
+        bound.transport.attach(response_inbox);
 
         // Only a leader with a quorum can serve a read. Repeat the request until the deadline,
         // because it may be lost, or arrive during an election.
@@ -334,7 +339,8 @@ impl StoppedServer {
 
             let retry_at = (runtime.now() + RETRY_AFTER).min(deadline);
             let retry = runtime.timer(retry_at);
-            if let Either::Left((response, _)) = select(&mut first_response, retry).await {
+            if let Either::Left((response, _)) = select(&mut first_success, retry).await {
+                // The channel fails only if the transport has dropped the inbox.
                 leader = response.ok();
                 break;
             }
@@ -457,7 +463,7 @@ fn removals(
 ) -> Result<Vec<Entry>, MembershipError> {
     let mut changes = PlannedChanges { membership, term, last_index, entries: Vec::new() };
 
-    // Finish a change that is in progress. An empty change (`None`) leaves joint consensus.
+    // Finish a change that is in progress. An empty change (`None`) ends joint consensus.
     if changes.membership.is_joint() {
         changes.append(None);
     }
@@ -470,6 +476,7 @@ fn removals(
         changes.append(record);
     }
 
+    // Remove the others one by one. Each `append` also updates `changes.membership`.
     let members: Vec<NodeId> = changes.membership.members().map(|member| member.id).collect();
     for member in members {
         if member != survivor {

@@ -122,17 +122,19 @@ impl OldWitness {
         };
 
         // A cluster can exchange its witness, and a server that was offline may use a newer or an
-        // older one. So add all other valid objects of that cluster.
+        // older one. So add that cluster's other objects from the listing of the store.
         for id in self.listed().filter(|id| clusters.contains(&id.cluster)) {
             if objects.contains(&id) {
                 continue;
             }
+            // A missing or corrupt object has no record, and grants no vote anyway.
             let record = read_listed(&store, id).await?;
             if record.is_some() {
                 objects.push(id);
             }
         }
 
+        // Disable the objects. The callback is empty, because the replaced records do not matter.
         for id in &objects {
             let written = write_final_record(&store, *id, |_, _| ()).await;
             written.map_err(|reason| format!("{}: {reason}", id.name()))?;

@@ -100,8 +100,8 @@ pub(super) async fn open_stores(
 /// Writes a backup to empty stores, as the data of the only voter of a new cluster.
 ///
 /// `retire` receives the servers that the backup names, and can disable the witness (tiebreaker) of
-/// their old cluster. The new data takes effect only if `retire` succeeds, whose result is
-/// returned.
+/// their old cluster. The new data takes effect only if `retire` succeeds. Returns the result of
+/// `retire`.
 pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>>(
     retire: impl FnOnce(Vec<NodeId>) -> F,
     bump: Bump,
@@ -120,12 +120,14 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     log_id.term = log_id.term.saturating_add(bump.terms);
     log_id.index = log_id.index.saturating_add(bump.positions);
 
-    // The server gets a new id, and a placeholder for its address until it starts.
+    // The server gets a new id, with the bit that marks generated ids. "restored" is a placeholder
+    // for its address until it starts.
     let node = NodeId::from_random(runtime.random() | RANDOM_ID_BIT, runtime.random());
     let membership = Membership::first([Member::voter(node, "restored")]);
     let encoded_membership = Membership { index: log_id.index, version, ..membership }.encode();
 
-    // Copy the state to a snapshot. Reading the backup to its end also verifies it.
+    // Copy the state to a snapshot, whose size is not known yet. Reading the backup to its end also
+    // verifies it.
     let meta = SnapshotMeta { log_id, system: encoded_membership.clone(), size_bytes: 0 };
     let mut snapshot = snapshots.create(meta).await?;
     while let Some(bytes) = backup.next().await? {
@@ -137,14 +139,14 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
     // without creating a new one. Any later, a failure would leave a new cluster that can start
     // while the old witness still votes.
     let retired = retire(backup.servers()).await?;
-    let meta = snapshot.commit().await?;
+    let committed = snapshot.commit().await?;
 
     // This write creates the cluster.
     let cluster = ClusterId::from_random(runtime.random(), runtime.random());
     let batch = first_batch(cluster, node, Base { log_id, system: encoded_membership });
     if let Err(error) = log.write(batch).await {
         // The next attempt needs empty stores again.
-        snapshots.remove(&meta).await?;
+        snapshots.remove(&committed).await?;
         return Err(error.into());
     }
 

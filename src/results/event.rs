@@ -282,7 +282,8 @@ impl EventKind {
     /// Returns how important the event is for an operator.
     pub(crate) fn severity(&self) -> Severity {
         match self {
-            // These cases are normal, unlike the other stops and states of the witness below.
+            // A requested shutdown is normal, and so is a witness that is starting or ready. These
+            // arms must precede the general ones for `Stopped` and `Witness`.
             Self::Stopped(StopReason::Shutdown) => Severity::Info,
             Self::Witness(
                 WitnessStatus::NotAdded | WitnessStatus::NotReady | WitnessStatus::Ready,
@@ -312,6 +313,7 @@ impl EventKind {
             | Self::TargetCancelled { .. }
             | Self::Witness(_) => Severity::Warning,
 
+            // The rest is routine, such as elections and snapshots, or the end of a problem.
             _ => Severity::Info,
         }
     }

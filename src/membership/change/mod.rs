@@ -270,11 +270,14 @@ impl Membership {
             Change::Promote(id) => steps.push(self.set_role(*id, Role::Voter)?),
             Change::Remove(id) => steps.push(self.remove(*id)?),
             Change::Replace { old, new } => {
+                // Remove first, so that the new member may reuse the address or the name. The
+                // engine makes both steps in one change.
                 let removal = self.remove(*old)?;
                 let addition = self.insert(new.clone())?;
                 steps = vec![addition, removal];
             }
             Change::Update(member) => {
+                // An update never changes the role.
                 let role = self.existing(member.id)?.role;
                 steps.push(self.insert(Member { role, ..member.clone() })?);
             }
@@ -289,18 +292,20 @@ impl Membership {
             Change::RaiseVersion => self.version = self.supported_version(),
             Change::SetAutopilot(config) => self.set_autopilot(config),
 
-            // Changes of the witness, the tiebreaker of two servers. Its removal needs a step only
-            // if it has a vote. The `SlotState` says whether the leader adds a new one later.
+            // Changes of the witness, the tiebreaker of two servers. `remove_witness` returns a
+            // step only if the witness has a vote. The leader later adds a new witness if the slot
+            // is `Wanted`, but not if it is `Removed`.
             Change::AddWitness => self.want_witness()?,
             Change::RemoveWitness => steps.extend(self.remove_witness(SlotState::Removed)),
             Change::RemoveWithWitness(id) => {
                 steps.push(self.remove(*id)?);
-                // A pair that uses a witness must get a new one when the removed server returns.
+                // A cluster that uses a witness gets a new one when it has two voters again.
                 let state =
                     if self.keeps_witness() { SlotState::Wanted } else { SlotState::Removed };
                 steps.extend(self.remove_witness(state));
             }
             Change::ReplaceWitness(id) => {
+                // The learner `id` becomes the third voter, instead of the witness.
                 steps.push(self.set_role(*id, Role::Voter)?);
                 steps.extend(self.remove_witness(SlotState::Removed));
             }
@@ -327,7 +332,8 @@ impl Membership {
         // A witness (tiebreaker) must still have exactly two voters beside it.
         after.check_pair()?;
 
-        // `vacant` names a voter that was removed after it lost its disk, until the voters change.
+        // `vacant` names a voter that was removed after it lost its disk. Any further change of the
+        // voters ends that vacancy.
         if !after.has_voters_of(self) {
             after.vacant = None;
         }
@@ -339,7 +345,8 @@ impl Membership {
             return Err(MembershipError::TooLarge);
         }
 
-        // Each server fills in these fields when it puts the entry into force.
+        // These fields depend on the log index of the entry, which is not known yet. Each server
+        // fills them in when the entry takes effect.
         after.index = Self::PENDING_INDEX;
         after.batches_after = None;
         Ok(Some(ChangeRecord { steps, after }))
@@ -508,13 +515,15 @@ impl Membership {
         }
 
         // A member must support the active version. An update without a version keeps the old one.
-        if !member.version.is_unknown() {
+        let has_version = !member.version.is_unknown();
+        if has_version {
             UnsupportedVersion::check(member.version, self.version)?;
         } else if let Some(known) = self.members.get(&member.id) {
             member.version = known.version;
         }
 
-        // The id, the address and the name must not belong to another server.
+        // The id, the address and the name must not belong to another server. All three checks
+        // ignore the existing entry of `member` itself, so that an update passes.
         if self.is_id_used(member.id) {
             return Err(MembershipError::UsedId { id: member.id });
         }

@@ -191,15 +191,17 @@ impl OperatorApi {
             let current_timeout = membership.autopilot().dead_server_timeout;
             config.dead_server_timeout = requested_timeout.unwrap_or(current_timeout);
 
+            // Make the change only if the membership is still the one that was checked above.
             let change = Change::SetAutopilot(config.clone());
             let changing = self.raft.change_membership_from(membership.index(), change);
             let result = self.raft.until(deadline, changing).await;
+            // `None` means that the deadline has passed, so the outcome is unknown.
             match result.unwrap_or(Err(MembershipError::Unknown)) {
                 Ok(_) => return Ok(ApiReply::Json(true.into())),
                 // Another membership change came first, which need not concern these settings.
                 // Retry as soon as this server knows that change.
-                Err(MembershipError::Superseded { now: new_index }) => {
-                    self.wait_for_membership(new_index, deadline).await?;
+                Err(MembershipError::Superseded { now: membership_index }) => {
+                    self.wait_for_membership(membership_index, deadline).await?;
                 }
                 Err(error) => return Err(ApiError::membership(&error)),
             }
@@ -234,6 +236,8 @@ impl OperatorApi {
                 member.id,
             )
         });
+
+        // Convert to Nomad's format, which omits members that this server does not know.
         let servers: Vec<NomadServer> =
             members.iter().filter_map(|member| self.server_health(member, &status)).collect();
 

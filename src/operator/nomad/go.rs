@@ -131,7 +131,10 @@ pub(super) fn address_error(text: &str) -> Option<String> {
             "invalid ip:port {}, square brackets can only be used with IPv6 addresses",
             quoted(text)
         )),
-        _ => Some(format!("ParseAddr({}): unable to parse IP", quoted(bare_host))),
+        // An IPv4 address with a zone, or no IP address at all.
+        Ok(IpAddr::V4(_)) | Err(_) => {
+            Some(format!("ParseAddr({}): unable to parse IP", quoted(bare_host)))
+        }
     }
 }
 
@@ -206,7 +209,7 @@ pub(super) fn parse_duration(text: &str) -> Result<i64, String> {
 
     // Add up the components, such as `1h` and `2.5m` in `1h2.5m`.
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let mut total = 0_u64;
+    let mut total_nanos = 0_u64;
     while !rest.is_empty() {
         let (number, after_number) = split_while(rest, is_numeric);
         let has_digit = number.contains(|c: char| c.is_ascii_digit());
@@ -227,12 +230,12 @@ pub(super) fn parse_duration(text: &str) -> Result<i64, String> {
         };
 
         let component = nanos(number, nanos_per_unit).ok_or_else(invalid)?;
-        total = total.checked_add(component).ok_or_else(invalid)?;
+        total_nanos = total_nanos.checked_add(component).ok_or_else(invalid)?;
         rest = after_unit;
     }
 
-    let total = i64::try_from(total).map_err(|_| invalid())?;
-    Ok(if text.starts_with('-') { -total } else { total })
+    let total_nanos = i64::try_from(total_nanos).map_err(|_| invalid())?;
+    Ok(if text.starts_with('-') { -total_nanos } else { total_nanos })
 }
 
 /// Splits `text` after the longest prefix whose characters all satisfy `predicate`.

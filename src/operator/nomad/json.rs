@@ -60,7 +60,7 @@ impl OperatorApi {
     }
 
     /// Returns a member as the gossip protocol of Nomad describes it. kontiki has no such protocol,
-    /// so its versions are invented.
+    /// so the protocol versions (`Delegate*`, `Protocol*`, `*vsn`) are fixed placeholders.
     fn member(&self, member: &Member, state: &str) -> Value {
         let (host, port) = member.address.rsplit_once(':').unwrap_or((&member.address, ""));
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -113,12 +113,14 @@ impl OperatorApi {
         let status = self.status();
         let member = status.member().map(|member| self.member(member, "alive"));
         let is_voter = status.membership.is_voter(status.id);
+        // A server that does not vote reports no peers.
         let other_voters = if is_voter { status.membership.voters().count() - 1 } else { 0 };
         let role = match status.role {
             RaftRole::Candidate => "Candidate",
             RaftRole::Follower => "Follower",
             RaftRole::Leader => "Leader",
         };
+        // The time since the last contact with the leader is only approximated: "never" or zero.
         let last_contact = match status.health() {
             Health::NoLeader { .. } => "never",
             _ => "0",

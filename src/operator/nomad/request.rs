@@ -69,6 +69,7 @@ fn redirect_location(uri: &Uri) -> Option<String> {
 /// parameters of read requests, for the operations that have them.
 fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, ApiError> {
     match operation {
+        // These operations concern only this server.
         Operation::AgentSelf | Operation::Metrics | Operation::Ping | Operation::Prometheus => {
             Ok(true)
         }
@@ -83,7 +84,7 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
         | Operation::SetAutopilot { .. }
         | Operation::Transfer(_) => Ok(false),
 
-        // These reads need no leader.
+        // These reads need no leader. Their options are parsed only to reject invalid ones.
         Operation::AgentMembers
         | Operation::ClusterStatus
         | Operation::Console
@@ -97,7 +98,12 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
             Ok(false)
         }
         // For all other reads, the client decides.
-        _ => Ok(query.parse_read_options()?.stale),
+        Operation::AgentHealth { .. }
+        | Operation::AutopilotSettings
+        | Operation::Configuration
+        | Operation::SaveBackup
+        | Operation::StatusLeader
+        | Operation::StatusPeers => Ok(query.parse_read_options()?.stale),
     }
 }
 

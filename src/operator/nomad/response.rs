@@ -20,14 +20,15 @@ use crate::operator::call::ApiReply;
 use crate::operator::console;
 use crate::runtime::ByteReader;
 
-/// Turns the result of a call into the HTTP response for the request `head`.
-pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Response<Body> {
-    let query = QueryParameters::parse(head.uri.query().unwrap_or_default());
+/// Turns the result of a call into the HTTP response for `request`.
+pub(crate) fn render(request: &Parts, result: Result<ApiReply, ApiError>) -> Response<Body> {
+    let query = QueryParameters::parse(request.uri.query().unwrap_or_default());
     let is_pretty = query.first("pretty").is_some_and(|value| value != "0");
 
     // Select the status, the content type and the text of the body.
     let mut response = Response::new(Body::empty());
     let (content_type, text) = match result {
+        // A backup is not text, and gets its own headers.
         Ok(ApiReply::Archive { digest, body }) => return archive(&digest, body),
         Ok(ApiReply::Console) => {
             let policy = HeaderValue::try_from(console::content_security_policy());
@@ -69,10 +70,10 @@ pub(crate) fn render(head: &Parts, result: Result<ApiReply, ApiError>) -> Respon
     }
 
     // Compress the body if the client accepts that. Nomad also compresses empty bodies.
-    let body = match encoding(&head.headers) {
-        Some(encoding) => {
-            headers.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding));
-            compress(encoding, text.as_bytes()).into()
+    let body = match encoding(&request.headers) {
+        Some(algorithm) => {
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static(algorithm));
+            compress(algorithm, text.as_bytes()).into()
         }
         None => text.into(),
     };
