@@ -112,14 +112,15 @@ pub(crate) fn put_batch(out: &mut Encoder, batch: &WriteBatch) {
         out.put(&hard_state.encode());
     }
 
-    // Each entry has its own length and checksum, so that it can be read without its record.
+    // The number of entries follows (`count` writes a `u32`). Each entry has its own length and
+    // checksum, so that it can be read without its record.
     out.count(batch.entries.len());
     for entry in &batch.entries {
-        let head = entry.head();
-        let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), entry.payload());
+        let entry_header = entry.head();
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&entry_header), entry.payload());
         out.count(entry.encoded_len()).put(&checksum);
         // Large payloads are referenced instead of copied.
-        out.put(&head).share(entry.payload(), COPY_BELOW);
+        out.put(&entry_header).share(entry.payload(), COPY_BELOW);
     }
 }
 
@@ -139,6 +140,7 @@ pub(crate) fn take_batch(bytes: &mut Bytes) -> Option<WriteBatch> {
         return None;
     }
 
+    // The `sync` flag is not stored, because every record is fsynced.
     let mut batch = WriteBatch { sync: true, ..WriteBatch::default() };
     if flags & HAS_IDENTITY != 0 {
         batch.identity = Some(codec::read(bytes).ok()?);
@@ -154,7 +156,8 @@ pub(crate) fn take_batch(bytes: &mut Bytes) -> Option<WriteBatch> {
         batch.hard_state = Some(HardState::decode(&state).ok()?);
     }
 
-    // Each entry begins with its length, which excludes the length itself and the checksum.
+    // Each entry begins with its length and checksum (`ENTRY_HEAD` bytes), which the length
+    // excludes. Only peek at the length, because `entry` verifies and decodes the whole frame.
     let entry_count = bytes.try_get_u32_le().ok()?;
     for _ in 0..entry_count {
         let encoded_len = u32::from_le_bytes(*bytes.first_chunk()?);
@@ -256,9 +259,10 @@ pub(super) fn find(
     // If the sequence numbers began at 1 instead of a random value, a client can guess them, and
     // write a command whose bytes look like a valid record. In such a log, skip the inside of other
     // records, beginning with the torn record at `expected`.
-    let is_guessable = is_guessable(expected.sequence);
-    let mut skipped = 0..0;
-    if is_guessable && let Some(end) = torn_end(segment, number, expected) {
+    let is_forgeable = is_guessable(expected.sequence);
+    let mut skipped = 0..0; // No offsets yet
+    if is_forgeable && let Some(end) = torn_end(segment, number, expected) {
+        // The offset at which the torn record begins is still searched.
         skipped = expected.offset + 1..end;
     }
 
@@ -269,12 +273,14 @@ pub(super) fn find(
         let Some(head) = unverified_head(segment, offset) else { continue };
 
         if head.sequence >= expected.sequence {
+            // Test whether the sequence number is plausible before `read` verifies the checksum.
             let candidate = RecordPosition { offset, sequence: head.sequence };
             if can_follow(candidate, expected, max_lost) && read(segment, number, offset).is_some()
             {
                 return Some(candidate);
             }
-        } else if is_guessable && is_recycled_record(segment, offset) {
+        } else if is_forgeable && is_recycled_record(segment, offset) {
+            // An earlier use of this file has left an old record, which may also contain commands.
             skipped = offset..offset + head.record_len() as usize;
         }
     }

@@ -56,13 +56,13 @@ pub(super) async fn open(
     let next_sequence = log.choose_next_sequence(&*files);
     log.check_entries()?;
 
-    // Remove the `unfinished` segment and any torn write. The repaired `last` segment becomes the
-    // `current` one, to which the writer appends.
+    // A crash can leave a partly created (`unfinished`) segment or a torn write. Remove both. The
+    // repaired `last` segment becomes the `current` one, to which the writer appends.
     let LogScan { metadata, index, usage, closed, last, unfinished } = log;
     let Repaired { current, dropped_bytes, leftover_files } =
         scan::repair(&*files, &listed, last, unfinished).await?;
 
-    // Continue in the last segment, or create the first segment of a new log.
+    // Continue in the current segment, and register the `closed` segments that precede it.
     let reader = LogFileReader::new(OpenSegments::new(Arc::clone(&files)), index);
     let mut writer =
         SegmentWriter::open(files, Format::Single, config.segment_bytes, current, next_sequence)
@@ -72,6 +72,8 @@ pub(super) async fn open(
         let records_end = segment.offset;
         writer.add_closed(segment.number, segment.len, Some(records_end));
     }
+
+    // A new log needs its first segment, which begins with a record of the metadata.
     if current.is_none() {
         let first_record = record::encode(&metadata.batch());
         writer.create(&first_record).await?;

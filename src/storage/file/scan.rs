@@ -177,6 +177,8 @@ impl SegmentScan {
         mut apply: impl FnMut(Record) -> Result<(), StorageError>,
     ) -> Result<SegmentEnd, StorageError> {
         let mut next = RecordPosition { offset: segment::HEADER_LEN, sequence: start.sequence };
+
+        // Track where the last write began, because recovery repeats that write to make it durable.
         let mut last_write_offset = 0;
 
         while let Some((sequence, payload)) = record::read(&self.bytes, self.number, next.offset) {
@@ -185,18 +187,17 @@ impl SegmentScan {
                 break;
             }
 
-            let len =
+            let record_len =
                 usize::try_from(record::framed_len(payload.len())).expect("a segment fits memory");
             let is_first = sequence == start.sequence;
             apply(Record { at: next.offset as u64, is_first, payload })?;
 
-            // Track where the last write began, because recovery repeats that write to make it
-            // durable. The first record was written together with the header, at offset 0.
+            // The first record was written together with the header, so its write began at 0.
             if !is_first {
                 last_write_offset = next.offset;
             }
             next.sequence += 1;
-            next.offset += len;
+            next.offset += record_len;
         }
 
         Ok(self.classify_end(next, last_write_offset))

@@ -65,8 +65,8 @@ pub(super) async fn discard(files: &dyn Files, spare: SpareSegment) {
 /// Prepares up to `max_bytes` more of the spare file, which will become the next log segment.
 ///
 /// The file is usually filled with zeros, so that the fsyncs of later appends need not write file
-/// metadata. With [`FillMode::Nothing`], the bytes are only counted as filled. The file is ready
-/// when all of it is filled and fsynced.
+/// metadata. With [`FillMode::Nothing`], the bytes are only counted as filled. The call that fills
+/// the last byte makes the file ready, and fsyncs it.
 pub(super) async fn fill(
     files: &dyn Files,
     spare: &mut SpareSegment,
@@ -94,8 +94,8 @@ pub(super) async fn fill(
     spare.filled = end;
 
     // Appends to the log wait during an fsync, so prefer several short fsyncs to a long one.
-    let completes_step = writes_zeros && end / FSYNC_STEP_BYTES > start / FSYNC_STEP_BYTES;
-    if completes_step || spare.is_ready() {
+    let crosses_fsync_boundary = writes_zeros && end / FSYNC_STEP_BYTES > start / FSYNC_STEP_BYTES;
+    if crosses_fsync_boundary || spare.is_ready() {
         ops.push(FileOp::SyncData { file: spare.file });
     }
 
@@ -222,6 +222,8 @@ pub(super) enum Header {
 }
 
 /// Decodes and checks the header of the segment `number`, which should have this `format`.
+///
+/// Returns [`Header::Version`] for another format, and [`Header::Torn`] for any other mismatch.
 pub(super) fn read_header(segment: &Bytes, number: u64, format: Format) -> Header {
     if segment.len() < HEADER_LEN {
         return Header::Torn;
@@ -241,7 +243,8 @@ pub(super) fn read_header(segment: &Bytes, number: u64, format: Format) -> Heade
         return Header::Torn;
     }
     // The version is checked first, because another version may store the other fields elsewhere.
-    if version != format as u32 {
+    let expected_version = format as u32;
+    if version != expected_version {
         return Header::Version(version);
     }
 

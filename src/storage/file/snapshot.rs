@@ -49,7 +49,7 @@ impl FileSnapshotStore {
         lock_directory(&*files, "opening the snapshots' directory").await?;
         let listed = files.list().await.map_err(StorageError::io("listing snapshots"))?;
 
-        // Remove the temporary files of earlier processes.
+        // Remove the temporary files of earlier processes, named `tmp-<number>-<name>`.
         let unfinished = Unfinished::new(Arc::clone(&files));
         let mut next_number = 0;
         for (name, _) in listed {
@@ -65,8 +65,8 @@ impl FileSnapshotStore {
         // If this fails, the next snapshot retries and reports the error.
         let _ = unfinished.remove_abandoned().await;
 
-        // This also makes finished snapshots durable: the previous process may have ended before
-        // its fsync.
+        // Make the removals durable, and also the names of finished snapshots: the previous process
+        // may have ended before its fsync of the directory.
         let synced = files.run(vec![FileOp::SyncDir]).await;
         synced.map_err(StorageError::io("removing unfinished snapshots"))?;
 
@@ -295,7 +295,7 @@ impl SnapshotStore for FileSnapshotStore {
             meta,
             unfinished,
             buffer: BytesMut::with_capacity(CHUNK_BYTES),
-            at: 0,
+            write_offset: 0,
             size_bytes: 0,
             writing: None,
             failed: false,
@@ -420,7 +420,7 @@ struct FileSink {
     unfinished: Arc<UnfinishedFile>,
     buffer: BytesMut,
     /// The offset of the next chunk in the file.
-    at: u64,
+    write_offset: u64,
     /// The bytes of the state in all chunks so far, without `buffer`.
     size_bytes: u64,
     writing: Option<BoxFuture<'static, io::Result<()>>>,
@@ -434,16 +434,17 @@ impl FileSink {
     fn start_write(&mut self) {
         let data = self.buffer.split().freeze();
         self.buffer.reserve(CHUNK_BYTES);
-        let chunk = self.size_bytes / CHUNK_BYTES as u64;
+        let chunk_index = self.size_bytes / CHUNK_BYTES as u64;
         self.size_bytes += data.len() as u64;
-        let checksum = checksum(self.meta.log_id, chunk, &data).to_le_bytes();
-        let checksum = Bytes::copy_from_slice(&checksum);
+        let crc = checksum(self.meta.log_id, chunk_index, &data).to_le_bytes();
+        let chunk_head = Bytes::copy_from_slice(&crc);
 
         let file = self.file.id;
-        let at = self.at;
-        self.at += (CHUNK_HEAD + data.len()) as u64;
-        let mut ops = vec![FileOp::Write { file, at, parts: vec![checksum, data] }];
-        if (chunk + 1).is_multiple_of(CHUNKS_PER_SYNC) {
+        let at = self.write_offset;
+        self.write_offset += (CHUNK_HEAD + data.len()) as u64;
+        let mut ops = vec![FileOp::Write { file, at, parts: vec![chunk_head, data] }];
+        // Fsync in steps, so that an fsync of the log need not wait for the whole snapshot.
+        if (chunk_index + 1).is_multiple_of(CHUNKS_PER_SYNC) {
             ops.push(FileOp::SyncData { file });
         }
 
@@ -502,7 +503,8 @@ impl AsyncWrite for FileSink {
 #[async_trait]
 impl SnapshotSink for FileSink {
     async fn commit(mut self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
-        // Finish the pending write, and then write the rest of the buffer as the last chunk.
+        // `flush` only waits for the pending write. Bytes that are still in the buffer need a write
+        // of their own, as the last chunk.
         self.flush().await.map_err(StorageError::io("writing a snapshot"))?;
         if !self.buffer.is_empty() {
             self.start_write();
@@ -519,7 +521,7 @@ impl SnapshotSink for FileSink {
         let file = self.file.id;
         let from = self.unfinished.name().to_owned();
         let ops = vec![
-            FileOp::Write { file, at: self.at, parts: vec![footer(&meta)] },
+            FileOp::Write { file, at: self.write_offset, parts: vec![footer(&meta)] },
             FileOp::SyncData { file },
             FileOp::Rename { from, to: file_name(meta.log_id) },
             FileOp::SyncDir,
@@ -529,7 +531,8 @@ impl SnapshotSink for FileSink {
             // Does nothing if the file was renamed already.
             let name = self.unfinished.name().to_owned();
             let _ = files.run(vec![FileOp::Remove { name }]).await;
-            return Err(StorageError::io("finishing a snapshot")(error));
+            let with_context = StorageError::io("finishing a snapshot");
+            return Err(with_context(error));
         }
 
         self.unfinished.committed();

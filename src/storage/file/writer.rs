@@ -64,7 +64,7 @@ pub(crate) struct Written {
 }
 
 impl SegmentWriter {
-    /// Continues a log in its `current` segment. `sequence` is the number of the next record.
+    /// Continues a log in its `current` segment. `next_sequence` is the number of the next record.
     ///
     /// For a new log, `current` is `None`, and the caller must then call [`create`](Self::create).
     pub(crate) async fn open(
@@ -72,12 +72,12 @@ impl SegmentWriter {
         format: Format,
         segment_bytes: u64,
         current: Option<CurrentSegment>,
-        sequence: u64,
+        next_sequence: u64,
     ) -> Result<Self, StorageError> {
         // The watermark is a file with the number of the last record that is known to be fsynced.
         // Recovery has just made all existing records durable.
-        let last_sequence = if current.is_some() { Some(sequence - 1) } else { None };
-        let watermark = Watermark::open(Arc::clone(&files), last_sequence)
+        let last_synced = if current.is_some() { Some(next_sequence - 1) } else { None };
+        let watermark = Watermark::open(Arc::clone(&files), last_synced)
             .await
             .map_err(StorageError::io("opening the watermark"))?;
 
@@ -97,13 +97,13 @@ impl SegmentWriter {
             has_large_batches: false,
             unused: VecDeque::new(),
             leftover_files: Vec::new(),
-            sequence,
+            sequence: next_sequence,
             spare_failed: false,
             hit_disk_full: false,
             rename_failed: false,
         };
 
-        // Tell the background work which records it can verify, and how much space is free.
+        // Tell the scrubber which records to verify in the background, and measure the free space.
         if let Some(current) = current {
             writer.maintenance.scrubber.set_end(current.number, current.offset);
         }

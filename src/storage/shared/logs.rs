@@ -138,23 +138,24 @@ impl GroupLog {
     /// `batch_at` of `segment`. Keeps `usage`, the bytes that each group needs in each segment
     /// file, in step.
     fn update_locations(&self, change: &LogChange, batch_at: u64, segment: u64, usage: &mut Usage) {
-        let mut index = self.reader.lock();
+        let mut locations = self.reader.lock();
         match change {
             LogChange::Batch(batch) => {
-                for location in index.removed_by(batch) {
+                // Subtract the entries that the batch removes, and add those that it appends.
+                for location in locations.removed_by(batch) {
                     usage.remove(self.key, location);
                 }
-                index.apply(batch, batch_at, segment);
+                locations.apply(batch, batch_at, segment);
                 let bytes = batch.entries.iter().map(|entry| record::entry_len(entry) as u64);
                 usage.add(self.key, segment, bytes.sum());
 
                 // An idle log needs no memory for its former entries.
-                index.shrink();
+                locations.shrink();
             }
-            LogChange::Copy(entries) => {
+            LogChange::Copy(copied_batch) => {
                 // The entries stay the same, but have moved to this segment.
-                for (offset, entry) in record::entry_offsets(entries, batch_at) {
-                    if let Some(location) = index.location_mut(entry.log_id.index) {
+                for (offset, entry) in record::entry_offsets(copied_batch, batch_at) {
+                    if let Some(location) = locations.location_mut(entry.log_id.index) {
                         usage.remove(self.key, location);
                         *location = EntryLocation::new(entry, segment, offset);
                         usage.add(self.key, segment, u64::from(location.len));
@@ -162,10 +163,11 @@ impl GroupLog {
                 }
             }
             LogChange::Removal => {
-                for (_, location) in index.iter() {
+                // The whole log of the group is removed.
+                for (_, location) in locations.iter() {
                     usage.remove(self.key, location);
                 }
-                *index = Index::default();
+                *locations = Index::default();
             }
         }
     }

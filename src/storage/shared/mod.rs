@@ -75,25 +75,27 @@ impl SharedLog {
         // A new log numbers its records from a random value on, so that clients cannot forge
         // records. The shift leaves room to count up.
         let first_sequence = runtime.random() >> 2;
-        let directory = Arc::downgrade(&files);
-        let (segments, logs, usage) = recovery::open(files, config, first_sequence).await?;
-        let snapshots = segments.snapshots().clone();
+
+        // The handle gets only a weak reference, so that it does not keep the directory locked.
+        let weak_files = Arc::downgrade(&files);
+        let (segment_writer, logs, usage) = recovery::open(files, config, first_sequence).await?;
+        let snapshots = segment_writer.snapshots().clone();
         let logs = Arc::new(logs);
 
         // The previous process may have left segments that no group needs.
-        let mut writer = SharedWriter::new(queue, Arc::clone(&logs), segments, usage);
-        let compacts = false;
-        writer.release_unused(compacts).await?;
+        let mut writer = SharedWriter::new(queue, Arc::clone(&logs), segment_writer, usage);
+        let is_compaction = false;
+        writer.release_unused(is_compaction).await?;
 
         // One task writes for all groups. `close` waits for its end.
-        let (ended, end) = oneshot::channel();
+        let (end_sender, end_receiver) = oneshot::channel();
         runtime.spawn(Box::pin(async move {
             writer.run().await;
-            ended.send(());
+            end_sender.send(());
         }));
 
-        let state = Arc::new(Mutex::new(Some(OpenLog { logs, end })));
-        Ok(Self { requests, state, snapshots, files: directory })
+        let state = Arc::new(Mutex::new(Some(OpenLog { logs, end: end_receiver })));
+        Ok(Self { requests, state, snapshots, files: weak_files })
     }
 
     /// Reads one log in a locked directory that has segments, without a task that writes.

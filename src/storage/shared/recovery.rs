@@ -39,9 +39,9 @@ struct SharedLogScan {
 /// Recovers the log that all Raft groups of a server share. Returns its writer, the logs of the
 /// groups, and the bytes that each group needs in each segment file.
 ///
-/// A new log numbers its records from `first_sequence` on, which must be random. Segment files are
-/// recycled, so old commands can follow the end of the log. A client that could guess the numbers
-/// could make such a command look like the next record.
+/// A new log numbers its records from `first_sequence` on, which must be random, so that clients
+/// cannot forge records. Otherwise, a client could write a command that looks like a future record,
+/// and recovery could accept those bytes after their segment file was recycled.
 pub(super) async fn open(
     files: Arc<dyn Files>,
     config: FileStoreConfig,
@@ -54,8 +54,8 @@ pub(super) async fn open(
     let scanned = SharedLogScan::read(&*files, &lengths).await?;
     let next_record = NextRecord::after(scanned.last.as_ref());
 
-    // Remove the `unfinished` segment and any torn write. The repaired `last` segment becomes the
-    // `current` one, to which the writer appends.
+    // A crash can leave a partly created (`unfinished`) segment or a torn write. Remove both. The
+    // repaired `last` segment becomes the `current` one, which is `None` for a new log.
     let SharedLogScan { logs, end_sequences, end_offsets, last, first_record_bytes, unfinished } =
         scanned;
     let Repaired { current, leftover_files, .. } =
@@ -72,20 +72,26 @@ pub(super) async fn open(
     // Register all older segments, so that each is released when no group has entries in it.
     let mut usage = usage_of(&logs);
     for (&number, &len) in lengths.range(..writer.current.number) {
-        // Only a segment without needed entries can have an unknown end, so the 0 is never used.
+        // The scan knows where the records end (as a sequence number and as an offset) for each
+        // segment with needed entries. `usage` ignores the end of the others, so 0 is a
+        // placeholder.
         let end_sequence = end_sequences.get(&number).copied().unwrap_or(0);
         usage.close(number, len, end_sequence);
-        writer.add_closed(number, len, end_offsets.get(&number).copied());
+        let end_offset = end_offsets.get(&number).copied();
+        writer.add_closed(number, len, end_offset);
     }
 
-    // A new log begins with a segment without groups.
+    // A new log needs its first segment. The first record of a segment lists the older segments
+    // and the groups, and both lists are still empty.
     if current.is_none() {
-        let first_record = format::encode_first(usage.ends(), std::iter::empty());
+        let older_segments = usage.ends();
+        let groups = std::iter::empty();
+        let first_record = format::encode_first(older_segments, groups);
         writer.create(&first_record).await?;
     }
 
-    let logs = Logs::new(open_segments, Arc::clone(&writer.maintenance), logs);
-    Ok((writer, logs, usage))
+    let group_logs = Logs::new(open_segments, Arc::clone(&writer.maintenance), logs);
+    Ok((writer, group_logs, usage))
 }
 
 impl SharedLogScan {

@@ -123,15 +123,15 @@ impl SharedWriter {
         let mut included_logs = BTreeSet::new();
         while let Some(next) = self.pending.front() {
             // The first request may exceed the usual size limit of a record.
-            let is_first = self.callers.is_empty();
-            if !record.has_room(&next.change, is_first) {
+            let is_first_in_record = self.callers.is_empty();
+            if !record.has_room(&next.change, is_first_in_record) {
                 break;
             }
 
             // Take at most one request for each group's log. A request is validated against the log
             // as it is before this record, which would be wrong for a second request.
-            let is_new_log = included_logs.insert(next.log.key);
-            if !is_new_log {
+            let is_first_for_group = included_logs.insert(next.log.key);
+            if !is_first_for_group {
                 break;
             }
 
@@ -139,6 +139,7 @@ impl SharedWriter {
                 self.pending.pop_front().expect("the queue has a first request");
             match self.check(&log, &change) {
                 Ok(()) => {
+                    // The caller gets its response after the record is written.
                     self.callers.push(done);
                     record.add(log, change);
                 }
@@ -202,19 +203,19 @@ impl SharedWriter {
     /// writes them again, so that the old segment can eventually be removed.
     ///
     /// The reads delay new requests, but must keep up with the writes. So the minimum number of
-    /// logs to visit grows with `written_bytes`, the length of the last record.
+    /// groups to visit grows with `written_bytes`, the length of the last record.
     async fn read_copies(&mut self, written_bytes: u64) {
         let Some(segment) = self.segment_to_evacuate() else { return };
-        let min_logs = 1 + written_bytes / BYTES_PER_COPIED_LOG;
+        let min_groups = 1 + written_bytes / BYTES_PER_COPIED_LOG;
 
-        for (visited_logs, key) in (0..).zip(self.usage.logs_in(segment)) {
+        for (visited_groups, key) in (0..).zip(self.usage.logs_in(segment)) {
             if self.copies.payload.len() >= MAX_COPIED_BYTES {
                 return;
             }
 
-            // After the minimum, stop as soon as a request is waiting or the log is closed.
-            // `receive` keeps the requests in `self.pending`.
-            if visited_logs >= min_logs {
+            // After the minimum, poll the request queue without waiting. Stop if it has a request,
+            // which `receive` keeps in `self.pending`, or if it is closed.
+            if visited_groups >= min_groups {
                 let is_interrupted = self.receive().now_or_never().is_some();
                 if is_interrupted {
                     return;

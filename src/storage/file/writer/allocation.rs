@@ -22,7 +22,8 @@ impl SegmentWriter {
         &mut self,
         payload_len: usize,
     ) -> Result<Option<SpareSegment>, StorageError> {
-        if payload_len == 0 {
+        let is_early_end = payload_len == 0;
+        if is_early_end {
             return self.end_segment_early().await;
         }
 
@@ -30,12 +31,14 @@ impl SegmentWriter {
         // Each retry tries the spare first, because that file may be holding the last free space.
         loop {
             self.prepare_spare(SpareRequest::whole(payload_len as u64)).await?;
-            let extra_bytes = self.space().segment_len().min(EXTEND_BYTES);
-            let is_space_short = self.space().needs_unused_end(payload_len as u64);
+            let extension_headroom = self.space().segment_len().min(EXTEND_BYTES);
+            let must_free_unused_end = self.space().needs_unused_end(payload_len as u64);
 
-            // Usually, the log continues in the spare.
+            // Usually, the spare gets the name of the next segment, and the log continues there.
             if let Some(spare) = self.rename_spare().await {
-                if is_space_short {
+                // On a tight disk or for a large payload, free the preallocated space that is left
+                // at the end of the current segment.
+                if must_free_unused_end {
                     self.truncate_after_last_record().await;
                 }
                 return Ok(Some(spare));
@@ -43,7 +46,7 @@ impl SegmentWriter {
 
             // Without a spare segment, the current one continues, and must grow for the payload.
             let min_len = self.current.offset + record::framed_len(payload_len);
-            match self.extend_current(min_len, extra_bytes).await? {
+            match self.extend_current(min_len, extension_headroom).await? {
                 Extension::Done { .. } => return Ok(None),
                 Extension::Retry => {}
             }
@@ -217,7 +220,8 @@ impl SegmentWriter {
                     return Ok(Extension::Retry);
                 }
             }
-            return Err(StorageError::io("extending a segment")(error));
+            let with_context = StorageError::io("extending a segment");
+            return Err(with_context(error));
         }
 
         let synced = self.files.run(vec![FileOp::SyncData { file }]).await;

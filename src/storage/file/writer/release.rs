@@ -72,7 +72,8 @@ impl SegmentWriter {
 
         let is_reusable = reuse == Reuse::Allowed && self.is_fit_for_reuse(unused);
         let result = self.rename_or_remove(unused, is_reusable).await;
-        let failed_before = std::mem::replace(&mut self.release_failed, result.is_err());
+        let failed_before = self.release_failed;
+        self.release_failed = result.is_err();
         let new_name = match result {
             Ok(new_name) => new_name,
             Err(error) => {
@@ -88,8 +89,11 @@ impl SegmentWriter {
             }
         };
 
+        // Make the rename or removal durable before the file can be overwritten.
         self.commit_release(unused).await?;
 
+        // Without a new name, the file is already gone, or has become the spare for the next
+        // segment.
         if let Some(name) = new_name {
             self.recycle_or_remove(name, is_reusable).await;
         }
@@ -161,7 +165,7 @@ impl SegmentWriter {
         }
 
         // Deleting a file and creating another one delays commands if the file or the recent writes
-        // are large. Only rename the file then, so that the caller can keep it for reuse.
+        // are large. In that case, rename the file, so that the caller can keep it for reuse.
         let is_costly = self.has_large_batches || unused.len >= MIN_REUSED_BYTES;
         if is_costly {
             // After a crash, the next start removes files with this prefix, even after a downgrade.
@@ -172,6 +176,7 @@ impl SegmentWriter {
             }
         }
 
+        // The file is cheap to replace, or could not be renamed.
         remove_file(&*self.files, name).await?;
         Ok(None)
     }

@@ -159,7 +159,8 @@ impl Cluster {
     async fn replicate_existing_data(&self) -> Result<(), Violation> {
         // `claim` stores the id of the server that owns the database. That must not count as data.
         let mut database = self.open(0);
-        required(database.claim(1.into()).await, "`claim`")?;
+        let owner_id = 1.into();
+        required(database.claim(owner_id).await, "`claim`")?;
         let has_data = required(database.has_existing_data().await, "`has_existing_data`")?;
         ensure!(
             has_data == Some(false),
@@ -168,7 +169,8 @@ impl Cluster {
 
         // Create a database with data, but without an applied index or an owner, by restoring a
         // snapshot with empty metadata.
-        let data = Cursor::new(capture(&mut apply_all(&self.databases).await?).await?);
+        let snapshot_with_data = capture(&mut apply_all(&self.databases).await?).await?;
+        let data = Cursor::new(snapshot_with_data);
         required(database.restore(&SnapshotMeta::default(), Box::pin(data)).await, "`restore`")?;
         drop(database);
 
@@ -210,9 +212,9 @@ impl Cluster {
             let snapshots = Arc::new(MemorySnapshotStore::new());
             let backup = Box::pin(Cursor::new(backup.clone()));
             let process = self.sim.process(0);
-            let restored =
+            let restoring =
                 recovery::restore(backup, &*process, Box::new(log.clone()), snapshots.clone());
-            restored.await.required("restoring the backup")?;
+            restoring.await.required("restoring the backup")?;
 
             // The server loads the backup into its database when it starts.
             let builder = self.builder(server).log_store(Box::new(log)).snapshot_store(snapshots);
@@ -220,15 +222,16 @@ impl Cluster {
             stop(raft).await?;
         }
 
-        // Both databases must now have the same state.
+        // The fresh database must now report an applied position, and both databases must have the
+        // same state.
         let mut replaced = self.open(0);
-        let mut new = self.open(1);
-        let synced = required(new.sync().await, "`sync`")?;
+        let mut fresh = self.open(1);
+        let synced = required(fresh.sync().await, "`sync`")?;
         ensure!(
             synced.index > 0,
             "`sync` returned no position, so the node writes whole snapshots"
         );
-        compare_state(&self.databases, &mut replaced, &mut new, "a restored server").await
+        compare_state(&self.databases, &mut replaced, &mut fresh, "a restored server").await
     }
 
     fn open(&self, server: usize) -> Box<dyn StateMachine> {

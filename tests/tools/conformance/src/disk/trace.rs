@@ -169,7 +169,7 @@ struct Dirty {
 }
 
 impl Dirty {
-    fn cut(&mut self, len: usize) {
+    fn note_set_len(&mut self, len: usize) {
         self.resized = true;
         self.len_min = Some(self.len_min.map_or(len, |before| before.min(len)));
     }
@@ -198,8 +198,8 @@ impl Replay {
             Step::Remove { .. } | Step::Rename { .. } => self.names.push(step.clone()),
 
             // Changes of a file stay volatile until that file is synced.
-            Step::Empty { inode } => self.dirty.entry(*inode).or_default().cut(0),
-            Step::SetLen { inode, len } => self.dirty.entry(*inode).or_default().cut(*len),
+            Step::Empty { inode } => self.dirty.entry(*inode).or_default().note_set_len(0),
+            Step::SetLen { inode, len } => self.dirty.entry(*inode).or_default().note_set_len(*len),
             Step::Write { inode, at, bytes } if !bytes.is_empty() => {
                 let len = self.current.inode(*inode).len();
                 let end = at + bytes.len();
@@ -211,6 +211,7 @@ impl Replay {
                     dirty.resized = true;
                 }
             }
+            // An empty write makes no sector dirty.
             Step::Write { .. } => {}
 
             Step::Sync { inode } => self.make_durable(*inode),
@@ -226,6 +227,7 @@ impl Replay {
             }
         }
 
+        // `current` is the content that a running process sees, whether synced or not.
         self.current.apply(step);
     }
 
@@ -266,21 +268,23 @@ impl Replay {
 
         // The new length of a file and each of its changed sectors survive independently.
         for (inode, dirty) in &self.dirty {
-            let Some(current) = self.current.inodes.get(inode) else { continue };
-            let file = image.inode(*inode);
+            let Some(before_crash) = self.current.inodes.get(inode) else { continue };
+            let after_crash = image.inode(*inode);
             if dirty.resized && survival.keeps_length() {
-                dirty.resize(file, current.len());
+                dirty.resize(after_crash, before_crash.len());
             }
 
             for sector in &dirty.sectors {
                 let start = sector * SECTOR;
-                let end = (start + SECTOR).min(current.len()).min(file.len());
+                let end = (start + SECTOR).min(before_crash.len()).min(after_crash.len());
                 if start < end {
                     let kept_end = start + survival.kept_sector_bytes(end - start);
-                    file[start..kept_end].copy_from_slice(&current[start..kept_end]);
+                    after_crash[start..kept_end].copy_from_slice(&before_crash[start..kept_end]);
                 }
             }
         }
+
+        // A file without a directory entry is unreachable after the crash.
         image.without_unnamed_files()
     }
 }
