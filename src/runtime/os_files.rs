@@ -99,14 +99,15 @@ impl OsFiles {
         worker: &mpsc::Sender<Job>,
         work: impl FnOnce(&Path, &Mutex<Table>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        self.on_then(worker, move |directory, table| (work(directory, table), || {})).await
+        self.run_with_last_write(worker, move |directory, table| (work(directory, table), || {}))
+            .await
     }
 
     /// Runs `work` on the thread of `worker`, and waits for its result.
     ///
     /// `work` gets the directory and the table of its open files. It returns the result, and a
     /// closure with a last, best-effort write (see [`Files::run_then_write`]).
-    async fn on_then<T: Send + 'static, F: FnOnce() + 'static>(
+    async fn run_with_last_write<T: Send + 'static, F: FnOnce() + 'static>(
         &self,
         worker: &mpsc::Sender<Job>,
         work: impl FnOnce(&Path, &Mutex<Table>) -> (io::Result<T>, F) + Send + 'static,
@@ -120,7 +121,7 @@ impl OsFiles {
             let (result, last_write) = work(&directory, &table);
 
             // The table owns the lock file of the directory. Release this reference before
-            // responding, so that the directory is unlocked as soon as the caller drops its own.
+            // responding, so that it cannot keep the directory locked after `self` is dropped.
             drop(table);
 
             // The caller may have been dropped. The operation was executed anyway.
@@ -235,7 +236,7 @@ impl Files for OsFiles {
     }
 
     async fn run_then_write(&self, ops: Vec<FileOp>, file: FileId, bytes: Bytes) -> io::Result<()> {
-        self.on_then(&self.changes, move |directory, table| {
+        self.run_with_last_write(&self.changes, move |directory, table| {
             let result = run_all(directory, table, ops);
 
             // The last write keeps only its file, not the table with the lock. A server that was
@@ -607,7 +608,7 @@ mod tests {
         };
         futures::executor::block_on(async {
             files.lock().await.unwrap();
-            files.on_then(&files.changes, work).await.unwrap();
+            files.run_with_last_write(&files.changes, work).await.unwrap();
             drop(files);
             OsFiles::new(directory.path()).unwrap().lock().await.unwrap();
             end.send(()).expect("the write has not ended");
@@ -641,7 +642,7 @@ mod tests {
             };
             (Ok(()), write)
         };
-        let mut writing = Box::pin(files.on_then(&files.changes, work));
+        let mut writing = Box::pin(files.run_with_last_write(&files.changes, work));
         assert!(writing.as_mut().now_or_never().is_none());
         begun.recv().unwrap();
         assert!(writing.as_mut().now_or_never().is_none(), "the write still has its file");

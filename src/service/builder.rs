@@ -222,8 +222,8 @@ impl Settings {
             None => net,
         };
 
-        // The operator API is enabled by an authorizer. Its handler is needed even without one,
-        // because it also serves the health checks and the metrics, and then accepts no token.
+        // An authorizer enables the operator API. Without an authorizer, `operator` serves only the
+        // health checks and the metrics, and gets an empty list of tokens.
         let raft = self.raft;
         let has_operator_api = self.authorizer.is_some();
         let no_tokens = None::<&str>;
@@ -242,6 +242,7 @@ impl Settings {
             has_operator_api,
             routes: self.routes,
             rejects_cross_site: self.rejects_cross_site,
+            // Counts the requests to the application that may change something.
             writes: Gate::default(),
         });
 

@@ -80,11 +80,13 @@ impl Batch {
     /// Decodes a log entry that holds several commands. Returns `None` if `content` is not a valid
     /// batch.
     pub(crate) fn decode(content: &Bytes) -> Option<Self> {
+        // The first byte tells a batch from other entries.
         if content.first() != Some(&TYPE) {
             return None;
         }
 
-        // The header has the kind and the number of the commands.
+        // The header has the kind and the number of the commands. Each command needs one of the log
+        // positions of its entry, which limits their number.
         let mut rest = content.slice(1..);
         let kind = EntryKind::proposed_from_byte(rest.try_get_u8().ok()?)?;
         let count = u64::from(rest.try_get_u32_le().ok()?);
@@ -101,13 +103,13 @@ impl Batch {
 
         // The commands must fill the rest exactly. The length `DROPPED` marks a command that a
         // disaster recovery has removed, and that has no bytes.
-        let total: u64 = lengths
+        let command_bytes: u64 = lengths
             .chunks_exact(LENGTH_BYTES)
             .map(|mut length| length.get_u32_le())
             .filter(|length| *length != DROPPED)
             .map(u64::from)
             .sum();
-        (total == rest.len() as u64).then_some(Self { kind, lengths, commands: rest })
+        (command_bytes == rest.len() as u64).then_some(Self { kind, lengths, commands: rest })
     }
 
     /// Returns whether an internal entry has the type of a batch.

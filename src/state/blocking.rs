@@ -210,13 +210,13 @@ impl<M: BlockingStateMachine> Adapter<M> {
         Ok(result)
     }
 
-    /// Runs `call` on a thread that may block, or on this thread if no runtime is attached.
-    /// A panic of `call` continues in the caller.
+    /// Runs `operation` on a thread that may block, or on this thread if no runtime is attached.
+    /// A panic of `operation` continues in the caller.
     async fn call<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&mut M) -> Result<T, BoxError> + Send + 'static,
+        operation: impl FnOnce(&mut M) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, BoxError> {
-        let Some(runtime) = &self.runtime else { return call(&mut *lock(&self.machine)?) };
+        let Some(runtime) = &self.runtime else { return operation(&mut *lock(&self.machine)?) };
 
         // A thread-local has the log position and the time of the command that is being applied, if
         // any. Pass it on to the other thread. `is_offloaded` tells the node that a slow command
@@ -228,18 +228,19 @@ impl<M: BlockingStateMachine> Adapter<M> {
 
         let machine = Arc::clone(&self.machine);
         let (sender, receiver) = oneshot::channel();
-        let work = runtime.spawn_blocking(Box::new(move || {
+        let completion = runtime.spawn_blocking(Box::new(move || {
             let _entered = applying::enter(applying);
-            // `move` releases the machine before the result is sent. Otherwise, its database could
-            // still be open when a shutdown returns.
-            let locked_call = move || call(&mut *lock(&machine)?);
+            // This closure owns `machine`, and so drops it before the result is sent. Otherwise,
+            // its database could still be open when a shutdown returns.
+            let locked_call = move || operation(&mut *lock(&machine)?);
             let outcome = catch_unwind(AssertUnwindSafe(locked_call));
             // The node may have stopped waiting.
             let _ = sender.send(outcome);
         }));
-        // The work continues after its future is dropped.
-        drop(work);
+        // Dropping this future does not cancel the operation, whose outcome arrives in `receiver`.
+        drop(completion);
 
+        // The outer result comes from the channel, and the inner one from `catch_unwind`.
         match receiver.await {
             Ok(Ok(result)) => result,
             Ok(Err(panic)) => resume_unwind(panic),

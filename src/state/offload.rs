@@ -63,41 +63,42 @@ impl Capturer {
 #[cfg(feature = "typed")]
 type Capture = Box<dyn FnOnce() -> WriteSnapshot + Send>;
 
-/// Runs the blocking function `write` on another thread, and streams its output to the asynchronous
-/// `sink`.
+/// Runs the blocking function `produce` on another thread, and streams its output to the
+/// asynchronous `sink`.
 pub(crate) async fn write<W>(
     runtime: Option<&dyn Runtime>,
     threads: &Threads,
     sink: &mut (dyn AsyncWrite + Send + Unpin),
-    write: W,
+    produce: W,
 ) -> Result<(), BoxError>
 where
     W: FnOnce(&mut dyn Write) -> Result<(), BoxError> + Send + 'static,
 {
     // The thread passes its output to this task in chunks, through a bounded channel.
     let (sender, mut chunks) = mpsc::channel(MAX_CHUNKS);
-    let run = move |write: W| {
+    let send_chunks = move |produce: W| {
         let mut writer = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender));
-        write(&mut writer)?;
+        produce(&mut writer)?;
         Ok(writer.flush()?)
     };
 
-    match on_thread(runtime, threads, write, run).await {
+    match on_thread(runtime, threads, produce, send_chunks).await {
         Ok(thread) => {
             // The chunks also end if the thread fails. `join` then returns the reason.
             let mut total_bytes = 0_usize;
             while let Some(chunk) = chunks.next().await {
                 total_bytes = total_bytes.saturating_add(chunk.len());
+                // `threads` needs the size, because only a large state keeps its thread for reuse.
                 threads.note_size(total_bytes);
                 sink.write_all(&chunk).await?;
             }
             join(thread).await
         }
-        Err(write) => {
+        Err(produce) => {
             // No thread is available, as in a simulation, so `on_thread` has returned the function.
             // Run it here, with a buffer.
             let mut bytes = Vec::new();
-            write(&mut bytes)?;
+            produce(&mut bytes)?;
             Ok(sink.write_all(&bytes).await?)
         }
     }

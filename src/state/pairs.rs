@@ -52,8 +52,8 @@ pub fn read_pairs(
     snapshot: &mut dyn Read,
     mut each: impl FnMut(&[u8], &[u8]) -> BoxResult<()>,
 ) -> BoxResult<()> {
-    let mut from = BufReader::new(snapshot);
-    let header = read_array(&mut from)?;
+    let mut reader = BufReader::new(snapshot);
+    let header = read_array(&mut reader)?;
     if header != *HEADER {
         return Err(INVALID.into());
     }
@@ -61,11 +61,11 @@ pub fn read_pairs(
     let mut key = Vec::new();
     let mut value = Vec::new();
     loop {
-        let [tag] = read_array(&mut from)?;
+        let [tag] = read_array(&mut reader)?;
         match tag {
             PAIR => {
-                read_field(&mut from, &mut key)?;
-                read_field(&mut from, &mut value)?;
+                read_field(&mut reader, &mut key)?;
+                read_field(&mut reader, &mut value)?;
                 each(&key, &value)?;
             }
             END => break,
@@ -74,7 +74,7 @@ pub fn read_pairs(
     }
 
     // Nothing may follow the end marker.
-    let trailing_bytes = from.read(&mut [0])?;
+    let trailing_bytes = reader.read(&mut [0])?;
     if trailing_bytes > 0 {
         return Err(INVALID.into());
     }

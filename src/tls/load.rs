@@ -58,7 +58,9 @@ impl Loaded {
         let [ca_path, certificate_path, key_path] = FILES.map(|name| directory.join(name));
         let roots = roots(&ca_path)?;
         let chain = certificates(&certificate_path)?;
-        let name = node_name(&chain[0], names).ok_or_else(|| {
+        // `certificates` never returns an empty chain.
+        let own_certificate = &chain[0];
+        let name = node_name(own_certificate, names).ok_or_else(|| {
             let rule = format!("it must have exactly one DNS name of the form {names}");
             TlsError::new(&certificate_path, rule)
         })?;
@@ -66,8 +68,9 @@ impl Loaded {
         let key_error = |error| TlsError::new(&key_path, error);
 
         // A joining server knows only the addresses of its peers, not their names. Outgoing
-        // connections therefore accept the certificate of any server of the cluster.
-        let verifier = ServerVerifier {
+        // connections therefore accept the certificate of any server of the cluster. That needs a
+        // custom verifier, which rustls offers only through `dangerous`.
+        let server_verifier = ServerVerifier {
             roots: Arc::clone(&roots),
             algorithms: provider.signature_verification_algorithms,
             names: names.clone(),
@@ -76,7 +79,7 @@ impl Loaded {
             .with_protocol_versions(&[&version::TLS13])
             .expect("the provider supports TLS 1.3")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_custom_certificate_verifier(Arc::new(server_verifier))
             .with_client_auth_cert(chain.clone(), key.clone_key())
             .map_err(key_error)?;
         // SNI would send a name unencrypted. It is not needed, because the name of the peer is
@@ -84,11 +87,12 @@ impl Loaded {
         dial.enable_sni = false;
 
         // Incoming connections from other servers must present a certificate.
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
-            .build()
-            .map_err(|error| TlsError::new(&ca_path, error))?;
+        let client_verifier =
+            WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
+                .build()
+                .map_err(|error| TlsError::new(&ca_path, error))?;
         let mut accept_servers = server_builder(provider, &[&version::TLS13])
-            .with_client_cert_verifier(verifier)
+            .with_client_cert_verifier(client_verifier)
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(key_error)?;
         // Connections between servers are long-lived, so resuming them saves nothing.

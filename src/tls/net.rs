@@ -139,8 +139,10 @@ impl TlsListener {
         let is_full = self.handshakes.len() >= MAX_HANDSHAKES;
         let evicted_address = if is_full { self.make_room() } else { None };
 
+        // `from` is the `host:port` of the client. `make_room` evicts from the host with the most
+        // pending handshakes.
         let host = from.rsplit_once(':').map_or(&*from, |(host, _)| host).to_owned();
-        let address = from.clone();
+        let client_address = from.clone();
         let connection = Box::pin(async move {
             let accepted = tls_handshake.await;
             let stream =
@@ -150,7 +152,7 @@ impl TlsListener {
             let stream = stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error)));
             (stream, from)
         });
-        self.handshakes.push_back(Handshake { host, from: address, connection });
+        self.handshakes.push_back(Handshake { host, from: client_address, connection });
         Ok(evicted_address)
     }
 }

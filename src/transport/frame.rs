@@ -89,6 +89,7 @@ pub async fn read_frame(
         return Err(FrameError::TooLong { bytes: len.into(), max_bytes });
     }
 
+    // The checksum of the payload also covers the kind.
     let mut payload = vec![0; len as usize];
     stream.read_exact(&mut payload).await?;
     if crc32c::crc32c_append(crc32c::crc32c(&[kind]), &payload) != payload_checksum {

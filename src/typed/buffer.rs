@@ -23,8 +23,10 @@ pub(super) fn encode<S: State>(
     // Take the thread's buffer. After an error or a panic, the next value gets a new one.
     let mut limited = Limited { buffer: BUFFER.take(), max_bytes, rejected_len: None };
     let encoded = format.encode::<S>(value, &mut limited);
-    if let Some(bytes) = limited.rejected_len {
-        return Err(ProposeError::TooLarge { bytes, max_bytes });
+
+    // Exceeding the limit also fails the encoder, so check for this more specific error first.
+    if let Some(len) = limited.rejected_len {
+        return Err(ProposeError::TooLarge { bytes: len, max_bytes });
     }
     encoded.map_err(|error| ProposeError::Encoding { reason: error.to_string() })?;
 

@@ -70,28 +70,30 @@ impl Changes {
         self: &Arc<Self>,
         environment: impl FnOnce() -> (Arc<dyn Runtime>, E),
     ) -> ChangeWatch {
-        // Give the caller a unique number. It is notified only of the changes from now on.
+        // Give the caller a unique number.
         let mut callers = lock(&self.0);
         callers.count += 1;
         callers.newest += 1;
         let number = callers.newest;
+        // `changes` counts the changes so far. The caller is notified only of later ones.
         let seen = callers.changes;
 
         // Decide under the lock which caller starts the notifier, but spawn it without the lock.
-        let is_first = !callers.has_notifier;
-        if is_first {
+        let starts_notifier = !callers.has_notifier;
+        if starts_notifier {
             callers.has_notifier = true;
+            // The new notifier also ignores the earlier changes.
             callers.notified = seen;
         }
         drop(callers);
-        if is_first {
+        if starts_notifier {
             let (runtime, end) = environment();
             let notifier = Notifier {
                 changes: Arc::clone(self),
                 runtime: Arc::clone(&runtime),
                 round: BTreeMap::new(),
                 // The callers receive this reason if the runtime drops the task.
-                end: Some(End::Stopped(StopReason::Shutdown)),
+                end_reason: Some(End::Stopped(StopReason::Shutdown)),
             };
             runtime.spawn(Box::pin(notifier.run(end)));
         }
@@ -179,7 +181,7 @@ struct Notifier {
     round: BTreeMap<u64, Waker>,
     /// The reason that all callers receive when this task ends. The runtime may drop the task at
     /// any time. `None` if there are no callers.
-    end: Option<End>,
+    end_reason: Option<End>,
 }
 
 /// What the notifier waits for.
@@ -198,22 +200,22 @@ impl Notifier {
         let mut end = pin!(end);
         let mut woken_since_pause = 0;
         loop {
-            let event = poll_fn(|cx| match end.as_mut().poll(cx) {
+            let next_event = poll_fn(|cx| match end.as_mut().poll(cx) {
                 Poll::Ready(reason) => Poll::Ready(NotifierEvent::Ended(reason)),
                 Poll::Pending => self.changes.poll_round(cx),
             });
-            match event.await {
-                NotifierEvent::Changed(round) => self.round = round,
+            match next_event.await {
+                NotifierEvent::Changed(waiting_callers) => self.round = waiting_callers,
                 NotifierEvent::Ended(reason) => {
                     // Dropping `self` wakes all callers. They see the last change, if there is one,
                     // and then this reason.
-                    self.end = Some(reason);
+                    self.end_reason = Some(reason);
                     return;
                 }
                 NotifierEvent::NoCallers => {
                     // Dropping `self` must not end future watches: the next caller starts a new
                     // notifier.
-                    self.end = None;
+                    self.end_reason = None;
                     return;
                 }
             }
@@ -234,7 +236,7 @@ impl Notifier {
 
 impl Drop for Notifier {
     fn drop(&mut self) {
-        let Some(end) = self.end.take() else { return };
+        let Some(end) = self.end_reason.take() else { return };
         let mut callers = lock(&self.changes.0);
         callers.end = Some(end);
         callers.notified = callers.changes;

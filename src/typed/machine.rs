@@ -106,14 +106,15 @@ impl<S: State> Machine<S> {
         commands: &mut IntoIter<Command>,
         respond: &mut impl FnMut(S::Response),
     ) -> Result<(), BoxError> {
-        // At least one command is always applied, so a single command needs no time limit.
+        // At least one command is always applied, so a single command needs no time limit. Without
+        // a runtime, there is no clock and therefore no limit either.
         let total = commands.len();
         let time_limit = match self.runtime.as_deref() {
             Some(runtime) if total > 1 => Some((runtime, runtime.now() + MAX_LOCK_TIME)),
             _ => None,
         };
 
-        // The flag stays set if a command panics.
+        // Set the flag in advance: a panic of a command skips the line below that clears it.
         self.has_panicked = true;
         let result = self.state.write(|state| {
             while let Some(command) = commands.next() {
@@ -124,6 +125,7 @@ impl<S: State> Machine<S> {
                 respond(response);
                 self.state.progress().command_applied(command.log_id);
 
+                // Reading the clock costs more than a small command, so do it only now and then.
                 let applied = total - commands.len();
                 if is_clock_read_due(applied)
                     && let Some((runtime, deadline)) = time_limit

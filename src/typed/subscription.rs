@@ -116,20 +116,21 @@ impl<E: Clone + 'static> Subscription<E> {
 
         let error = loop {
             match self.progress.events.next(self.after) {
-                Ok(Some((position, events))) => {
+                Ok(Some((position, untyped_events))) => {
                     self.after = position;
                     // Skip events of other types, which a part of the state may have published.
-                    let events = of_type(&events);
+                    let events = of_type(&untyped_events);
                     if !events.is_empty() {
                         return Poll::Ready(Some(Ok(Published { position, events })));
                     }
                 }
                 Ok(None) => {
                     // The subscriber has received all events so far. Wait for more.
-                    if let Err(end) = ready!(self.watch.poll_changed(cx)) {
-                        break end.into_error();
+                    if let Err(end_reason) = ready!(self.watch.poll_changed(cx)) {
+                        break end_reason.into_error();
                     }
                 }
+                // This server does not have all events after that position.
                 Err(Incomplete) => break SubscriptionError::MissingEvents { after: self.after },
             }
         };

@@ -50,7 +50,7 @@ impl<S: Publish> Node<S> {
 
         self.spawn(move |node| async move {
             let mut subscription = node.subscribe(after);
-            for count in 1_u64.. {
+            for received_count in 1_u64.. {
                 match subscription.next().await {
                     Some(Ok(published)) => {
                         for event in published.events {
@@ -58,18 +58,19 @@ impl<S: Publish> Node<S> {
                         }
                     }
                     Some(Err(SubscriptionError::MissingEvents { after: last })) => {
-                        // Continue with the oldest events that this server retains.
+                        // Events after the position `last` are missing. Skip to the position after
+                        // which this server has all events.
                         after = node.state.progress().events.complete_after();
                         let node_id = node.raft.id();
                         tracing::warn!(node = %node_id, last, after, "a handler has missed events");
                         subscription = node.subscribe(after);
                     }
                     // The server was removed, or stops.
-                    _ => return,
+                    Some(Err(_)) | None => return,
                 }
 
                 // A backlog of events must not keep other tasks from running.
-                if count.is_multiple_of(COMMANDS_PER_POLL) {
+                if received_count.is_multiple_of(COMMANDS_PER_POLL) {
                     yield_now().await;
                 }
             }

@@ -47,14 +47,15 @@ impl SharedFolder {
         work: impl FnOnce(&Object) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         check_name(name)?;
+        let system_calls = Arc::new(Os);
         let object =
-            Object { folder: self.path.clone(), name: name.to_owned(), calls: Arc::new(Os) };
+            Object { folder: self.path.clone(), name: name.to_owned(), calls: system_calls };
 
         // Limit the number of hanging threads. Each holds a weak reference to `self.threads` while
         // it works, so the weak count is their number.
         let thread_token = Arc::downgrade(&self.threads);
         let (sender, receiver) = oneshot::channel();
-        let run = move || {
+        let thread_body = move || {
             let result = work(&object);
             drop(thread_token);
             // The caller may have been dropped.
@@ -66,7 +67,7 @@ impl SharedFolder {
         let result = if has_too_many_threads {
             Err(io::Error::new(ErrorKind::TimedOut, "earlier operations hang"))
         } else {
-            std::thread::Builder::new().name("kontiki-witness".to_owned()).spawn(run)?;
+            std::thread::Builder::new().name("kontiki-witness".to_owned()).spawn(thread_body)?;
             receiver.await.unwrap_or_else(|_| Err(io::Error::other("an operation has panicked")))
         };
 
@@ -132,10 +133,11 @@ impl Object {
     fn publish(&self, number: u64, content: &[u8]) -> io::Result<bool> {
         // Write the content to a temporary file, the draft. Its name must be new: an old draft may
         // be hard-linked to a published version, which writing to it would change.
-        let random = RandomState::new().hash_one(std::process::id());
-        let draft = self.folder.join(format!("{DRAFT}{random:016x}"));
+        let random_suffix = RandomState::new().hash_one(std::process::id());
+        let draft = self.folder.join(format!("{DRAFT}{random_suffix:016x}"));
         let mut file = File::create_new(&draft)?;
         let written = file.write_all(content).and_then(|()| self.calls.fsync(&file, &draft));
+        // The cleanup below measures the age of drafts by the clock of the file server.
         let file_server_time = file.metadata().and_then(|metadata| metadata.modified());
         drop(file);
 
@@ -156,13 +158,13 @@ impl Object {
 
         // Old versions are deleted, so the link also succeeds if this client was suspended while
         // others wrote many newer versions. It has won only if its version is the highest.
-        let numbers = self.numbers()?;
-        if numbers.iter().max() != Some(&number) {
+        let versions = self.numbers()?;
+        if versions.iter().max() != Some(&number) {
             return Ok(false);
         }
 
         // Remove old versions and drafts. Errors are ignored, because files that stay do no harm.
-        for old in numbers.into_iter().filter(|old| number - old > KEPT_FILES) {
+        for old in versions.into_iter().filter(|old| number - old > KEPT_FILES) {
             let _ = fs::remove_file(self.file(old));
         }
         if let Ok(now) = file_server_time {

@@ -146,12 +146,12 @@ impl Connector {
         connected
     }
 
-    /// Looks up a name, connects to the first of its addresses that accepts, and performs the
-    /// handshakes. `limit` applies to each attempt, and again to the handshakes.
+    /// Resolves `address`, connects to the first resolved address that accepts, and performs the
+    /// handshakes. `timeout` applies to each attempt, and again to the handshakes.
     async fn try_connect<T, F>(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
         handshake: impl FnOnce(BoxStream) -> F + Send,
     ) -> Result<T, ConnectError>
     where
@@ -167,24 +167,25 @@ impl Connector {
             in_order(resolved.clone(), self.preferred(address)).map_err(lookup_failed)?;
 
         // Race the candidates. If there are several, the error of the race names each of them.
-        let connected = Race::new(runtime, net, &candidates, limit).run().await;
+        let connected = Race::new(runtime, net, &candidates, timeout).run().await;
         let (winner_index, stream) = connected.map_err(|source| {
-            let address = match candidates.as_slice() {
+            let description = match candidates.as_slice() {
                 [only] => describe(address, only),
                 _ => address.to_owned(),
             };
-            ConnectError::Connect { address, source }
+            ConnectError::Connect { address: description, source }
         })?;
         let winner = &candidates[winner_index];
 
-        // The handshake of the sockets, such as TLS, comes before the handshake of the caller.
+        // The network's own handshake, such as TLS, comes before the `handshake` of the caller.
         let handshakes = async {
             let stream = net.handshake(address, stream).await?;
             handshake(stream).await
         };
-        let result = within(runtime, limit, handshakes).await;
+        let result = within(runtime, timeout, handshakes).await;
 
-        // Remember which address the next connection should try first.
+        // The next connection tries the winner first. After a failed handshake, it begins with the
+        // following address instead, so that each address gets its turn.
         match result {
             Ok(connection) => {
                 self.prefer(address, &resolved, position_of(winner, &resolved));

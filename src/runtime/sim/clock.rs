@@ -140,7 +140,7 @@ impl Future for SimTimer {
         let clock = state.clocks.of(this.process);
 
         // The deadline refers to the clock of the process, which may differ from the virtual time
-        // of the simulation. `state.timers` is keyed by the virtual time.
+        // of the simulation. `state.timers` is keyed by virtual time and unique timer number.
         if clock.local(state.now) >= this.deadline {
             let old_waker = match this.scheduled_for.take() {
                 Some(scheduled_for) => state.timers.remove(&(scheduled_for, this.number)),
@@ -166,6 +166,8 @@ impl Future for SimTimer {
         };
         state.timers.insert(key, cx.waker().clone());
         this.scheduled_for = Some(due_at);
+
+        // As above, release the lock before dropping a waker.
         drop(state);
         drop(old_waker);
         Poll::Pending

@@ -357,6 +357,7 @@ impl Inode {
             surviving.resize(self.data.len(), 0);
         }
 
+        // Each sector with unsynced writes may survive, as far as it lies within the file.
         for sector in std::mem::take(&mut self.dirty) {
             let start = sector * SECTOR;
             let end = (start + SECTOR).min(self.data.len()).min(surviving.len());
@@ -366,9 +367,9 @@ impl Inode {
 
             // The write to this sector is lost, complete or torn, with equal probability.
             let written = match rng.u8(..3) {
-                0 => 0,
-                1 => end - start,
-                _ => rng.usize(..=end - start),
+                0 => 0,                         // Lost
+                1 => end - start,               // Complete
+                _ => rng.usize(..=end - start), // Torn
             };
             surviving[start..start + written].copy_from_slice(&self.data[start..start + written]);
         }
@@ -470,7 +471,8 @@ impl SimFiles {
     /// If `ops` succeed, the task then executes `afterwards`. The caller does not wait for those
     /// operations, but the next call does.
     async fn start(&self, ops: Vec<FileOp>, afterwards: Vec<FileOp>) -> io::Result<()> {
-        // The calls form a chain: each waits until the previous one drops its `end_sender`.
+        // The calls form a chain: each leaves its `end_receiver` in `disk.last_run` for the next
+        // call, and waits until the previous call drops its `end_sender`.
         let (end_sender, end_receiver) = oneshot::channel::<()>();
         let previous_end = self.directory.with(|disk| Ok(disk.last_run.replace(end_receiver)))?;
 
@@ -491,6 +493,7 @@ impl SimFiles {
             let _ = result_sender.send(result);
 
             if has_succeeded {
+                // The caller already has its result, so an error cannot be reported.
                 let _ = directory.run(afterwards).await;
             }
             drop(end_sender);

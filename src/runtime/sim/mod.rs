@@ -194,37 +194,42 @@ impl Sim {
         self.end_process(id, TraceEvent::Exit, |disk, _| disk.close());
     }
 
-    /// Drops the tasks of a process, resets its connections, and calls `end` for each of its disks.
-    fn end_process(&self, id: u64, event: TraceEvent, end: impl Fn(&mut Disk, &mut fastrand::Rng)) {
+    /// Drops the tasks of a process, resets its connections, and passes its disks to `on_disk`.
+    fn end_process(
+        &self,
+        process: u64,
+        event: TraceEvent,
+        on_disk: impl Fn(&mut Disk, &mut fastrand::Rng),
+    ) {
         let mut state = self.lock();
 
         // A new generation invalidates the existing handles of the process.
-        *state.generations.entry(id).or_insert(0) += 1;
-        state.trace.event(event, &[id]);
-        state.faults.remove_process(id);
-        state.resources.remove_process(id);
+        *state.generations.entry(process).or_insert(0) += 1;
+        state.trace.event(event, &[process]);
+        state.faults.remove_process(process);
+        state.resources.remove_process(process);
 
         let task_ids: Vec<u64> = state
             .tasks
             .iter()
-            .filter(|(_, task)| task.process == id)
+            .filter(|(_, task)| task.process == process)
             .map(|(&task_id, _)| task_id)
             .collect();
         let tasks: Vec<_> =
             task_ids.iter().filter_map(|task_id| state.tasks.remove(task_id)).collect();
-        let listeners = state.net.reset(id);
+        let closed_listeners = state.net.reset(process);
 
         let SimState { disks, rng, .. } = &mut *state;
         for ((owner, _), disk) in disks {
-            if *owner == id {
-                end(disk, rng);
+            if *owner == process {
+                on_disk(disk, rng);
             }
         }
         drop(state);
 
         // Dropping futures of the application may call into the simulation, so the lock must be
         // free.
-        drop((tasks, listeners));
+        drop((tasks, closed_listeners));
     }
 
     /// Runs the simulation for this much virtual time.
@@ -326,13 +331,14 @@ impl Sim {
     }
 
     /// Polls a task that was woken, or postpones it if its process cannot run now.
-    fn poll_task(&self, mut state: MutexGuard<'_, SimState>, id: u64) {
+    fn poll_task(&self, mut state: MutexGuard<'_, SimState>, task_id: u64) {
         let SimState { tasks, faults, resources, now, .. } = &mut *state;
-        let Some(task) = tasks.get_mut(&id) else { return };
+        // A waker can outlive its task.
+        let Some(task) = tasks.get_mut(&task_id) else { return };
         let process = task.process;
 
         // The task must wait while its process is paused or has no free thread.
-        let is_deferred = faults.defer_if_paused(process, id);
+        let is_deferred = faults.defer_if_paused(process, task_id);
         if is_deferred {
             return;
         }
@@ -342,6 +348,7 @@ impl Sim {
             return;
         }
 
+        // Take the future out of the state, to poll it without the lock.
         let Some(mut future) = task.future.take() else { return };
         let waker = task.waker.clone();
 
@@ -360,8 +367,9 @@ impl Sim {
 
         let mut state = self.lock();
         if poll.is_ready() {
-            state.tasks.remove(&id);
-        } else if let Some(task) = state.tasks.get_mut(&id) {
+            state.tasks.remove(&task_id);
+        } else if let Some(task) = state.tasks.get_mut(&task_id) {
+            // The task is pending, so put its future back for the next poll.
             task.future = Some(future);
             return;
         }

@@ -267,7 +267,7 @@ fn establish(process: &SimProcess, address: &str) -> io::Result<BoxStream> {
         return Err(io::ErrorKind::ConnectionRefused.into());
     };
 
-    // Create one pipe for each direction.
+    // Create one pipe for each direction. Each connection has two consecutive pipe ids.
     let number = state.net.connections;
     state.net.connections += 1;
     let outgoing = 2 * number;
@@ -281,19 +281,23 @@ fn establish(process: &SimProcess, address: &str) -> io::Result<BoxStream> {
     let dialing_end = SimStream {
         sim: sim.clone(),
         process: Some(process.id),
-        reads: incoming,
-        writes: outgoing,
+        incoming_pipe: incoming,
+        outgoing_pipe: outgoing,
     };
-    let accepting_end =
-        SimStream { sim: sim.clone(), process: None, reads: outgoing, writes: incoming };
+    let accepting_end = SimStream {
+        sim: sim.clone(),
+        process: None,
+        incoming_pipe: outgoing,
+        outgoing_pipe: incoming,
+    };
 
     // The other end waits in the queue of the listener, and belongs to no process until it is
     // accepted.
-    let from = format!("process-{}:{number}", process.id);
+    let dialer_address = format!("process-{}:{number}", process.id);
     if let Some(queue) = state.net.listeners.get_mut(address) {
-        queue.waiting.push_back((accepting_end, from));
-        if let Some(listener) = queue.waker.take() {
-            listener.wake();
+        queue.waiting.push_back((accepting_end, dialer_address));
+        if let Some(accept_waker) = queue.waker.take() {
+            accept_waker.wake();
         }
     }
 
@@ -380,8 +384,8 @@ struct SimStream {
     sim: Sim,
     /// The process that has opened this end. `None` until it is accepted.
     process: Option<u64>,
-    reads: u64,
-    writes: u64,
+    incoming_pipe: u64,
+    outgoing_pipe: u64,
 }
 
 impl AsyncRead for SimStream {
@@ -392,27 +396,30 @@ impl AsyncRead for SimStream {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.sim.lock();
         let SimState { net, now, .. } = &mut *state;
-        let Some(pipe) = net.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(0)) };
+        let end_of_stream = Poll::Ready(Ok(0));
+        let Some(pipe) = net.pipes.get_mut(&self.incoming_pipe) else { return end_of_stream };
 
         // A partition delays the data, and also a reset or the end of the stream. Until a reset
         // arrives, the connection is half open.
-        let is_cut = net.cuts.contains(&(pipe.from, pipe.to));
-        if pipe.reset && !is_cut {
+        let is_partitioned = net.cuts.contains(&(pipe.from, pipe.to));
+        if pipe.reset && !is_partitioned {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if pipe.ended && pipe.chunks.is_empty() && !is_cut {
-            return Poll::Ready(Ok(0));
+        if pipe.ended && pipe.chunks.is_empty() && !is_partitioned {
+            return end_of_stream;
         }
 
+        // Wait until the next chunk has arrived and no partition holds it back.
         let has_arrived = pipe.next_arrival().is_some_and(|arrival| arrival <= *now);
-        if is_cut || !has_arrived {
-            let old_waker = state.register_reader(self.reads, cx.waker());
+        if is_partitioned || !has_arrived {
+            let old_waker = state.register_reader(self.incoming_pipe, cx.waker());
+            // Dropping a waker can run arbitrary code, so release the lock first.
             drop(state);
             drop(old_waker);
             return Poll::Pending;
         }
 
-        let Some(len) = pipe.read_first_chunk(into) else { return Poll::Ready(Ok(0)) };
+        let Some(len) = pipe.read_first_chunk(into) else { return end_of_stream };
         let Pipe { from, to, .. } = *pipe;
         state.trace.event(TraceEvent::Read, &[from, to, len as u64, Trace::digest(&into[..len])]);
         Poll::Ready(Ok(len))
@@ -430,12 +437,12 @@ impl AsyncWrite for SimStream {
         let mut state = self.sim.lock();
         let SimState { net, now, rng, .. } = &mut *state;
         let VirtualNetwork { pipes, cuts, links, busy, .. } = net;
-        let Some(pipe) = pipes.get_mut(&self.writes) else {
+        let Some(pipe) = pipes.get_mut(&self.outgoing_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
         let Pipe { from, to, .. } = *pipe;
 
-        // The writer learns of a reset only if traffic from the peer gets through.
+        // The writer learns of a reset only if no partition cuts off the traffic from the peer.
         let has_seen_reset = pipe.reset && !cuts.contains(&(to, from));
         if pipe.ended || has_seen_reset {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -454,10 +461,11 @@ impl AsyncWrite for SimStream {
             return Poll::Pending;
         }
 
-        // Fault injection: reset both directions of the connection.
+        // Fault injection: `resets_ppm` of a million writes reset the connection in both
+        // directions.
         if occurs(rng, link.resets_ppm) {
             pipe.reset();
-            if let Some(reverse) = pipes.get_mut(&self.reads) {
+            if let Some(reverse) = pipes.get_mut(&self.incoming_pipe) {
                 reverse.reset();
             }
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -468,6 +476,7 @@ impl AsyncWrite for SimStream {
         let busy_until = busy.entry((from, to)).or_default();
         *busy_until = (*busy_until).max(*now) + link.transmission(len);
 
+        // Queue the data, and wake a waiting reader when the data arrives.
         let arrival = pipe.send_chunk(&bytes[..len], *busy_until, &link, rng);
         if let Some(reader) = pipe.reader.clone() {
             state.wake_at(arrival, reader);
@@ -481,7 +490,7 @@ impl AsyncWrite for SimStream {
 
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.sim.lock();
-        if let Some(pipe) = state.net.pipes.get_mut(&self.writes) {
+        if let Some(pipe) = state.net.pipes.get_mut(&self.outgoing_pipe) {
             pipe.ended = true;
             if let Some(reader) = pipe.reader.take() {
                 reader.wake();
@@ -497,13 +506,13 @@ impl Drop for SimStream {
         if let Some(process) = self.process {
             state.resources.close_connection(process);
         }
-        if let Some(pipe) = state.net.pipes.get_mut(&self.writes) {
+        if let Some(pipe) = state.net.pipes.get_mut(&self.outgoing_pipe) {
             pipe.ended = true;
             pipe.wake();
         }
 
         // No process reads the data any more. Wake the writer, so that it gets an error.
-        if let Some(mut pipe) = state.net.pipes.remove(&self.reads) {
+        if let Some(mut pipe) = state.net.pipes.remove(&self.incoming_pipe) {
             pipe.wake();
         }
     }
