@@ -132,11 +132,12 @@ impl KillTest {
     ///
     /// # Errors
     ///
-    /// Returns the first violation.
+    /// Returns the first violation, either from a step or from `block_on` if the step hangs.
     pub fn run(mut self) -> Result<(), Violation> {
         // The child process runs the same test, and works on the database until it is killed.
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             if let Err(violation) = block_on(self.run_child(&PathBuf::from(directory)))? {
+                // The parent learns of the failure from this output, not from the exit code.
                 report(&format!("failed {violation}"));
             }
             process::exit(0);
@@ -153,8 +154,8 @@ impl KillTest {
             let reported = self.spawn_and_kill(&directory, &mut Rng::with_seed(round))?;
             (self.after_kill)(&directory);
 
-            let checked = block_on(self.check(&directory, &reported, &expected_responses))?;
-            checked
+            let check_result = block_on(self.check(&directory, &reported, &expected_responses))?;
+            check_result
                 .map_err(|violation| Violation::new(format!("after kill {round}: {violation}")))?;
             fs::remove_dir_all(&directory).required("removing a directory")?;
             steps += reported.steps;
@@ -186,8 +187,8 @@ impl KillTest {
         Ok(responses)
     }
 
-    /// Starts a child process that uses the database in `directory`, and prints a line for each of
-    /// its steps. Kills it soon after a random line, and returns what it has reported.
+    /// Starts a child process that uses the database in `directory`, kills it soon after a random
+    /// step, and returns what it has reported. The child prints one line for each step.
     fn spawn_and_kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
         // Run the current test again. The test harness names each thread after its test.
         let test = std::thread::current().name().unwrap_or_default().to_owned();
@@ -202,10 +203,10 @@ impl KillTest {
         let kill_at_step = rng.u64(1..30);
         let mut reported = Reported::default();
         for line in lines.map_while(Result::ok) {
-            let Some(line) = line.strip_prefix(PREFIX) else { continue };
-            reported.add_step(line);
+            let Some(step) = line.strip_prefix(PREFIX) else { continue };
+            reported.add_step(step);
             if reported.steps == kill_at_step {
-                // A random delay lets the kill hit different parts of the step.
+                // Delays of very different lengths let the kill hit different parts of the step.
                 let spins = 1_u32 << rng.u32(..18);
                 for _ in 0..spins {
                     std::hint::spin_loop();
@@ -222,48 +223,49 @@ impl KillTest {
         }
     }
 
-    /// Runs in the process that is killed. Restores snapshots, fsyncs and applies commands in a
-    /// random order, and reports each step to the parent process.
+    /// Runs in the child process. Restores snapshots, fsyncs and applies commands in a random
+    /// order, and reports each step, so that the parent knows what must survive the kill.
     ///
-    /// The owner is the server id that `claim` stores in the database. From the reports, the parent
-    /// learns which commands, and whether the owner, must survive the kill.
+    /// `claim` stores a server id in the database, which is called its owner.
     async fn run_child(&self, directory: &Path) -> Result<(), Violation> {
         // The directory is named after the round. The parent uses that number as its seed, so
-        // invert it to get other random numbers.
+        // invert its bits to get other random numbers.
         let round = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
-        let mut rng = Rng::with_seed(!round.unwrap_or(0_u64));
+        let parent_seed: u64 = round.unwrap_or(0);
+        let mut rng = Rng::with_seed(!parent_seed);
 
         report("opening the database");
         let mut machine = (self.open)(directory);
-        let mut applied = 0;
+        let mut applied_index = 0;
         let mut claimed_at = 0;
         required(machine.claim(OWN_ID.into()).await, "`claim`")?;
 
-        while applied < LAST_COMMAND {
+        while applied_index < LAST_COMMAND {
             match rng.u8(..5) {
                 // Skip ahead to the next snapshot. This removes the owner, so claim it again.
                 0 => {
-                    applied = (applied + 1).next_multiple_of(SNAPSHOT_EVERY);
-                    report(&format!("restoring {applied}"));
-                    Self::restore_snapshot(&mut *machine, directory, applied).await?;
+                    applied_index = (applied_index + 1).next_multiple_of(SNAPSHOT_EVERY);
+                    report(&format!("restoring {applied_index}"));
+                    Self::restore_snapshot(&mut *machine, directory, applied_index).await?;
                     required(machine.claim(OWN_ID.into()).await, "`claim`")?;
-                    claimed_at = applied;
+                    claimed_at = applied_index;
                 }
 
                 // Make the state durable.
                 1 => {
-                    let synced = required(machine.sync().await, "`sync`")?.index;
+                    let synced_index = required(machine.sync().await, "`sync`")?.index;
                     // If a command after the last claim is durable, the owner is durable too.
-                    let step = if synced > claimed_at { "owned" } else { "synced" };
-                    report(&format!("{step} {synced}"));
+                    // "owned" tells the parent to expect the owner as well as the commands.
+                    let step = if synced_index > claimed_at { "owned" } else { "synced" };
+                    report(&format!("{step} {synced_index}"));
                 }
 
                 // Apply a few commands.
                 _ => {
-                    let last = LAST_COMMAND.min(applied + rng.u64(1..10));
+                    let last = LAST_COMMAND.min(applied_index + rng.u64(1..10));
                     report(&format!("applying {last}"));
-                    self.apply(&mut *machine, applied + 1..=last).await?;
-                    applied = last;
+                    self.apply(&mut *machine, applied_index + 1..=last).await?;
+                    applied_index = last;
                 }
             }
         }

@@ -243,9 +243,9 @@ async fn waiting_writer(
 
     runtime.spawn(Box::pin(async move {
         let mut pending_signal = Some(pending_signal);
-        let chunk = vec![1; 64 << 10];
+        let chunk = vec![1; 64 * 1024];
         let mut last_write = Ok(0);
-        // Give up after 256 MiB. Another case tests that writes become pending at all.
+        // Give up after 4,096 chunks (256 MiB). Another case tests that writes become pending.
         for _ in 0..4_096 {
             last_write = poll_fn(|cx| {
                 let polled = Pin::new(&mut writing).poll_write(cx, &chunk);
@@ -258,6 +258,7 @@ async fn waiting_writer(
             })
             .await;
 
+            // The first pending poll has taken the signal.
             let was_pending = pending_signal.is_none();
             if was_pending || last_write.is_err() {
                 break;
@@ -334,19 +335,22 @@ async fn drop_closes_both_halves(fixture: Arc<dyn NetFixture>) -> CaseResult {
 
 /// Checks that writes wait while the peer does not read, and continue without loss when it does.
 async fn unread_data_causes_backpressure(fixture: Arc<dyn NetFixture>) -> CaseResult {
-    let (mut near, mut far) = pair(&fixture).await?;
-    let chunk = pattern(1, 64 << 10);
+    let (mut writer, mut reader) = pair(&fixture).await?;
+    let seed = 1;
+    let chunk = pattern(seed, 64 * 1024);
+    let max_buffered_bytes = 256 * 1024 * 1024;
 
     // Repeat the chunk, without a reader, until a write is pending.
     let mut written = 0_usize;
     let became_pending = loop {
         let offset = written % chunk.len();
-        let poll = poll_fn(|cx| Poll::Ready(near.write(&chunk[offset..]).poll_unpin(cx))).await;
+        // Poll the write exactly once, without waiting for it.
+        let poll = poll_fn(|cx| Poll::Ready(writer.write(&chunk[offset..]).poll_unpin(cx))).await;
         match poll {
             Poll::Pending => break true,
-            Poll::Ready(wrote) => written += wrote.required("a write")?,
+            Poll::Ready(write_result) => written += write_result.required("a write")?,
         }
-        if written > 256 << 20 {
+        if written > max_buffered_bytes {
             break false;
         }
     };
@@ -356,11 +360,11 @@ async fn unread_data_causes_backpressure(fixture: Arc<dyn NetFixture>) -> CaseRe
     let rest_of_chunk = &chunk[written % chunk.len()..];
     let total = written + rest_of_chunk.len();
     let writing = async {
-        near.write_all(rest_of_chunk).await?;
-        near.close().await
+        writer.write_all(rest_of_chunk).await?;
+        writer.close().await
     };
-    let (wrote, received) = join(writing, read_to_end(&mut far)).await;
-    wrote.required("a write after a pending one")?;
+    let (write_result, received) = join(writing, read_to_end(&mut reader)).await;
+    write_result.required("a write after a pending one")?;
     let received = received?;
     ensure!(received.len() == total, "{} of {total} bytes arrived", received.len());
     ensure!(received.chunks(chunk.len()).all(|part| part == chunk), "the data arrived changed");
@@ -450,21 +454,22 @@ async fn cancelled_accept_loses_no_connection(fixture: Arc<dyn NetFixture>) -> C
 /// each point at which `dial` waits.
 async fn silent_peer_does_not_block_accept(fixture: Arc<dyn NetFixture>) -> CaseResult {
     let address = echo_server(&fixture).await?;
-    let mut silent = Vec::new();
+    let mut silent_peers = Vec::new();
     let connect_all = async {
-        for polls in 1..=8 {
-            // Poll a dial at most `polls` times, and then keep it open without progress.
+        for max_polls in 1..=8 {
+            // Poll a dial at most `max_polls` times. The result is `None` if it is still pending.
             let mut dialing = Box::pin(dial(&fixture, &address));
-            let mut polls_left = polls;
-            let result = poll_fn(|cx| {
+            let mut polls_left = max_polls;
+            let limited_dial = poll_fn(|cx| {
                 polls_left -= 1;
                 match dialing.as_mut().poll(cx) {
                     Poll::Pending if polls_left == 0 => Poll::Ready(None),
                     polled => polled.map(Some),
                 }
             });
-            let connected = result.await.transpose()?;
-            silent.push((dialing, connected));
+            let stream_if_connected = limited_dial.await.transpose()?;
+            // Keep the dial and its stream, because dropping them would close the connection.
+            silent_peers.push((dialing, stream_if_connected));
 
             // Another connection must still work.
             let mut stream = dial(&fixture, &address).await?;

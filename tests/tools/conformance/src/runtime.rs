@@ -126,8 +126,9 @@ async fn methods_work_on_foreign_threads(fixture: Arc<dyn RuntimeFixture>) -> Ca
     let (work_sender, work_done) = oneshot::channel();
 
     // Call the methods on a thread that does not belong to the runtime.
+    let delay = Duration::from_millis(2);
     let before = runtime.now();
-    let (now, timer, blocking) = on_a_foreign_thread(move || {
+    let (foreign_now, timer, blocking) = on_a_foreign_thread(move || {
         foreign_handle.spawn(Box::pin(async move {
             let _ = task_sender.send(());
         }));
@@ -136,17 +137,18 @@ async fn methods_work_on_foreign_threads(fixture: Arc<dyn RuntimeFixture>) -> Ca
         }));
         // Check only that these two calls do not panic.
         let _ = (foreign_handle.random(), foreign_handle.wall_clock());
-        let now = foreign_handle.now();
-        (now, foreign_handle.timer(now + Duration::from_millis(2)), blocking)
+        let foreign_now = foreign_handle.now();
+        (foreign_now, foreign_handle.timer(foreign_now + delay), blocking)
     })?;
 
     // The results must work on this thread.
-    ensure!(now >= before, "the clock of the foreign thread is {:?} behind", before - now);
-    timer.await;
     ensure!(
-        runtime.now() >= now + Duration::from_millis(2),
-        "a timer of a foreign thread completed early"
+        foreign_now >= before,
+        "the clock of the foreign thread is {:?} behind",
+        before - foreign_now
     );
+    timer.await;
+    ensure!(runtime.now() >= foreign_now + delay, "a timer of a foreign thread completed early");
     blocking.await;
     ensure!(work_done.await.is_ok(), "blocking work of a foreign thread did not run");
     ensure!(task_done.await.is_ok(), "a task spawned on a foreign thread was dropped");
@@ -156,7 +158,7 @@ async fn methods_work_on_foreign_threads(fixture: Arc<dyn RuntimeFixture>) -> Ca
 /// Checks that a task is polled again after each of 1,000 wakeups, by itself or by another thread.
 async fn wakeups_are_not_lost(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
     let runtime = fixture.runtime();
-    let (sender, receiver) = oneshot::channel();
+    let (done_sender, done) = oneshot::channel();
     let mut wakeups_left = 1_000;
     let (waker_sender, mut wakers) = futures::channel::mpsc::unbounded::<Waker>();
 
@@ -177,13 +179,16 @@ async fn wakeups_are_not_lost(fixture: Arc<dyn RuntimeFixture>) -> CaseResult {
             cx.waker().wake_by_ref();
             Poll::Pending
         })
-        .map(move |()| sender.send(()).unwrap_or(())),
+        .map(move |()| {
+            let _ = done_sender.send(());
+        }),
     ));
 
+    // The loop ends when the task drops `waker_sender`. A lost wakeup makes the case time out.
     while let Some(waker) = futures::StreamExt::next(&mut wakers).await {
         on_a_foreign_thread(move || waker.wake())?;
     }
-    ensure!(receiver.await.is_ok(), "a pending task was dropped");
+    ensure!(done.await.is_ok(), "a pending task was dropped");
     PASSED
 }
 
@@ -248,6 +253,7 @@ async fn busy_tasks_do_not_starve_others(fixture: Arc<dyn RuntimeFixture>) -> Ca
         Poll::Ready(())
     })));
 
+    // If that task starves, the busy tasks never end, and this wait does not return.
     ensure!(done.await.is_ok(), "a task was dropped before its end");
     PASSED
 }

@@ -190,12 +190,16 @@ pub(super) async fn batch_fields_apply_in_order(fixture: Fixture) -> CaseResult 
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=9)).await?;
 
+    // A base is the point after which the log starts. Its text is arbitrary metadata.
+    let term = 5;
+    let vote = None;
+    let commit_index = 103;
     let with_reset = WriteBatch {
         identity: Some(identity()),
         reset_to: Some(base(at(4, 100), "reset")),
         compact_to: None,
-        entries: entries(5, 101..=105).entries,
-        hard_state: Some(HardState::new(5, None, 103)),
+        entries: entries(term, 101..=105).entries,
+        hard_state: Some(HardState::new(term, vote, commit_index)),
         sync: true,
     };
     log.write(with_reset).await?;
@@ -301,13 +305,17 @@ pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     let concurrent_reader = log.store.reader();
     for index in 1..=50 {
         log.write(entries(1, index..=index)).await?;
-        let read = read(&*reader, index, index + 1).await?;
-        ensure!(read == [entry(at(1, index), PAYLOAD_LEN)], "a reader did not return a new entry");
+        let returned = read(&*reader, index, index + 1).await?;
+        ensure!(
+            returned == [entry(at(1, index), PAYLOAD_LEN)],
+            "a reader did not return a new entry"
+        );
     }
 
-    // While the tail is being replaced, each entry may be the old or the new one.
+    // While term 2 replaces the entries from 30 on, each may be the old or the new one.
+    let max_bytes = u64::MAX;
     let writing = log.store.write(entries(2, 30..=60));
-    let (written, concurrent) = join(writing, concurrent_reader.read(25..51, u64::MAX)).await;
+    let (written, concurrent) = join(writing, concurrent_reader.read(25..51, max_bytes)).await;
     written.required("a write during a read")?;
     for found in concurrent.required("a read during a write")? {
         let log_id = found.log_id();
@@ -321,8 +329,8 @@ pub(super) async fn reader_sees_later_writes(fixture: Fixture) -> CaseResult {
     }
 
     // After the write, an old reader must return the new tail.
-    let read = read(&*reader, 25, 61).await?;
-    let terms: Vec<u64> = read.iter().map(|entry| entry.log_id().term).collect();
+    let returned = read(&*reader, 25, 61).await?;
+    let terms: Vec<u64> = returned.iter().map(|entry| entry.log_id().term).collect();
     let expected: Vec<u64> = (25..61).map(|index| if index < 30 { 1 } else { 2 }).collect();
     ensure!(terms == expected, "an old reader returned replaced entries");
     PASSED
@@ -375,22 +383,26 @@ pub(super) async fn invalid_batch_is_rejected(fixture: Fixture) -> CaseResult {
     // Begin with a log that has the entries 11 to 20.
     let mut log = TestedLog::new(fixture).await?;
     log.write(entries(1, 1..=20)).await?;
-    let compact_to = Some(base(at(1, 10), ""));
+    let metadata = "";
+    let compact_to = Some(base(at(1, 10), metadata));
     log.write(WriteBatch { compact_to, sync: true, ..WriteBatch::default() }).await?;
 
-    let mut gap = entries(2, 21..=25);
-    gap.entries.remove(2);
-    let earlier_base = WriteBatch { compact_to: Some(base(at(1, 4), "")), ..entries(2, 21..=21) };
-    let gap_after_reset = WriteBatch { reset_to: Some(base(at(2, 50), "")), ..entries(2, 52..=53) };
-    let compacted = WriteBatch { compact_to: Some(base(at(1, 15), "")), ..entries(2, 14..=16) };
+    let mut inner_gap = entries(2, 21..=25);
+    inner_gap.entries.remove(2);
+    let earlier_base =
+        WriteBatch { compact_to: Some(base(at(1, 4), metadata)), ..entries(2, 21..=21) };
+    let gap_after_reset =
+        WriteBatch { reset_to: Some(base(at(2, 50), metadata)), ..entries(2, 52..=53) };
+    let overlaps_own_base =
+        WriteBatch { compact_to: Some(base(at(1, 15), metadata)), ..entries(2, 14..=16) };
 
     for (batch, what) in [
         (entries(2, 22..=23), "that leaves a gap after the log"),
-        (gap, "with a gap between its entries"),
+        (inner_gap, "with a gap between its entries"),
         (entries(2, 9..=12), "that restores compacted entries"),
         (earlier_base, "that moves the base backwards"),
         (gap_after_reset, "that leaves a gap after its own reset"),
-        (compacted, "that restores entries it compacts"),
+        (overlaps_own_base, "that restores entries it compacts"),
     ] {
         let is_rejected = log.store.write(batch).await.is_err();
         ensure!(is_rejected, "a batch {what} was accepted");

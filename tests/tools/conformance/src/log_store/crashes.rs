@@ -95,7 +95,8 @@ pub(super) async fn crash_at_any_step_keeps_synced_batches(fixture: Fixture) -> 
 pub(super) async fn crash_during_recovery_is_harmless(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let seed = 9;
-    let written = Written::new(&fixture, &disk, seed, 30).await?;
+    let batches = 30;
+    let written = Written::new(&fixture, &disk, seed, batches).await?;
 
     let mut crashes = disk.crashes();
     while let Some((step, crash_point)) = crashes.next() {
@@ -103,21 +104,21 @@ pub(super) async fn crash_during_recovery_is_harmless(fixture: Fixture) -> CaseR
             continue;
         }
 
-        // Crash once, and let the disk record the operations of the recovery.
+        // Crash once. Opening the store then runs the recovery, whose operations the disk records.
         let (min_batches, max_batches) = written.surviving_batches(step);
         disk.replace_content(crash_point.crash(Unsynced::Random(step as u64)));
         drop(open_and_read(&*fixture).await?);
 
         // Crash again before each of these operations.
         let mut recovery_crashes = disk.crashes();
-        while let Some((recovery_step, crash_point)) = recovery_crashes.next() {
-            for (unsynced, how) in crash_variants(recovery_step) {
-                disk.replace_content(crash_point.crash(unsynced));
+        while let Some((recovery_step, second_crash_point)) = recovery_crashes.next() {
+            for (unsynced, effect) in crash_variants(recovery_step) {
+                disk.replace_content(second_crash_point.crash(unsynced));
                 let (_, recovered) = open_and_read(&*fixture).await?;
                 if let Err(why) = written.history.match_prefix(&recovered, min_batches, max_batches)
                 {
                     return Err(Violation::new(format!(
-                        "after a crash before operation {step} and another that {how}, {why}"
+                        "after a crash before operation {step} and another that {effect}, {why}"
                     )));
                 }
             }

@@ -80,6 +80,8 @@ pub(super) async fn failed_write_is_final(fixture: Fixture) -> CaseResult {
 }
 
 /// Checks that a write whose future is dropped takes effect completely or not at all.
+///
+/// `history` records the expected log after each batch. `entries` takes a term and indexes.
 pub(super) async fn cancelled_write_is_atomic(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let mut history = History::new(Model::default());

@@ -143,6 +143,7 @@ impl BatchGenerator {
     pub(super) fn batch(&mut self) -> WriteBatch {
         let base = self.model.base.log_id;
         let last = self.model.last();
+        // Unless all batches must be fsynced, two out of three are.
         let sync = self.always_sync || self.rng.u8(..3) > 0;
         let mut batch = WriteBatch { sync, ..WriteBatch::default() };
         if self.model.identity.is_none() {
@@ -161,13 +162,18 @@ impl BatchGenerator {
                     self.model.entries.iter().find(|entry| entry.log_id().index == index);
                 batch.compact_to = new_base.map(|entry| base_at(entry.log_id().term, index));
             }
+            // Write no entries.
             4 => {}
+            // This includes 1 to 3 if there is nothing to compact.
             _ => self.append(&mut batch),
         }
 
+        // Add a hard state to each batch without entries, and to half of the others.
         if self.rng.bool() || batch.entries.is_empty() {
-            let vote = Some(3.into());
-            batch.hard_state = Some(HardState::new(self.term, vote, last.index));
+            let candidate_id = 3;
+            let vote = Some(candidate_id.into());
+            let commit_index = last.index;
+            batch.hard_state = Some(HardState::new(self.term, vote, commit_index));
         }
         self.model.write(&batch);
         batch

@@ -456,27 +456,33 @@ impl Progress {
     }
 
     /// Compares the current state with a snapshot that the old release has recorded.
-    async fn compare_state(&mut self, old: Bytes) -> Result<(), RehearsalError> {
+    async fn compare_state(&mut self, old_snapshot: Bytes) -> Result<(), RehearsalError> {
+        // Errors name this place: the group, and the position that its state machine has reached.
         let at = self.at;
 
         // Any command since the last comparison may have caused a difference, so the error reports
         // their number and the last one.
         let Unchecked { commands, last_command } = std::mem::take(&mut self.since_last_state);
+        // A state machine exists only while a group is replayed.
         let Some(machine) = self.machine.as_deref_mut() else { return Ok(()) };
 
-        let new = capture(machine, at).await?;
+        let new_snapshot = capture(machine, at).await?;
         self.total.states += 1;
-        if new == old {
+        if new_snapshot == old_snapshot {
             return Ok(());
         }
 
         // Different bytes may still encode equal states. Compare the decoded values if their type
-        // is known, or else the bytes after converting the old snapshot.
+        // is known, or else the bytes after converting the old snapshot. Both comparisons describe
+        // the difference, or return `None` if there is none.
         let difference = match self.release.diff_states {
-            Some(compare) => {
-                catch_failure(async { compare(&new, &old) }).await.map_err(failed("restore", at))?
+            Some(decode_and_diff) => {
+                // Decoding is a part of restoring a snapshot, so report a failure under that name.
+                catch_failure(async { decode_and_diff(&new_snapshot, &old_snapshot) })
+                    .await
+                    .map_err(failed("restore", at))?
             }
-            None => of_bytes(&new, &self.convert_to_new_encoding(old).await?),
+            None => of_bytes(&new_snapshot, &self.convert_to_new_encoding(old_snapshot).await?),
         };
         let Some(difference) = difference else { return Ok(()) };
         Err(RehearsalError::DifferentState {

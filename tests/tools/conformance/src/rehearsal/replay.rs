@@ -72,17 +72,17 @@ impl Rehearsal {
         let compacted_to = server.base().index;
         let commit = server.hard_state().commit();
         let stored_snapshots = server.snapshots().await.map_err(RecoveryError::from)?;
-        let (log, snapshots) = server.into_stores();
+        let (log, snapshot_store) = server.into_stores();
 
         // A node starts with its newest snapshot. To replay as many commands as possible, keep only
         // the oldest snapshot for which the log has all later entries.
-        let oldest = stored_snapshots
+        let oldest_usable = stored_snapshots
             .iter()
             .map(|meta| meta.log_id)
             .filter(|log_id| log_id.index >= compacted_to)
             .min();
-        for meta in stored_snapshots.iter().filter(|meta| Some(meta.log_id) != oldest) {
-            snapshots.remove(meta).await.map_err(RecoveryError::from)?;
+        for meta in stored_snapshots.iter().filter(|meta| Some(meta.log_id) != oldest_usable) {
+            snapshot_store.remove(meta).await.map_err(RecoveryError::from)?;
         }
 
         let config = Config {
@@ -90,6 +90,7 @@ impl Rehearsal {
             application_version: self.release.version,
             // The snapshot must replace whatever a new state machine contains, such as its schema.
             discard_existing_data: true,
+            // With 0, the replayed commands cause no snapshots.
             snapshot_after_entries: 0,
             // The end of the replay is noticed only after a few ticks. Keep them short, because a
             // server may have thousands of groups to replay.
@@ -103,7 +104,7 @@ impl Rehearsal {
             // The node has the identity of a real server, so it must not reach the others.
             transport: Network::new(Arc::clone(&self.runtime)).endpoint(ADDRESS),
             log,
-            snapshots,
+            snapshots: snapshot_store,
             state_machine: Box::new(observer.clone()),
         };
 

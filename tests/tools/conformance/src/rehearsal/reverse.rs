@@ -137,8 +137,10 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
     /// Returns [`RehearsalError::MissingNeeds`] or [`RehearsalError::StateNotKept`] for the first
     /// value that the old release cannot read, or has changed.
     pub fn compare(&self) -> Result<Rehearsed, RehearsalError> {
+        // A read error ends with "<written_by> release writes this file".
+        let written_by = "`echo` of the old";
         let Samples { version: old_version, samples } =
-            read(&self.directory.join(ECHOED), "`echo` of the old")?;
+            read(&self.directory.join(ECHOED), written_by)?;
 
         let (states, commands): (Vec<_>, Vec<_>) =
             samples.iter().partition(|sample| sample.is_state);
@@ -149,6 +151,7 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         // If the old release cannot preserve a command, `State::needs` should have declared a newer
         // version for it. Such a command also makes the states differ, so report it first.
         for sample in &commands {
+            // Decode the sent and the echoed bytes as commands, and describe any difference.
             if let Some(problem) = sample.problem::<S, S::Command>(of_unordered) {
                 let command = excerpt(&sample.sent);
                 let new_version = S::VERSION;
@@ -161,6 +164,7 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
             }
         }
 
+        // Compare the sent and the echoed states, too.
         if let Some(problem) = states.iter().find_map(|sample| sample.problem::<S, S>(of_values)) {
             return Err(RehearsalError::StateNotKept { problem });
         }
@@ -168,29 +172,29 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
     }
 
     /// Applies random commands to the initial state, and adds them and some of the resulting states
-    /// to `samples`. Like a cluster whose application version is `active`, it skips the commands
-    /// that need a newer version.
+    /// to `samples`. Like a cluster, it skips commands that need more than `active_version`.
     fn generate(
         &self,
-        active: u32,
+        active_version: u32,
         random_command: &impl Fn(&mut Rng) -> S::Command,
         samples: &mut Vec<Sample>,
     ) -> Result<(), BoxError> {
-        let mut rng = Rng::with_seed(active.into());
+        let mut rng = Rng::with_seed(active_version.into());
         let mut state = self.initial.clone();
         let mut now = LogTime::ZERO;
 
         for number in 0..COMMANDS {
             // Sample early states more often: many small states stop growing after a few commands.
             if number.is_power_of_two() || number % 200 == 0 {
-                samples.push(Sample::state(active, encode::<S>(&state)?));
+                samples.push(Sample::state(active_version, encode::<S>(&state)?));
             }
 
+            // Each round has two log positions: for a possible expiration, and for the command.
             let expiration_id = LogId { term: 1, index: 2 * number + 1 };
             let command_id = LogId { term: 1, index: 2 * number + 2 };
 
             // Advance the clock, and occasionally jump to the time at which something in the state
-            // expires.
+            // expires. `now.scope` makes `now` the current log time during a call.
             now += Duration::from_secs(1);
             if let Some(deadline) = state.next_deadline()
                 && number % 16 == 0
@@ -200,13 +204,13 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
             }
 
             let command = random_command(&mut rng);
-            if S::needs(&command) <= active {
-                samples.push(Sample::command(active, encode::<S>(&command)?));
+            if S::needs(&command) <= active_version {
+                samples.push(Sample::command(active_version, encode::<S>(&command)?));
                 now.scope(|| state.apply(command_id, command));
             }
         }
 
-        samples.push(Sample::state(active, encode::<S>(&state)?));
+        samples.push(Sample::state(active_version, encode::<S>(&state)?));
         Ok(())
     }
 }

@@ -22,7 +22,12 @@ pub(super) async fn new_store_is_empty(fixture: Fixture) -> CaseResult {
     PASSED
 }
 
+/// Checks that committed snapshots survive a restart and a crash. The first has large data, and the
+/// second has large metadata but no data.
+///
+/// The test data comes from `meta(term, index)` and `pattern(seed, len)`.
 pub(super) async fn committed_snapshot_is_durable(fixture: Fixture) -> CaseResult {
+    let start_offset = 0;
     let bytes = pattern(1, 100_000);
     let mut large_meta = meta(3, 8);
     large_meta.system = pattern(2, 100_000).into();
@@ -47,8 +52,8 @@ pub(super) async fn committed_snapshot_is_durable(fixture: Fixture) -> CaseResul
             "after {when}, `list` returned {listed:?} instead of {newest_first:?}"
         );
 
-        let first_data = read(&*store, &first, 0).await?;
-        let second_data = read(&*store, &second, 0).await?;
+        let first_data = read(&*store, &first, start_offset).await?;
+        let second_data = read(&*store, &second, start_offset).await?;
         ensure!(
             first_data == bytes && second_data.is_empty(),
             "after {when}, a snapshot has different data"
@@ -191,31 +196,36 @@ pub(super) async fn commit_replaces_same_log_id(fixture: Fixture) -> CaseResult 
 
 /// Checks that two snapshots whose writes are interleaved keep their own data. If they have the
 /// same index, the second commit replaces the first.
+///
+/// The test data comes from `meta(term, index)` and `pattern(seed, len)`.
 pub(super) async fn concurrent_snapshots_are_isolated(fixture: Fixture) -> CaseResult {
+    let start_offset = 0;
     let store = open(&fixture).await?;
-    for indexes in [[1, 2], [3, 3]] {
+    for [first_index, second_index] in [[1, 2], [3, 3]] {
         let first_data = pattern(1, 200_000);
         let second_data = pattern(2, 150_000);
-        let mut first = begin(&*store, meta(1, indexes[0]), &first_data[..70_000]).await?;
-        let mut second = begin(&*store, meta(1, indexes[1]), &second_data[..100_000]).await?;
-        first
+        let mut first_sink = begin(&*store, meta(1, first_index), &first_data[..70_000]).await?;
+        let mut second_sink =
+            begin(&*store, meta(1, second_index), &second_data[..100_000]).await?;
+        first_sink
             .write_all(&first_data[70_000..])
             .await
             .required("writing the first of two snapshots")?;
-        second
+        second_sink
             .write_all(&second_data[100_000..])
             .await
             .required("writing the second of two snapshots")?;
 
-        let first = first.commit().await.required("committing the first of two snapshots")?;
-        let data = read(&*store, &first, 0).await?;
+        let first = first_sink.commit().await.required("committing the first of two snapshots")?;
+        let data = read(&*store, &first, start_offset).await?;
         ensure!(data == first_data, "the first of two concurrent snapshots has different data");
 
-        let second = second.commit().await.required("committing the second of two snapshots")?;
-        let data = read(&*store, &second, 0).await?;
+        let second =
+            second_sink.commit().await.required("committing the second of two snapshots")?;
+        let data = read(&*store, &second, start_offset).await?;
         ensure!(data == second_data, "the second of two concurrent snapshots has different data");
         if first.log_id != second.log_id {
-            let data = read(&*store, &first, 0).await?;
+            let data = read(&*store, &first, start_offset).await?;
             ensure!(data == first_data, "the second of two concurrent snapshots changed the first");
         }
     }

@@ -26,7 +26,8 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
         let mut snapshots = history[history.len() - 1].snapshots.clone();
         snapshots.retain(|(old, _)| old.log_id != stored.log_id);
         snapshots.push((stored, bytes));
-        snapshots.sort_by_key(|(meta, _)| std::cmp::Reverse(meta.log_id));
+        // A store lists its newest snapshot first.
+        snapshots.sort_by_key(|(snapshot, _)| std::cmp::Reverse(snapshot.log_id));
         history.push(Committed { disk_steps: disk.steps(), snapshots });
     }
     drop(store);
@@ -34,8 +35,9 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
     let mut crashes = disk.crashes();
     while let Some((step, crash_point)) = crashes.next() {
         let last_commit = history.iter().rposition(|state| state.disk_steps <= step).unwrap_or(0);
-        let first_seed = 4 * step as u64;
-        let random_losses = (first_seed..first_seed + 4).map(Unsynced::Random);
+        let seeds_per_step = 4;
+        let first_seed = seeds_per_step * step as u64;
+        let random_losses = (first_seed..first_seed + seeds_per_step).map(Unsynced::Random);
         for unsynced in [Unsynced::Lost, Unsynced::Kept].into_iter().chain(random_losses) {
             disk.replace_content(crash_point.crash(unsynced));
             let recovered = read_all_snapshots(&fixture).await?;
@@ -43,10 +45,10 @@ pub(super) async fn crash_at_any_step_leaves_whole_snapshots(fixture: Fixture) -
             // The last completed commit must have survived, and the next one may have.
             let mut permitted = history[last_commit..].iter().take(2);
             let is_permitted = permitted.any(|state| state.snapshots == recovered);
-            let snapshots: Vec<_> = recovered.iter().map(|(meta, _)| meta).collect();
+            let listed: Vec<_> = recovered.iter().map(|(snapshot, _)| snapshot).collect();
             ensure!(
                 is_permitted,
-                "after a crash before disk operation {step}, the store contains {snapshots:?}"
+                "after a crash before disk operation {step}, the store contains {listed:?}"
             );
         }
     }
@@ -78,9 +80,13 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
 
     // Prepare a disk with one snapshot.
     let store = fixture.open().await.required("opening the store")?;
-    let old = pattern(1, 100_000);
-    let new = pattern(2, 150_000);
-    commit(&*store, meta(1, 1), &old).await?;
+    let term = 1;
+    let old_index = 1;
+    let new_index = 2;
+    // Each index also is the seed of the data.
+    let old_data = pattern(old_index, 100_000);
+    let new_data = pattern(new_index, 150_000);
+    commit(&*store, meta(term, old_index), &old_data).await?;
     drop(store);
     let with_old_snapshot = disk.image();
 
@@ -89,7 +95,7 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
         disk.replace_content(with_old_snapshot.clone());
         let store = fixture.open().await.required("opening the store")?;
         disk.fail_at(disk.steps() + step);
-        let committed = match begin(&*store, meta(1, 2), &new).await {
+        let committed = match begin(&*store, meta(term, new_index), &new_data).await {
             Ok(sink) => sink.commit().await.is_ok(),
             Err(_) => false,
         };
@@ -99,10 +105,13 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
         // After a crash, the old snapshot must exist, and the new one if it was committed.
         disk.crash_with_seed(step as u64);
         let recovered = read_all_snapshots(&fixture).await?;
-        let expected_data = |meta: &SnapshotMeta| if meta.log_id.index == 1 { &old } else { &new };
-        let is_correct = recovered.iter().all(|(meta, bytes)| bytes == expected_data(meta));
+        let expected_data = |snapshot: &SnapshotMeta| {
+            if snapshot.log_id.index == old_index { &old_data } else { &new_data }
+        };
+        let is_correct = recovered.iter().all(|(snapshot, bytes)| bytes == expected_data(snapshot));
         ensure!(is_correct, "after disk operation {step} failed, a snapshot has different data");
-        let has_old_snapshot = recovered.iter().any(|(meta, _)| meta.log_id.index == 1);
+        let has_old_snapshot =
+            recovered.iter().any(|(snapshot, _)| snapshot.log_id.index == old_index);
         ensure!(
             has_old_snapshot,
             "after disk operation {step} failed, another snapshot is missing"
@@ -122,6 +131,8 @@ pub(super) async fn disk_failure_keeps_committed_snapshots(fixture: Fixture) -> 
 }
 
 /// Checks that a truncated file or a flipped bit never makes the store return wrong data.
+///
+/// The test data comes from `meta(term, index)` and `pattern(seed, len)`.
 pub(super) async fn damage_is_detected(fixture: Fixture) -> CaseResult {
     let Some(disk) = fixture.disk() else { return not_applicable(NO_DISK) };
     let store = fixture.open().await.required("opening the store")?;
@@ -130,22 +141,26 @@ pub(super) async fn damage_is_detected(fixture: Fixture) -> CaseResult {
     drop(store);
     let intact = disk.image();
 
+    let edge_bytes = 300;
+    let sample_stride = 997;
     for (name, len) in intact.list() {
         // Try each byte near both ends of the file, and a sample of the other bytes.
-        let head = 0..len.min(300);
-        let sample = (300..len).step_by(997);
-        let tail = len.saturating_sub(300)..len;
+        let head = 0..len.min(edge_bytes);
+        let sample = (edge_bytes..len).step_by(sample_stride);
+        let tail = len.saturating_sub(edge_bytes)..len;
         for offset in head.chain(sample).chain(tail) {
             for truncates in [false, true] {
                 let mut image = intact.clone();
                 if truncates {
                     image.cut(&name, offset);
                 } else {
-                    image.flip(&name, offset, 1 << (offset % 8));
+                    let bit_mask = 1 << (offset % 8);
+                    image.flip(&name, offset, bit_mask);
                 }
                 disk.replace_content(image);
 
-                // The store may report an error, but must not return wrong data.
+                // The store may report an error or omit the snapshot (both give `None`), but must
+                // not return wrong data.
                 let data = read_corrupt_snapshot(&fixture, &committed).await;
                 let what = if truncates { "truncated" } else { "damaged" };
                 let is_wrong = data.is_some_and(|data| data != bytes);

@@ -175,13 +175,14 @@ impl Clock {
                 return;
             }
 
-            let jumps = self.speed == Speed::FastForward && state.running_tests > 0;
-            if jumps && let Some(step) = state.until_next_timer() {
+            // The clock advances only while a test runs.
+            let may_jump = self.speed == Speed::FastForward && state.running_tests > 0;
+            if may_jump && let Some(time_to_timer) = state.until_next_timer() {
                 // `advance` begins another pause, so that no other thread moves the clock before
                 // the tasks are woken. The next iteration ends that pause.
-                let due = state.advance(step);
+                let due_wakers = state.advance(time_to_timer);
                 drop(state);
-                for waker in due {
+                for waker in due_wakers {
                     waker.wake();
                 }
                 continue;

@@ -38,7 +38,8 @@ pub(super) async fn invalid_bytes_deliver_nothing(fixture: Fixture) -> CaseResul
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec(),
         Vec::new(),
     ];
-    garbage.extend((0..20).map(|seed| pattern(seed, 500)));
+    let random_len = 500;
+    garbage.extend((0..20).map(|seed| pattern(seed, random_len)));
     for bytes in garbage {
         let mut stream = dial(&*net, &receiver.address).await?;
         // The server may close the connection early.
@@ -47,13 +48,13 @@ pub(super) async fn invalid_bytes_deliver_nothing(fixture: Fixture) -> CaseResul
         wait_until_closed(&sender, stream, "end of a connection with invalid bytes").await?;
     }
 
-    // The server must still work, and must have delivered only the two real messages.
+    // The server must still work, and must have delivered only copies of the two real messages.
     sender.send_until_received(&receiver.peer(), &receiver.inbox, "after").await?;
-    let unexpected = receiver.inbox.with(|received| {
+    let has_delivered_garbage = receiver.inbox.with(|received| {
         received.started_streams > 0
             || received.payloads().any(|delivered| delivered != "before" && delivered != "after")
     });
-    ensure!(!unexpected, "invalid bytes were delivered");
+    ensure!(!has_delivered_garbage, "invalid bytes were delivered");
     PASSED
 }
 
@@ -157,8 +158,10 @@ async fn check_flipped_bit(
         sent.insert(payload);
     }
     sender.repeat_until("a new connection", || proxy.connections() > 0).await?;
-    let source = Source::new(1, 700, End::Normal);
-    let streamed = send(&sender, &to, &source).await?;
+    let seed = 1;
+    let source = Source::new(seed, 700, End::Normal);
+    // `send` gives the stream the head "the head". `?` fails only on a timeout of the test.
+    let stream_result = send(&sender, &to, &source).await?;
 
     // Wait for a later message, so that the earlier ones have had time to arrive.
     proxy.set(Fault::None);
@@ -167,14 +170,17 @@ async fn check_flipped_bit(
 
     // Data may be lost, but whatever has arrived must be unchanged.
     receiver.inbox.with(|received| {
-        let unexpected = received.payloads().any(|delivered| !sent.contains(delivered));
-        ensure!(!unexpected, "a message arrived changed after bit {position}.{bit} was flipped");
+        let has_changed_message = received.payloads().any(|delivered| !sent.contains(delivered));
+        ensure!(
+            !has_changed_message,
+            "a message arrived changed after bit {position}.{bit} was flipped"
+        );
         let is_intact = received
             .streams
             .iter()
             .all(|(head, bytes)| head == "the head" && *bytes == source.bytes());
         ensure!(is_intact, "a stream was accepted with flipped bit {position}.{bit}");
-        let is_result_truthful = streamed.is_err() || !received.streams.is_empty();
+        let is_result_truthful = stream_result.is_err() || !received.streams.is_empty();
         ensure!(
             is_result_truthful,
             "a stream succeeded but did not arrive after bit {position}.{bit} was flipped"
@@ -228,24 +234,24 @@ pub(super) async fn broken_connection_is_reported_and_replaced(fixture: Fixture)
         // Cut each new connection at this byte, until the transport reports it.
         proxy.set(Fault::Cut(position));
         proxy.close_all();
-        let connections = proxy.connections();
+        let connections_before = proxy.connections();
         let reports_before = count_reports();
         sender
             .repeat_until(&format!("report of a connection that breaks at byte {position}"), || {
                 send_another();
                 // Wait for two reports: the first may be for the connection that `close_all` ended.
-                proxy.connections() > connections && count_reports() > reports_before + 1
+                proxy.connections() > connections_before && count_reports() >= reports_before + 2
             })
             .await?;
 
         // Without the fault, the transport must reconnect by itself.
         proxy.set(Fault::None);
         proxy.close_all();
-        let seen = receiver.inbox.with(|received| received.messages.len());
+        let messages_before = receiver.inbox.with(|received| received.messages.len());
         sender
             .repeat_until(&format!("a new connection after a break at byte {position}"), || {
                 send_another();
-                receiver.inbox.with(|received| received.messages.len() > seen)
+                receiver.inbox.with(|received| received.messages.len() > messages_before)
             })
             .await?;
     }
@@ -256,7 +262,7 @@ pub(super) async fn broken_connection_is_reported_and_replaced(fixture: Fixture)
     let connections = proxy.connections();
     ensure!(reports <= connections, "{reports} breaks of {connections} connections were reported");
 
-    // The server restarts at another address.
+    // The receiver restarts at another address behind the proxy. The sender must reconnect.
     let moved = TestServer::with_identity(&fixture, receiver.local.clone()).await;
     proxy.set_upstream(&moved.address);
     proxy.close_all();
@@ -271,16 +277,19 @@ pub(super) async fn interrupted_stream_is_an_error(fixture: Fixture) -> CaseResu
     let receiver = TestServer::new(&fixture, 2).await;
     let proxy = Proxy::new(&fixture, net, &receiver.address).await?;
     let to = receiver.peer_via(&proxy.address);
-    let source = Source::new(1, 400_000, End::Normal);
+    let seed = 1;
+    let source = Source::new(seed, 400_000, End::Normal);
 
     for position in [0, 50, 100, 300, 70_000, 200_000, 399_000] {
         proxy.set(Fault::Cut(position));
-        let sent = send(&sender, &to, &source).await?;
+        // The outer error is a timeout of the test. The inner result is from the transport.
+        let stream_result = send(&sender, &to, &source).await?;
         ensure!(
-            sent.is_err(),
+            stream_result.is_err(),
             "a stream succeeded although its connection broke at byte {position}"
         );
 
+        // Wait until the receiver has seen the end of the stream, too.
         sender
             .until(&receiver.inbox, "end of an interrupted stream", |received| {
                 received.open_streams == 0

@@ -33,7 +33,7 @@ pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
         from.send_until_received(&to.peer(), &to.inbox, "before").await?;
     }
 
-    // Some messages are in flight during `detach`.
+    // Detach the default group of server 2 while messages are in flight.
     for _ in 0..100 {
         let _ = server_1.send(&server_2.peer(), "in flight");
         let _ = server_2.send(&server_1.peer(), "in flight");
@@ -41,15 +41,15 @@ pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
     detach_and_check_release(&server_2).await?;
 
     // Send more messages. A marker in another group gives them time to arrive.
-    let delivered = server_2.inbox.with(|received| received.messages.len());
+    let delivered_before = server_2.inbox.with(|received| received.messages.len());
     for _ in 0..20 {
         let _ = server_1.send(&server_2.peer(), "too late");
     }
     marker_sender
         .send_until_received(&marker_receiver.peer(), &marker_receiver.inbox, "marker")
         .await?;
-    let more = server_2.inbox.with(|received| received.messages.len()) - delivered;
-    ensure!(more == 0, "{more} messages were delivered after `detach`");
+    let late_messages = server_2.inbox.with(|received| received.messages.len()) - delivered_before;
+    ensure!(late_messages == 0, "{late_messages} messages were delivered after `detach`");
 
     // Detaching again, or detaching an unknown group, has no effect.
     detach_and_check_release(&server_2).await?;
@@ -63,35 +63,37 @@ pub(super) async fn detach_releases_the_inbox(fixture: Fixture) -> CaseResult {
 pub(super) async fn detach_does_not_affect_other_groups(fixture: Fixture) -> CaseResult {
     let server_1 = TestServer::new(&fixture, 1).await;
     let server_2 = TestServer::new(&fixture, 2).await;
-    let other_group_1 = server_1.in_group(GroupId(7));
-    let other_group_2 = server_2.in_group(GroupId(7));
-    for (from, to) in
-        [(&server_1, &server_2), (&other_group_1, &other_group_2), (&other_group_2, &other_group_1)]
-    {
+    // The same two servers, as members of another group that stays attached.
+    let staying_1 = server_1.in_group(GroupId(7));
+    let staying_2 = server_2.in_group(GroupId(7));
+    for (from, to) in [(&server_1, &server_2), (&staying_1, &staying_2), (&staying_2, &staying_1)] {
         from.send_until_received(&to.peer(), &to.inbox, "before").await?;
     }
 
     // Detach the default group on both servers, while a stream of the other group is open.
-    other_group_2.inbox.set_stream_policy(StreamPolicy::Wait);
-    let source = Source::new(1, 1 << 20, End::Normal);
-    let to = other_group_2.peer();
-    let sending = send(&other_group_1, &to, &source);
+    staying_2.inbox.set_stream_policy(StreamPolicy::Wait);
+    let seed = 1;
+    let source = Source::new(seed, 1 << 20, End::Normal);
+    let to = staying_2.peer();
+    let sending = send(&staying_1, &to, &source);
     let detaching = async {
-        let started = other_group_1
-            .until(&other_group_2.inbox, "a stream", |received| received.open_streams == 1)
+        let started = staying_1
+            .until(&staying_2.inbox, "a stream", |received| received.open_streams == 1)
             .await;
         let (first_detached, second_detached) =
             join(detach_and_check_release(&server_1), detach_and_check_release(&server_2)).await;
-        other_group_2.inbox.set_stream_policy(StreamPolicy::Accept);
+        // Let the stream continue before returning any error, because `join` also waits for it.
+        staying_2.inbox.set_stream_policy(StreamPolicy::Accept);
         started.and(first_detached).and(second_detached)
     };
     let (sent, detached) = join(sending, detaching).await;
     detached?;
+    // The outer error is a timeout of the test. The inner result is from the transport.
     let has_succeeded = sent?.is_ok();
     ensure!(has_succeeded, "`detach` of one group ended a stream of another");
 
     // The other group must still exchange messages.
-    for (from, to) in [(&other_group_1, &other_group_2), (&other_group_2, &other_group_1)] {
+    for (from, to) in [(&staying_1, &staying_2), (&staying_2, &staying_1)] {
         from.send_until_received(&to.peer(), &to.inbox, "after").await?;
     }
     PASSED
@@ -105,16 +107,17 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
 
         // Start a stream that the receiver does not read, and wait until it is open.
         receiver.inbox.set_stream_policy(StreamPolicy::Wait);
-        let source = Source::new(1, 8 << 20, End::Never);
+        let seed = 1;
+        let source = Source::new(seed, 8 << 20, End::Never);
         let to = receiver.peer();
         let side = if detach_receiver { "receiver" } else { "sender" };
         let sending = Box::pin(send(&sender, &to, &source));
-        let waiting = Box::pin(async {
+        let stream_opened = Box::pin(async {
             sender
                 .until(&receiver.inbox, "start of a stream", |received| received.open_streams == 1)
                 .await
         });
-        let sending = match select(waiting, sending).await {
+        let sending = match select(stream_opened, sending).await {
             Either::Left((started, sending)) => {
                 started?;
                 sending
@@ -125,7 +128,7 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
         };
 
         // Detach one side, which must make the stream fail.
-        let ending = async {
+        let detach_one_side = async {
             let group = sender.local.group;
             if detach_receiver {
                 detach_and_check_release(&receiver).await
@@ -136,8 +139,9 @@ pub(super) async fn detach_ends_streams(fixture: Fixture) -> CaseResult {
                     .await
             }
         };
-        let (sent, ended) = join(sending, ending).await;
-        ended?;
+        let (sent, detached) = join(sending, detach_one_side).await;
+        detached?;
+        // The outer error is a timeout of the test. The inner result is from the transport.
         let has_failed = sent?.is_err();
         ensure!(has_failed, "a stream succeeded although its {side} was detached");
 

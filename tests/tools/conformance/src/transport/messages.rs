@@ -46,17 +46,19 @@ pub(super) async fn check_announces_the_size_limit(fixture: Fixture) -> CaseResu
     let sender = TestServer::new(&fixture, 1).await;
     let receiver = TestServer::new(&fixture, 2).await;
 
-    let lengths = match sender.transport.check("", HUGE_MESSAGE_BYTES) {
+    let no_address = "";
+    let lengths = match sender.transport.check(no_address, HUGE_MESSAGE_BYTES) {
         // Also test the exact limit, and one byte more.
         Err(TransportError::TooLarge { max_bytes, .. }) => {
             vec![max_bytes, max_bytes.saturating_add(1), HUGE_MESSAGE_BYTES]
         }
-        _ => vec![HUGE_MESSAGE_BYTES],
+        // No limit is known. The loop below reports any other error.
+        Ok(_) | Err(_) => vec![HUGE_MESSAGE_BYTES],
     };
 
     for len in lengths {
         let payload = sender.payload_of(len);
-        match sender.transport.check("", len) {
+        match sender.transport.check(no_address, len) {
             Ok(_) => sender.send_until_received(&receiver.peer(), &receiver.inbox, payload).await?,
             Err(TransportError::TooLarge { bytes, max_bytes }) => {
                 let is_plausible = bytes == len && max_bytes < len;
@@ -230,6 +232,7 @@ pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
     let removal_index = 7;
     let by_autopilot = true;
     let removed = Removed::new(removal_index, by_autopilot);
+    // From now on, the inbox tells its transport that the cluster has removed server 1.
     server_2.inbox.remove(server_1.local.node, removed);
     server_2.transport.disconnect(server_2.local.group, server_1.local.node);
     server_1
@@ -240,6 +243,7 @@ pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
         })
         .await?;
 
+    // The transport only reports the removal, and must still deliver messages.
     server_1.send_until_received(&server_2.peer(), &server_2.inbox, "after").await?;
     server_2.send_until_received(&server_1.peer(), &server_1.inbox, "to a removed server").await?;
 

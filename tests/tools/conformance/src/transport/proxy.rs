@@ -129,16 +129,16 @@ async fn accept(
 }
 
 async fn forward_connection(near: BoxStream, far: BoxStream, fault: Fault) {
-    let stopped = Mutex::new(false);
+    let stalled = Mutex::new(false);
     let (near_reads, near_writes) = near.split();
     let (far_reads, far_writes) = far.split();
 
-    let to_server = forward(near_reads, far_writes, fault, &stopped);
+    let to_server = forward(near_reads, far_writes, fault, &stalled);
     let fault_back = match fault {
         Fault::FlipBack(position, bit) => Fault::Flip(position, bit),
         _ => Fault::None,
     };
-    let to_dialer = forward(far_reads, near_writes, fault_back, &stopped);
+    let to_dialer = forward(far_reads, near_writes, fault_back, &stalled);
 
     match fault {
         // The end of one direction closes both.
@@ -150,12 +150,12 @@ async fn forward_connection(near: BoxStream, far: BoxStream, fault: Fault) {
 }
 
 /// Forwards one direction of a connection until it ends, and injects `fault`. Both directions share
-/// `stopped`, so that they stall together.
+/// `stalled`, so that they stall together.
 async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     fault: Fault,
-    stopped: &Mutex<bool>,
+    stalled: &Mutex<bool>,
 ) {
     let mut forwarded = 0;
     let mut chunk = vec![0; 16 << 10];
@@ -165,13 +165,15 @@ async fn forward(
             Fault::Cut(position) | Fault::Stall(position) => {
                 (position - forwarded).min(chunk.len())
             }
-            _ => chunk.len(),
+            Fault::Flip(..) | Fault::FlipBack(..) | Fault::None => chunk.len(),
         };
-        if len == 0 {
+        let has_reached_fault = len == 0;
+        if has_reached_fault {
             if let Fault::Stall(_) = fault {
-                *lock(stopped) = true;
+                *lock(stalled) = true;
                 std::future::pending::<()>().await;
             }
+            // The fault is a cut: the caller now drops both directions.
             return;
         }
 
@@ -179,7 +181,8 @@ async fn forward(
             Ok(0) | Err(_) => break,
             Ok(read) => read,
         };
-        if *lock(stopped) {
+        // If the other direction has stalled, keep the connection open but forward nothing.
+        if *lock(stalled) {
             std::future::pending::<()>().await;
         }
 

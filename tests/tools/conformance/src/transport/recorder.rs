@@ -227,8 +227,8 @@ impl Drop for Open<'_> {
     }
 }
 
-/// Reads a stream to its end. Fails if the transport reads too far ahead, or if the data differs
-/// from the source.
+/// Reads the received stream `body` to its end. Fails if its data differs from `source`, or if the
+/// transport has taken more than `max_ahead` bytes from `source` that it has not delivered yet.
 async fn read_with_limit(
     mut body: ByteReader,
     source: &Source,
@@ -237,14 +237,14 @@ async fn read_with_limit(
     let mut offset = 0;
     let mut chunk = vec![0; 64 << 10];
     loop {
-        let read = body.read(&mut chunk).await?;
-        if read == 0 {
+        let chunk_len = body.read(&mut chunk).await?;
+        if chunk_len == 0 {
             break;
         }
-        if !source.matches_at(offset, &chunk[..read]) {
+        if !source.matches_at(offset, &chunk[..chunk_len]) {
             return Err(io::Error::other(format!("different data at byte {offset}")));
         }
-        offset += read;
+        offset += chunk_len;
 
         let ahead = source.bytes_read().saturating_sub(offset);
         if ahead > max_ahead {

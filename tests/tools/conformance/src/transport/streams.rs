@@ -51,33 +51,36 @@ pub(super) async fn sender_learns_the_result(fixture: Fixture) -> CaseResult {
     let sender = TestServer::new(&fixture, 1).await;
     let receiver = TestServer::new(&fixture, 2).await;
 
-    let reason = "no space left on device".to_owned();
+    let failure = "no space left on device".to_owned();
     let reasons = [
         StreamRejected::Busy,
         StreamRejected::NotNeeded,
         StreamRejected::Partial(ReceivedPart { bytes: 300, digest: [7; 32] }),
         StreamRejected::Stopped,
-        StreamRejected::Failed(reason),
+        StreamRejected::Failed(failure),
     ];
 
     for reason in reasons {
-        for (read, len) in [(0, 0), (0, 1 << 20), (100_000, 8 << 20)] {
-            receiver.inbox.set_stream_policy(StreamPolicy::Reject(read, reason.clone()));
-            let source = Source::new(1, len, End::Normal);
-            let outcome = match send(&sender, &receiver.peer(), &source).await? {
+        for (reject_after, len) in [(0, 0), (0, 1 << 20), (100_000, 8 << 20)] {
+            receiver.inbox.set_stream_policy(StreamPolicy::Reject(reject_after, reason.clone()));
+            let seed = 1;
+            let source = Source::new(seed, len, End::Normal);
+            let wrong_outcome = match send(&sender, &receiver.peer(), &source).await? {
+                // This is the only correct result.
                 Err(TransportError::Rejected(reported)) if reported == reason => continue,
                 Err(error) => error.to_string(),
                 Ok(()) => "success".to_owned(),
             };
             return Err(Violation::new(format!(
-                "the receiver rejected a stream after {read} of {len} bytes ({reason}), \
-                 the sender got: {outcome}"
+                "the receiver rejected a stream after {reject_after} of {len} bytes ({reason}), \
+                 the sender got: {wrong_outcome}"
             )));
         }
     }
 
     receiver.inbox.set_stream_policy(StreamPolicy::Accept);
-    let sent = send(&sender, &receiver.peer(), &Source::new(2, 10, End::Normal)).await?;
+    let seed = 2;
+    let sent = send(&sender, &receiver.peer(), &Source::new(seed, 10, End::Normal)).await?;
     sent.required("a stream after rejected ones")?;
     PASSED
 }
@@ -102,11 +105,12 @@ pub(super) async fn streams_are_isolated(fixture: Fixture) -> CaseResult {
 
     // Send two streams in one group and a third in another group, all at the same time.
     let sources = [1, 2, 3].map(|seed| Source::new(seed, 3 << 20, End::Normal));
-    let to = receiver.peer();
-    let other_to = other_receiver.peer();
-    let of_one_group = join(send(&sender, &to, &sources[0]), send(&sender, &to, &sources[1]));
-    let all_streams = join(of_one_group, send(&other_sender, &other_to, &sources[2]));
+    let peer = receiver.peer();
+    let other_peer = other_receiver.peer();
+    let of_one_group = join(send(&sender, &peer, &sources[0]), send(&sender, &peer, &sources[1]));
+    let all_streams = join(of_one_group, send(&other_sender, &other_peer, &sources[2]));
     let ((first, second), third) = all_streams.await;
+    // The outer error is a timeout of the test. The inner result is from the transport.
     third?.required("a stream of one group during streams of another")?;
     for sent in [first?, second?] {
         // A receiver may reject a second stream as `Busy`.
@@ -118,28 +122,30 @@ pub(super) async fn streams_are_isolated(fixture: Fixture) -> CaseResult {
     // Each group must have received only its own streams, unchanged.
     let accepted = receiver.inbox.with(|received| received.streams.clone());
     ensure!(!accepted.is_empty(), "none of two concurrent streams was accepted");
-    for (_, bytes) in accepted {
+    for (_head, bytes) in accepted {
         let is_intact = sources[..2].iter().any(|source| source.bytes() == bytes);
         ensure!(is_intact, "one of two concurrent streams has different data");
     }
 
     let accepted = other_receiver.inbox.with(|received| received.streams.clone());
-    let is_intact = matches!(&accepted[..], [(_, bytes)] if *bytes == sources[2].bytes());
+    let is_intact = matches!(&accepted[..], [(_head, bytes)] if *bytes == sources[2].bytes());
     ensure!(is_intact, "a stream has data of another group");
     PASSED
 }
 
+/// Checks that a stream which its receiver does not read blocks no messages in either direction.
 pub(super) async fn messages_overtake_a_stalled_stream(fixture: Fixture) -> CaseResult {
     let server_1 = TestServer::new(&fixture, 1).await;
     let server_2 = TestServer::new(&fixture, 2).await;
 
     server_2.inbox.set_stream_policy(StreamPolicy::Wait);
-    let source = Source::new(1, 8 << 20, End::Normal);
+    let seed = 1;
+    let source = Source::new(seed, 8 << 20, End::Normal);
     let to = server_2.peer();
     let sending = Box::pin(send(&server_1, &to, &source));
 
     // Exchange messages while the receiver does not read the stream.
-    let passing = Box::pin(async {
+    let exchanging = Box::pin(async {
         server_1
             .until(&server_2.inbox, "start of a stream", |received| received.open_streams == 1)
             .await?;
@@ -149,15 +155,16 @@ pub(super) async fn messages_overtake_a_stalled_stream(fixture: Fixture) -> Case
         }
         Ok::<_, Violation>(())
     });
-    let (passed, sending) = match select(passing, sending).await {
-        Either::Left(done) => done,
+    let (exchanged, sending) = match select(exchanging, sending).await {
+        Either::Left((exchanged, still_sending)) => (exchanged, still_sending),
         Either::Right(_) => {
             return Err(Violation::new("a stream completed before its receiver accepted it"));
         }
     };
-    passed?;
+    exchanged?;
 
     server_2.inbox.set_stream_policy(StreamPolicy::Accept);
+    // The outer error is a timeout of the test. The inner result is from the transport.
     sending.await?.required("a stream after a stall")?;
     PASSED
 }
@@ -193,26 +200,27 @@ pub(super) async fn cancelled_stream_is_not_accepted(fixture: Fixture) -> CaseRe
     let receiver = TestServer::new(&fixture, 2).await;
 
     for len in [0, 65_536, 1 << 20] {
-        let started = receiver.inbox.with(|received| received.started_streams);
-        let source = Source::new(1, len, End::Never);
+        let started_before = receiver.inbox.with(|received| received.started_streams);
+        let seed = 1;
+        let source = Source::new(seed, len, End::Never);
         let head = sender.message(receiver.local.node, "the head");
         let to = receiver.peer();
         let sending = sender.transport.send_stream(&to, head, source.reader());
 
-        let all_read = Box::pin(async {
+        let source_drained = Box::pin(async {
             sender
                 .until(&receiver.inbox, "start of a stream", |received| {
-                    received.started_streams > started
+                    received.started_streams > started_before
                 })
                 .await?;
             sender.repeat_until("end of the source", || source.bytes_read() == len).await
         });
-        match select(sending, all_read).await {
+        match select(sending, source_drained).await {
             Either::Left(_) => {
                 return Err(Violation::new("a stream completed before its source"));
             }
-            // This drops the future of the stream.
-            Either::Right((read, _)) => read?,
+            // `_` is the unfinished `sending`. Dropping it cancels the stream.
+            Either::Right((drained, _)) => drained?,
         }
 
         sender

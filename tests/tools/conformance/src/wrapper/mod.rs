@@ -301,6 +301,7 @@ async fn compare<T: Debug + PartialEq>(
         return not_applicable("the wrapper changes this method on purpose");
     }
 
+    // Two consecutive commands. The log position `AT` is after all that the mock returns.
     let command = |index| Command { log_id: LogId { index, ..AT }, data: fixture.command(index) };
     let commands = vec![command(AT.index), command(AT.index + 1)];
 
@@ -313,17 +314,17 @@ async fn compare<T: Debug + PartialEq>(
         let wrapped = fixture.wrap(Box::new(inner.clone()));
         let wrapped_result = run(fixture, wrapped, commands.clone(), call).await;
 
-        let sent = direct.calls();
-        let received = inner.calls();
+        let direct_calls = direct.calls();
+        let forwarded_calls = inner.calls();
         ensure!(
-            !received.is_empty(),
+            !forwarded_calls.is_empty(),
             "`{method}` did not reach the inner state machine; the result was {wrapped_result:?}"
         );
         ensure!(
-            received == sent,
-            "`{method}` was called with {sent:?}, but forwarded {received:?}"
+            forwarded_calls == direct_calls,
+            "`{method}` was called with {direct_calls:?}, but forwarded {forwarded_calls:?}"
         );
-        // A wrapper may add context to an error.
+        // A wrapper may add context to an error, so any two errors count as equal.
         ensure!(
             wrapped_result.as_ref().ok() == direct_result.as_ref().ok(),
             "`{method}` resulted in {wrapped_result:?} with the wrapper, and in {direct_result:?} \

@@ -82,14 +82,14 @@ impl Checker {
         // If this position was applied before, the results must be the same.
         let applied =
             AppliedCommand { term: log_id.term, command, at: state.sim.elapsed(), chain, response };
-        if let Some(first) = state.applied.get_mut(&log_id.index) {
-            let known = *first;
+        if let Some(recorded) = state.applied.get_mut(&log_id.index) {
+            let earlier = *recorded;
             // Keep the first response that any server has returned, for later comparisons.
-            first.response = known.response.or(response);
-            state.check(Invariant::StateMachineSafety, known.is_same_as(&applied), || {
+            recorded.response = earlier.response.or(response);
+            state.check(Invariant::StateMachineSafety, earlier.is_same_as(&applied), || {
                 format!(
                     "server {id} applied {applied:x?} at {log_id}, another server applied \
-                     {known:x?}"
+                     {earlier:x?}"
                 )
             });
             return;
@@ -97,7 +97,9 @@ impl Checker {
 
         // This server is the first to apply the position.
         state.applied.insert(log_id.index, applied);
-        if state.leaders.last_key_value().is_some_and(|(&term, _)| term > log_id.term) {
+        let newest_leader_term = state.leaders.last_key_value().map(|(&term, _)| term);
+        if newest_leader_term.is_some_and(|term| term > log_id.term) {
+            // Count this situation for the coverage report.
             state.sometimes("a command was applied in a later term");
         }
         state.check_first_apply(id, entry);
@@ -111,32 +113,35 @@ impl Checker {
         let mut state = self.lock();
         match result {
             CommandResult::Unknown => state.counts.unknown += 1,
-            _ => state.counts.operations += 1,
+            CommandResult::Done(_) | CommandResult::NotApplied => state.counts.operations += 1,
         }
 
         let command_state = state.commands.entry(command).or_default();
         command_state.reported = Some(result);
-        let applied = command_state.applied;
+        let applied_at = command_state.applied;
 
         match result {
-            CommandResult::Done(at) => {
+            CommandResult::Done(acked_at) => {
                 // If the restore of an older backup has undone the command, a retry may have
                 // applied it again at another position.
-                let is_reapplied = applied.is_some() && state.is_undone(at);
-                state.check(Invariant::NothingLost, applied == Some(at) || is_reapplied, || {
+                let is_reapplied = applied_at.is_some() && state.is_undone(acked_at);
+                let is_applied = applied_at == Some(acked_at) || is_reapplied;
+                state.check(Invariant::NothingLost, is_applied, || {
                     format!(
-                        "command {command} was acknowledged at {at}, but applied at {applied:?}"
+                        "command {command} was acknowledged at {acked_at}, but applied at \
+                         {applied_at:?}"
                     )
                 });
             }
             CommandResult::NotApplied => {
-                state.check(Invariant::NotAppliedIsNot, applied.is_none(), || {
+                state.check(Invariant::NotAppliedIsNot, applied_at.is_none(), || {
                     format!(
                         "command {command} was reported as not applied, but was applied at \
-                         {applied:?}"
+                         {applied_at:?}"
                     )
                 });
             }
+            // Any outcome is correct, so only count the situation for the coverage report.
             CommandResult::Unknown => state.sometimes("an outcome stayed unknown"),
         }
     }

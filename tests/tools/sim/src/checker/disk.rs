@@ -107,7 +107,7 @@ impl Disk {
         at.index <= self.base.index || self.term_at(at.index) == Some(at.term)
     }
 
-    /// Applies a write to this model of a log.
+    /// Applies a write to this model of a log, whose entries start after the position `base`.
     ///
     /// To compare logs, the model keeps a hash of the log's prefix up to each entry. If this log
     /// lacks the earlier entries, `prefix_of` looks up the hash that the checker has recorded.
@@ -121,18 +121,19 @@ impl Disk {
 
         // Log compaction drops the entries up to the new base.
         if let Some(base) = &batch.compact_to {
-            let prefix = self.prefix_at(base.log_id.index);
-            let count = base.log_id.index.saturating_sub(self.base.index);
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.entries.len());
-            self.entries.drain(..count);
+            let local_hash = self.prefix_at(base.log_id.index);
+            let distance = base.log_id.index.saturating_sub(self.base.index);
+            let compacted_len =
+                usize::try_from(distance).unwrap_or(usize::MAX).min(self.entries.len());
+            self.entries.drain(..compacted_len);
             self.base = base.log_id;
-            self.base_prefix = prefix.or_else(|| prefix_of(base.log_id));
+            self.base_prefix = local_hash.or_else(|| prefix_of(base.log_id));
         }
 
         // New entries replace all entries from their first index on.
         if let Some(first) = batch.entries.first() {
-            let keep = first.log_id().index.saturating_sub(self.base.index + 1);
-            self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+            let kept_len = first.log_id().index.saturating_sub(self.base.index + 1);
+            self.entries.truncate(usize::try_from(kept_len).unwrap_or(usize::MAX));
         }
         for entry in &batch.entries {
             let slot = self.next_slot(entry, &prefix_of);
@@ -265,23 +266,26 @@ impl Checker {
         // The fsync also makes the earlier writes durable.
         let mut batches = std::mem::take(&mut disk.unsynced);
         batches.push(batch);
-        let before = disk.summary();
+        let log_before = disk.summary();
         for batch in &batches {
             disk.apply(batch, |log_id| prefix_of(&state.prefixes, log_id));
         }
 
-        // Corruption at the end of the file can look like a torn write, which the next start drops.
-        // Remember the log before this write, to recognize that outcome.
+        // If this write is corrupted later, the next start may drop it as a torn write. Remember
+        // the log without it, to recognize that outcome. The watermark will tell whether the write
+        // was recent enough for such a loss.
         if let Some(watermark) = watermark
-            && before != disk.summary()
+            && log_before != disk.summary()
         {
-            disk.recent.drain(..disk.recent.len().saturating_sub(MAX_RECENT_WRITES));
-            disk.recent.push_back((before, watermark));
+            let excess = disk.recent.len().saturating_sub(MAX_RECENT_WRITES);
+            disk.recent.drain(..excess);
+            disk.recent.push_back((log_before, watermark));
         }
 
         let commit = disk.commit;
         let last = disk.last();
         state.check_log_matching(id, &batches);
+        // The write may commit the entry after which command positions differ from entry indexes.
         state.learn_position_mapping(id);
         state.check(Invariant::IndexesInOrder, commit <= last, || {
             format!("server {id} stored commit {commit}, but its log ends at {last}")
@@ -289,12 +293,13 @@ impl Checker {
     }
 
     /// Compares the log that server `id` has read at its start with the checker's model of its
-    /// disk. The log must contain all fsynced writes, and may contain later ones, each only
-    /// completely.
+    /// disk. The log must contain all fsynced writes. Each later write must be whole or absent.
     ///
-    /// Returns whether the server may start. That is `false` for the one loss that the guide
-    /// admits: corruption of the newest writes, which `window` delimits, has looked like a torn
-    /// write. Any other difference is recorded as a violation.
+    /// One loss is tolerated: a log store cannot tell corruption of its newest writes from a torn
+    /// write, and drops them. `window` says which writes are that new. Any other difference is
+    /// recorded as a violation.
+    ///
+    /// Returns whether the server may start, which is `false` only after the tolerated loss.
     pub(crate) fn recovered(
         &self,
         id: NodeId,
@@ -309,25 +314,26 @@ impl Checker {
         }
 
         // Writes without an fsync may have survived, so replay them until the model matches.
-        let prefix_of = |log_id| prefix_of(&state.prefixes, log_id);
-        let mut actual = Disk::from_recovered(id, recovered, entries, prefix_of);
+        let prefix_hash = |log_id| prefix_of(&state.prefixes, log_id);
+        let mut actual = Disk::from_recovered(id, recovered, entries, prefix_hash);
         let model = state.disks.entry(id).or_default();
-        let replayed_model = model.replay_until(&actual, prefix_of);
-        let matches = replayed_model.same_as(&actual);
+        let expected = model.replay_until(&actual, prefix_hash);
+        let is_as_expected = expected.same_as(&actual);
 
-        let old_model = state.replace_disk_model(id, &mut actual, matches);
+        // The recovered log becomes the model, and inherits the old model's list of recent writes.
+        let old_model = state.replace_disk_model(id, &mut actual, is_as_expected);
 
         let is_corrupt = state.damaged.contains(&id);
-        if is_corrupt && !matches && old_model.may_become(&actual, window) {
+        if is_corrupt && !is_as_expected && old_model.may_become(&actual, window) {
             state.sometimes("damage at the end looked like a torn write");
-            // Keep the old model: acknowledgements of the lost entries may still be in the network,
-            // and a leader may count them, as after an erased disk.
+            // Put the old model back: a leader may still count acknowledgements of the lost entries
+            // that are in the network. `admitted` tolerates the same loss at the next start.
             state.disks.insert(id, Disk { admitted: Some(actual.summary()), ..old_model });
             return false;
         }
 
-        let invariant = state.invariant_for_mismatch(id, &replayed_model, &actual);
-        state.check(invariant, matches, || {
+        let invariant = state.invariant_for_mismatch(id, &expected, &actual);
+        state.check(invariant, is_as_expected, || {
             let written = old_model.describe();
             format!("server {id} has written {written}, but recovered {}", actual.describe())
         });

@@ -276,10 +276,11 @@ impl State {
     pub(super) fn check_role(&mut self, status: &Status, now: Instant) {
         let id = status.id;
         let elapsed = self.sim.elapsed();
-        // A term begins with its first vote request. A slow disk can delay that request, so the
-        // first status with the term counts, too.
+        // Record when the term began, which tells when earlier leaders lost their role. Usually its
+        // first vote request has done so, but a slow disk can delay that request.
         self.leadership.campaigns.entry(status.term).or_insert(elapsed);
 
+        // A paused process cannot step down.
         if self.leadership.paused.contains(&id) {
             return;
         }
@@ -290,6 +291,7 @@ impl State {
             return;
         }
 
+        // A leader with a stalled disk must step down if the others can continue without it.
         self.check_disk(status, now);
 
         if status.stop_reason.is_some() {
@@ -379,8 +381,8 @@ impl State {
             && disk.recovered_at.is_none_or(|recovered| elapsed - recovered > 12 * timeout)
     }
 
-    /// Checks that a leader has recently received responses from a quorum (CheckQuorum). `now` is
-    /// the time of its own clock.
+    /// Records a violation if a server still leads although no quorum has recently responded to it
+    /// (CheckQuorum). `now` is the time of the leader's own clock.
     fn check_quorum_contact(&mut self, status: &Status, leader: Leader, now: Instant) {
         let max_silence = self.max_time_without_quorum();
         if now.saturating_duration_since(leader.grace_period_from) <= max_silence {
@@ -389,20 +391,27 @@ impl State {
 
         let id = status.id;
         let responses = &self.leadership.responses;
-        let silence = |peer: NodeId| {
-            let last = responses.get(&(id, peer));
-            last.map(|last| now.saturating_duration_since(*last))
+        let time_since_response = |peer: NodeId| {
+            let last_response = responses.get(&(id, peer));
+            last_response.map(|received_at| now.saturating_duration_since(*received_at))
         };
-        let has_contact =
-            |peer| peer == id || silence(peer).is_some_and(|silence| silence <= max_silence);
+        let has_contact = |peer| {
+            peer == id || time_since_response(peer).is_some_and(|silence| silence <= max_silence)
+        };
 
-        // While the disk is slow, the status does not contain the newest membership yet.
-        let newest = self.memberships.last_key_value().map(|(_, membership)| membership);
+        // With a slow disk, a leader may already use a newer membership than its status shows. A
+        // quorum of either membership is therefore enough.
+        let newest_membership = self.memberships.last_key_value().map(|(_, membership)| membership);
+        // The term decides whether a witness counts as the tiebreaker between two voters.
         let reaches_quorum = |membership| self.is_quorum_in(leader.term, membership, has_contact);
-        let has_quorum = reaches_quorum(&status.membership) || newest.is_some_and(reaches_quorum);
+        let has_quorum =
+            reaches_quorum(&status.membership) || newest_membership.is_some_and(reaches_quorum);
 
-        let last_contacts: Vec<_> =
-            status.membership.voters().map(|voter| (voter.id, silence(voter.id))).collect();
+        let last_contacts: Vec<_> = status
+            .membership
+            .voters()
+            .map(|voter| (voter.id, time_since_response(voter.id)))
+            .collect();
         self.check(Invariant::LeaderIsolated, has_quorum, || {
             format!(
                 "server {id} leads in term {}, but last received messages from the voters \

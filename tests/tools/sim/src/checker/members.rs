@@ -288,42 +288,43 @@ impl State {
     }
 
     /// Checks that two consecutive memberships follow Raft's rules for changing the voters.
-    fn check_step(&mut self, before: &Membership, membership: &Membership) {
+    fn check_step(&mut self, before: &Membership, after: &Membership) {
+        // In a joint configuration, `voters` is the new half, and `outgoing_voters` the old half.
         let voters = |members: &Membership| {
             members.voters().map(|voter| voter.id).collect::<BTreeSet<NodeId>>()
         };
-        let old = voters(before);
-        let new = voters(membership);
+        let old_voters = voters(before);
+        let new_voters = voters(after);
 
         // Only a joint configuration may change more than one voter.
-        let changed_voters = old.symmetric_difference(&new).count();
-        let uses_joint = before.is_joint() || membership.is_joint();
+        let changed_voters = old_voters.symmetric_difference(&new_voters).count();
+        let uses_joint = before.is_joint() || after.is_joint();
         self.check(Invariant::MembershipSafety, uses_joint || changed_voters <= 1, || {
-            format!("more than one voter in one step: {}", difference(before, membership))
+            format!("more than one voter in one step: {}", difference(before, after))
         });
 
         // A joint configuration must begin with the old voters, and end with its new voters.
-        if membership.is_joint() {
-            let outgoing: BTreeSet<_> =
-                membership.outgoing_voters().map(|voter| voter.id).collect();
-            self.check(Invariant::MembershipSafety, outgoing == old, || {
+        if after.is_joint() {
+            let outgoing: BTreeSet<_> = after.outgoing_voters().map(|voter| voter.id).collect();
+            self.check(Invariant::MembershipSafety, outgoing == old_voters, || {
                 format!(
-                    "the joint configuration leaves {outgoing:?}, the voters were {old:?}: {}",
-                    difference(before, membership)
+                    "the joint configuration leaves {outgoing:?}, the voters were \
+                     {old_voters:?}: {}",
+                    difference(before, after)
                 )
             });
             self.sometimes("a joint configuration was entered");
         } else if before.is_joint() {
-            self.check(Invariant::MembershipSafety, old == new, || {
+            self.check(Invariant::MembershipSafety, old_voters == new_voters, || {
                 format!(
                     "the final membership differs from the joint configuration: {}",
-                    difference(before, membership)
+                    difference(before, after)
                 )
             });
             self.sometimes("a joint configuration was left");
         }
 
-        self.record_step_coverage(before, membership, &old, &new);
+        self.record_step_coverage(before, after, &old_voters, &new_voters);
     }
 
     /// Counts the kind of a membership change for the coverage report. `old` and `new` are the
@@ -468,17 +469,20 @@ impl State {
     }
 
     /// Checks that server `id` has stopped only because of a shutdown or an injected fault.
-    /// `disk_failed` is true if the simulator has made its disk fail.
+    /// `disk_failed` is true if the simulator has made its disk fail. `sometimes` counts a
+    /// situation for the coverage report.
     fn check_stop_reason(&mut self, id: NodeId, reason: &StopReason, disk_failed: bool) {
         let text = reason.to_string();
-        let excused = match reason {
+        let is_justified = match reason {
             StopReason::Shutdown => true,
+            // The simulator must really have replaced the directory. This has its own message.
             StopReason::Storage(StorageError::Replaced { .. }) => {
                 self.sometimes("a server noticed that its directory was replaced");
                 return self.check(Invariant::NoPanic, self.places.replaced.contains(&id), || {
                     format!("server {id} stopped, although it has the same directory")
                 });
             }
+            // A disk fault justifies a stop, except for a full disk or a failed snapshot.
             StopReason::Storage(error) => {
                 let has_fault = (disk_failed && is_injected(reason)) || self.damaged.contains(&id);
                 has_fault && !Self::must_survive(error, &text)
@@ -501,13 +505,14 @@ impl State {
             }
             // A server that was set back to an old disk image counts as damaged, too.
             StopReason::DataLoss(_) => self.damaged.contains(&id),
+            // No injected fault explains any other reason, such as another state machine error.
             _ => false,
         };
 
-        if matches!(reason, StopReason::Storage(_)) && excused {
+        if matches!(reason, StopReason::Storage(_)) && is_justified {
             self.sometimes("a failing disk stopped its server");
         }
-        self.check(Invariant::NoPanic, excused, || {
+        self.check(Invariant::NoPanic, is_justified, || {
             format!("server {id} stopped: {}", kontiki::Chain(reason))
         });
     }

@@ -331,14 +331,15 @@ impl Checker {
     pub(crate) fn new(sim: Sim, options: &Options) -> Self {
         // A snapshot can delay the ticks of a server if it occupies the only thread. With a
         // database, each backup takes a thread, too, so any limited number of threads can be busy.
+        // If `threads` is 0, each task has its own thread.
         let may_block = options.threads == 1 || (options.threads > 1 && options.database);
-        let busy_ms = if may_block { options.snapshot_ms } else { 0 };
+        let max_tick_delay_ms = if may_block { options.snapshot_ms } else { 0 };
 
         Self(Arc::new(Mutex::new(State {
             sim,
             election_timeout: options.election_timeout(),
             tick: Duration::from_millis(options.tick_ms),
-            max_tick: Duration::from_millis(options.tick_ms + busy_ms),
+            max_tick: Duration::from_millis(options.tick_ms + max_tick_delay_ms),
             leadership: Leadership::new(options),
             reports: Reports::new(options),
             traffic: Traffic::default(),
@@ -379,6 +380,7 @@ impl Checker {
             damaged: BTreeSet::new(),
             newest_files: BTreeMap::new(),
             has_full_disks: options.has_full_disks(),
+            // A run with databases begins without a checkpoint (a mark).
             waits_for_marks: options.database,
         })))
     }
