@@ -63,8 +63,10 @@ impl Run {
         let is_calm = |run: &Self| {
             run.has_idle_operators() && run.cluster.agrees() && run.cluster.agreed_groups().is_ok()
         };
-        let timeout = cluster.options.election_timeout();
-        if cluster.options.groups == 0 || !self.until(20 * timeout, is_calm) {
+        let election_timeout = cluster.options.election_timeout();
+        let is_multi_group = cluster.options.groups > 0;
+        // `until` runs the simulation, and returns whether the condition became true in time.
+        if !is_multi_group || !self.until(20 * election_timeout, is_calm) {
             return;
         }
 
@@ -85,7 +87,7 @@ impl Run {
         // Move the groups over an unreliable network, while the failed host is still a member.
         cluster.set_faulty(true);
         self.place_groups_randomly(&groups, &servers, n, &mut rng);
-        self.run_for(rng.u32(..8) * timeout);
+        self.run_for(rng.u32(..8) * election_timeout);
 
         self.replace_failed_host(n, id);
 

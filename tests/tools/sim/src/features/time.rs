@@ -39,14 +39,15 @@ fn check_expiry_across_leaders(run: &mut Run) {
     let duration = Duration::from_millis(options.max_lease_ms);
     let voters = cluster.running_voters();
     cluster.checker.request_lease(duration);
+    // `commits` writes a command, which should begin the requested lease.
     if voters.len() < 2 || !run.commits() || cluster.checker.longest_lease() != Some(duration) {
         return;
     }
 
-    // Pass the leadership around. The lease may be late only by the time between two leaders.
-    let end = cluster.sim.elapsed() + 3 * duration + 20 * options.election_timeout();
+    // Pass the leadership around. The deadline leaves a margin for the gaps between leaders.
+    let deadline = cluster.sim.elapsed() + 3 * duration + 20 * options.election_timeout();
     for &to in voters.iter().cycle() {
-        if cluster.sim.elapsed() >= end {
+        if cluster.sim.elapsed() >= deadline {
             break;
         }
 

@@ -48,7 +48,7 @@ impl Cluster {
     /// a defective state machine, and removes them again. Returns an error if this disturbs a
     /// healthy group. All servers must run without other faults.
     pub(crate) async fn break_groups(self: Arc<Self>) -> Result<(), String> {
-        let Some((n, healthy)) = self.healthy_replica() else { return Ok(()) };
+        let Some((n, healthy_group)) = self.healthy_replica() else { return Ok(()) };
         let host = self.groups.host(n).ok_or("a server is off")?;
         let (defect, count) = match self.options.seed % 3 {
             0 => (Defect::Fails, 1),
@@ -57,7 +57,8 @@ impl Cluster {
             _ => (Defect::SnapshotsHang, MAX_SNAPSHOTS),
         };
 
-        // Create the groups on server `n`, next to the healthy replica.
+        // Create the groups on server `n`, next to the healthy replica. Hanging snapshots need only
+        // that server. The other defects use groups of up to three servers.
         let peer_count = if defect == Defect::SnapshotsHang { 0 } else { 2 };
         let peers = self.options.servers().filter(|server| *server != n).take(peer_count);
         let servers: Vec<_> = [n].into_iter().chain(peers).map(|server| self.id(server)).collect();
@@ -77,8 +78,9 @@ impl Cluster {
         self.groups.lock().defect = Some(defect);
         let result = match defect {
             Defect::Fails => self.fail_state_machine(&host, &broken[0]).await,
-            Defect::FailsExceptOn(_) => self.flood(&broken[0], n, healthy).await,
-            Defect::SnapshotsHang => self.hang_snapshots(&broken, n, healthy).await,
+            // The group loses its quorum, so the commands that are sent to it pile up on `n`.
+            Defect::FailsExceptOn(_) => self.flood(&broken[0], n, healthy_group).await,
+            Defect::SnapshotsHang => self.hang_snapshots(&broken, n, healthy_group).await,
         };
 
         // Remove the defective groups, even if the check has failed.

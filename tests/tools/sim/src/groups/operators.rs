@@ -37,29 +37,31 @@ impl Cluster {
     /// servers that kontiki selects.
     async fn create_group(&self, group: u64, servers: &[u64]) {
         let Some(host) = self.any_host() else { return };
-        let cluster = self.other_group();
-        cluster.checker.members_change_themselves();
-        cluster.checker.keep_trace_like(&self.checker);
-        let Some(creation) = self.groups.add(group, cluster) else { return };
+        // The simulator models each group as a cluster of its own on the same servers. Its checker
+        // must permit membership changes that no operator has requested.
+        let group_cluster = self.other_group();
+        group_cluster.checker.members_change_themselves();
+        group_cluster.checker.keep_trace_like(&self.checker);
+        let Some(creation_id) = self.groups.add(group, group_cluster) else { return };
 
-        // A group number can be reused after a removal, but `creation` is unique. It serves as the
-        // name of the state machine's kind, by which each new replica finds its checker.
-        let kind = creation.to_string();
+        // A group number can be reused after a removal, but `creation_id` is unique. It serves as
+        // the name of the state machine's kind, by which each new replica finds its checker.
+        let kind = creation_id.to_string();
         let servers = self.ids(servers);
         let creating = async {
             // Backups must contain the group from its creation until another removal begins.
-            let removals = self.groups.lock().existence.removals(group);
+            let removals_before = self.groups.lock().existence.removals(group);
             match &servers[..] {
                 [] => host.create(GroupId(group), &kind).await,
                 _ => host.create_on(GroupId(group), &kind, &servers).await,
             }?;
-            self.groups.lock().existence.created(group, removals);
+            self.groups.lock().existence.created(group, removals_before);
             Ok(())
         };
 
         // The list of groups (the catalog) is checked for linearizability as a key-value store, in
         // which a creation is a compare-and-set on an empty key.
-        let call = Call::CompareAndSet { expected: None, value: creation };
+        let call = Call::CompareAndSet { expected: None, value: creation_id };
         self.change_catalog(&host, group, call, creating, |error| match error {
             GroupError::Exists { .. } => Effect::Done(Response::Refused),
             GroupError::Propose(error) => effect_of_failed_proposal(error),
@@ -104,23 +106,25 @@ impl Cluster {
     ) {
         let id = host.raft().id();
         self.checker.note(|| format!("operator begins at server {id}: {call} at group {group}"));
-        let request = Request { client: 0, key: group, call };
-        let recorded = self.history().invoke(self.sim.elapsed(), request);
+        let operator_client = 0;
+        let request = Request { client: operator_client, key: group, call };
+        let history_entry = self.history().invoke(self.sim.elapsed(), request);
         let result = self.call_within(MAX_OPERATION, id, "a change of groups", operation).await;
         self.checker.note(|| format!("operator receives for {call} at group {group}: {result:?}"));
 
         let effect = match &result {
             Some(Ok(())) => Effect::Done(Response::Applied),
             Some(Err(error)) => effect_of(error),
+            // The call has not returned in time.
             None => Effect::Unknown,
         };
         let at = self.sim.elapsed();
         match effect {
             Effect::Done(response) => {
                 // Operations on the catalog report no log index.
-                self.history().done(recorded, Done { at, response, index: 0 });
+                self.history().done(history_entry, Done { at, response, index: 0 });
             }
-            Effect::Nothing => self.history().not_applied(recorded, at),
+            Effect::Nothing => self.history().not_applied(history_entry, at),
             Effect::Unknown => {}
         }
 

@@ -27,9 +27,10 @@ impl Options {
         let mut rng = stream(seed, Stream::Groups);
         let voters = *rng.choice([3, 4, 4, 5].iter()).unwrap_or(&3);
         let has_message_faults = kinds.contains(&Kind::Message);
-        let mut ppm = |max| if has_message_faults { log_uniform(&mut rng, max) } else { 0 };
-        let loss_ppm = ppm(20_000);
-        let duplication_ppm = ppm(100_000);
+        let mut draw_rate =
+            |max_ppm| if has_message_faults { log_uniform(&mut rng, max_ppm) } else { 0 };
+        let loss_ppm = draw_rate(20_000);
+        let duplication_ppm = draw_rate(100_000);
 
         let mut pick = |from: &[u64]| from[rng.usize(..from.len())];
         Self {
@@ -54,6 +55,7 @@ impl Options {
             // With rare snapshots, the log that all groups share has to copy their old entries.
             snapshot_after: pick(&[5, 20, 100, 10_000]),
             snapshot_by_cost: stream(seed, Stream::Snapshots).u8(..3) == 0,
+            // The number of entries that stay in the log after a compaction.
             trailing: pick(&[0, 1, 10]),
             segment_bytes: pick(&[4 << 10, 16 << 10]),
             append_bytes: pick(&[200, 1 << 20]),
@@ -61,6 +63,7 @@ impl Options {
             delay_us: pick(&[1_000, 5_000, 20_000]),
             loss_ppm,
             duplication_ppm,
+            // True in two of three runs.
             batches: pick(&[0, 1, 2]) > 0,
             // While a lease is open, the leader periodically appends the time. Only long leases
             // make this so rare that an idle group can stop its heartbeats in between.

@@ -43,7 +43,8 @@ fn draw_backups(options: &Options, rng: &mut Rng, operations: &[Timed]) -> Vec<T
 fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {
     let group = rng.u64(1..=options.groups);
 
-    // One shuffle selects the two ends of a transfer, and the servers of the replicas.
+    // One shuffle selects the servers of the replicas, the server that receives the request for a
+    // transfer (`via`), and the new leader (`to`).
     let mut servers: Vec<u64> = options.servers().collect();
     rng.shuffle(&mut servers);
     let via = servers[0];
@@ -51,21 +52,21 @@ fn draw(options: &Options, rng: &mut Rng, at_ms: u64) -> Vec<Timed> {
     servers.truncate(MAX_REPLICAS);
 
     let move_group = || Fault::PlaceGroup { group, servers: servers.clone() };
-    let later = at_ms + rng.u64(..3_000);
+    let later_ms = at_ms + rng.u64(..3_000);
     let mut operations = match rng.u8(..6) {
         0..=1 => vec![(at_ms, move_group())],
-        2 => vec![(at_ms, move_group()), (later, Fault::RemoveGroup { group })],
+        2 => vec![(at_ms, move_group()), (later_ms, Fault::RemoveGroup { group })],
         3 => vec![(at_ms, Fault::TransferGroup { group, via, to })],
-        _ => vec![(at_ms, Fault::RemoveGroup { group })],
+        4.. => vec![(at_ms, Fault::RemoveGroup { group })],
     };
 
     if matches!(operations.last(), Some((_, Fault::RemoveGroup { .. }))) {
         // Reuse the number while servers may still have data of the old group. An empty list lets
         // kontiki select the servers.
         let servers = if rng.bool() { servers } else { Vec::new() };
-        operations.push((later + rng.u64(..3_000), Fault::CreateGroup { group, servers }));
+        operations.push((later_ms + rng.u64(..3_000), Fault::CreateGroup { group, servers }));
         if options.has(Kind::Crash) && rng.bool() {
-            // This server misses the removal, and possibly the creation.
+            // Crash a random server just before, so that it can miss the removal and the creation.
             let down_ms = rng.u64(1_000..8_000);
             let crash = Fault::Crash { target: Target::Server(via), down_ms };
             operations.push((at_ms.saturating_sub(10), crash));

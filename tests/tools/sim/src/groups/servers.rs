@@ -32,6 +32,8 @@ impl Cluster {
         let scrub_every = if self.options.is_short { config.scrub_every } else { Duration::ZERO };
         let group_snapshot_after = config.snapshot_after_entries;
         let release = self.release(n);
+        // The catalog takes frequent snapshots, so that the shared log becomes small once all
+        // groups are removed. The other groups keep the original threshold.
         config.snapshot_after_entries = group_snapshot_after.min(MAX_CATALOG_ENTRIES);
 
         let cluster = Arc::clone(self);
@@ -40,7 +42,7 @@ impl Cluster {
             .data_dir(self.data_dir(n))
             .store_config(self.store_config())
             .transport(Bound::new(transport, self.address(n)))
-            .configure(|host| *host = config)
+            .configure(|host_config| *host_config = config)
             .wrap_parts(move |parts| cluster.watch_catalog(n, &runtime, &id, parts));
         if self.is_single(n) {
             builder = builder.single_server();
@@ -64,6 +66,7 @@ impl Cluster {
             builder = builder.kind(kind);
         }
 
+        // One more kind has a defective state machine, to test the isolation between groups.
         let host = builder.kind(self.broken_kind(n, scrub_every)).start().await?;
         let raft = host.raft().clone();
         self.groups.lock().hosts.insert(n, host);

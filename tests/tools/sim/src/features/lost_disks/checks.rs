@@ -116,22 +116,27 @@ impl Cluster {
         let max_clock_speed = if self.options.has(Kind::Clock) { 1.1 } else { 1.0 };
         let wait = self.options.replace_lost_after().div_f64(max_clock_speed);
         let tolerance = Duration::from_millis(4 * self.options.tick_ms);
-        let wait_began = (self.sim.elapsed() + tolerance).saturating_sub(wait);
+        let latest_wait_start = (self.sim.elapsed() + tolerance).saturating_sub(wait);
 
+        // Find the server that now has the address. If there is none, the name is empty.
         let (new_name, new_started_at) = self.claimant(n, &old.address).unwrap_or_default();
-        let stays =
+        let is_in_target =
             |voter: &Member| members.target().voters().any(|planned| planned.id == voter.id);
         // The expected number of voters is known only if no operator changes the members.
-        let has_all_voters =
+        let is_voter_count_valid =
             self.has_operator() || members.voters().count() as u64 == self.options.voters;
 
+        // In these texts, "it" is `old`, except in "it has not led", where it is the leader.
         let reasons = [
             (self.checker.was_heard(self.id(n), old.id, wait), "a voter has heard of it"),
-            (elected_at > wait_began, "it has not led for the waiting time"),
+            (elected_at > latest_wait_start, "it has not led for the waiting time"),
             (new_name != old.name, "the server at that address has another name"),
-            (new_started_at > wait_began, "the new server has not waited"),
-            (members.vacant_place().is_some() || !has_all_voters, "another place is vacant"),
-            (members.is_joint() || !members.voters().all(stays), "an operator has set a target"),
+            (new_started_at > latest_wait_start, "the new server has not waited"),
+            (members.vacant_place().is_some() || !is_voter_count_valid, "another place is vacant"),
+            (
+                members.is_joint() || !members.voters().all(is_in_target),
+                "an operator has set a target",
+            ),
             (self.is_needed(n, old.id), "a group moves, or has no quorum without it"),
         ];
         reasons.into_iter().find_map(|(is_true, reason)| is_true.then_some(reason))

@@ -40,7 +40,7 @@ impl Aim {
             leader
                 .is_some_and(|raft| raft.status().lost_disks.iter().any(|disk| is_step(disk.step)))
         };
-        let wait = cluster.options.replace_lost_after();
+        let full_wait = cluster.options.replace_lost_after();
         let wait_ends_within = |max: Duration| {
             leader_reports(&|step| match step {
                 LostDiskStep::Waiting { remaining } => remaining <= max,
@@ -51,16 +51,19 @@ impl Aim {
         let exists = |name| cluster.sim.exists(n, &format!("{}/{name}", cluster.data_dir(n)));
 
         match self.step {
-            LossStep::Waiting => wait_ends_within(wait / 2),
-            LossStep::Due => wait_ends_within(wait / 4),
+            // The second half of the wait counts as `Waiting`, and its last quarter also as `Due`.
+            LossStep::Waiting => wait_ends_within(full_wait / 2),
+            LossStep::Due => wait_ends_within(full_wait / 4),
             LossStep::Vacant => leader_reports(&|step| step == LostDiskStep::Vacant),
             LossStep::CatchingUp => {
                 cluster.raft(n).map(|raft| raft.status()).is_some_and(|status| {
                     let role = status.member().map(|member| member.role);
-                    !status.cluster.is_nil() && role != Some(Role::Voter)
+                    let has_joined = !status.cluster.is_nil();
+                    has_joined && role != Some(Role::Voter)
                 })
             }
             LossStep::Moving => exists("replaced.moving"),
+            // The server must not be in the middle of opening or moving its data directory.
             LossStep::KeepsOldData => cluster.has_old_data(n) && !cluster.uses_path(n),
             LossStep::Deleting => exists("replaced.deleting"),
         }

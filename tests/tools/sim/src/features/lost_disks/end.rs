@@ -85,13 +85,15 @@ impl Run {
                 continue;
             }
 
-            let reading = try_recovery(cluster.sim.process(n), paths, cluster.store_config());
-            let recovered = cluster.sim.run_until(Duration::from_secs(60), reading);
+            // Recover in a process on the machine, which exits afterwards. The outer result tells
+            // whether the recovery has finished, and the inner one whether it has succeeded.
+            let recovery = try_recovery(cluster.sim.process(n), paths, cluster.store_config());
+            let recovered = cluster.sim.run_until(Duration::from_secs(60), recovery);
             cluster.sim.exit(n);
             // A log with a later entry has all committed ones before it.
-            if let Ok(Ok((id, last))) = recovered
-                && id == first_cluster
-                && last >= committed
+            if let Ok(Ok((cluster_id, last_log_id))) = recovered
+                && cluster_id == first_cluster
+                && last_log_id >= committed
             {
                 return true;
             }

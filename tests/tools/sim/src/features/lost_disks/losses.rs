@@ -48,12 +48,17 @@ impl Run {
         }
 
         let scenario = |run: &mut Self| {
-            let mut aim = Some(Aim { server, step, disturbance });
-            let wait = run.cluster.options.replace_lost_after();
+            let mut pending_fault = Some(Aim { server, step, disturbance });
+            let replace_after = run.cluster.options.replace_lost_after();
             // Automatic replacement needs this data version, which a new cluster soon activates.
-            run.until(wait, |run| run.cluster.checker.membership().version().kontiki >= VERSION);
-            run.lose(server, loss, &mut aim);
-            run.until_disturbed(&mut aim, 4 * wait, |run| run.cluster.has_all_places());
+            run.until(replace_after, |run| {
+                run.cluster.checker.membership().version().kontiki >= VERSION
+            });
+            run.lose(server, loss, &mut pending_fault);
+            // Run until all members are back, and inject the pending fault on the way.
+            run.until_disturbed(&mut pending_fault, 4 * replace_after, |run| {
+                run.cluster.has_all_places()
+            });
         };
 
         if self.tolerates_other_faults(loss) {
@@ -104,6 +109,7 @@ impl Run {
         // Yields `n` and the voters after it. Their numbers begin at 1, and wrap around.
         let next_voters =
             |count: u64| (0..count.min(voters)).map(|offset| (n - 1 + offset) % voters + 1);
+        let no_downtime_ms = 0;
 
         match loss {
             Loss::Erased { off_ms } => self.erase(&[n], off_ms, aim),
@@ -113,7 +119,7 @@ impl Run {
             Loss::ErasedWhileRunning
                 if cluster.options.witness && cluster.options.volume_bytes().is_some() =>
             {
-                self.erase(&[n], 0, aim)
+                self.erase(&[n], no_downtime_ms, aim)
             }
             Loss::ErasedWhileRunning => {
                 if self.wait_until_can_lose(&[n]) {
@@ -123,14 +129,24 @@ impl Run {
             Loss::ErasedWithNext => {
                 let both: Vec<u64> = next_voters(2).collect();
                 let count = if self.can_lose(&both) { both.len() } else { 1 };
-                self.erase(&both[..count], 0, aim);
+                self.erase(&both[..count], no_downtime_ms, aim);
             }
-            Loss::ExchangedAddresses => self.exchange_addresses(n, n % voters + 1),
+            Loss::ExchangedAddresses => {
+                let next_voter = n % voters + 1;
+                self.exchange_addresses(n, next_voter);
+            }
             Loss::LateMount { off_ms, mount_ms } => self.mount_late(&[n], off_ms, mount_ms, aim),
             Loss::LateMounts { count, mount_ms } => {
-                self.mount_late(&next_voters(count).collect::<Vec<_>>(), 0, mount_ms, aim);
+                self.mount_late(
+                    &next_voters(count).collect::<Vec<_>>(),
+                    no_downtime_ms,
+                    mount_ms,
+                    aim,
+                );
             }
+            // A server with another name takes the address of the stopped voter.
             Loss::Stranger => self.run_stranger(n),
+            // The leader reaches an empty server of the same name, while the voter still runs.
             Loss::Twin => self.run_twin(n),
         }
     }
@@ -205,19 +221,20 @@ impl Run {
 
         // Restart the servers with empty directories.
         cluster.checker.count(|counts| counts.disk_faults += 1);
-        let database = self.draw_database_disk();
+        let database_disk = self.draw_database_disk();
         let data_dirs: Vec<String> = servers.iter().map(|&n| cluster.data_dir(n)).collect();
         let old_ids: Vec<NodeId> = servers.iter().map(|&n| cluster.id(n)).collect();
         let mut disks = Vec::new();
         for &n in servers {
-            disks.push(self.unmount(n, database));
+            disks.push(self.unmount(n, database_disk));
         }
         for &n in servers {
             self.schedule_at(self.now_ms() + off_ms, Action::Start(n));
         }
 
         // Run for the whole time until the mount, and inject `aim` if its step is reached.
-        self.until_disturbed(aim, Duration::from_millis(off_ms + mount_ms), |_| false);
+        let ends_early = |_: &Self| false;
+        self.until_disturbed(aim, Duration::from_millis(off_ms + mount_ms), ends_early);
 
         // Mount each disk as soon as this is safe.
         for ((&n, disk), data_dir) in servers.iter().zip(disks).zip(data_dirs) {
@@ -227,7 +244,8 @@ impl Run {
             if may_mount && cluster.data_dir(n) == data_dir {
                 self.mount(n, disk);
             } else if !cluster.replaces_lost_servers() {
-                // "Limits" in Lost disks: with an old release, only an operator replaces a voter.
+                // The disk stays lost. With an old release, only an operator replaces a voter
+                // ("Limits" in Lost disks), so tell the checks that this run needs one.
                 cluster.note_operator();
             }
         }

@@ -154,7 +154,7 @@ impl Run {
         is_done.store(true, Ordering::Relaxed);
     }
 
-    /// Checks how two idle voters use the store of their witness (their tiebreaker).
+    /// Checks how two idle voters use the object store of their witness (their tiebreaker).
     ///
     /// The leader periodically rewrites the witness's record with the end of its log, and all
     /// servers periodically read the record. The recorded end must advance, the store must see
@@ -171,7 +171,7 @@ impl Run {
         // Commit a command, so that the next rewrite has a new end to record.
         let old_record = cluster.objects().record();
         let term = cluster.checker.newest_term();
-        self.commits();
+        let _has_committed = self.commits();
         self.expect_ready_pair("after some commands");
 
         // Watch the store for a little longer than the interval between two rewrites.
@@ -197,8 +197,9 @@ impl Run {
             self.violated(Invariant::WitnessTruthful, "the end of the record does not move");
         }
 
-        let all_know = |run: &Self| servers.iter().all(|&n| run.cluster.has_ready_witness(n));
-        if !self.until(period + 2 * READ_INTERVAL, all_know) {
+        let all_report_ready =
+            |run: &Self| servers.iter().all(|&n| run.cluster.has_ready_witness(n));
+        if !self.until(period + 2 * READ_INTERVAL, all_report_ready) {
             self.violated(Invariant::ReportedResults, "a member does not report the witness");
         }
     }

@@ -22,6 +22,7 @@ impl Run {
         match fault {
             WitnessFault::Crash => self.fault(Fault::Crash { target, down_ms: ms }, now),
             WitnessFault::CutLink => self.fault(Fault::Isolate { target, ms }, now),
+            // The server can no longer reach the object store.
             WitnessFault::CutStore => {
                 cluster.objects().cut.insert(server);
             }
@@ -32,11 +33,13 @@ impl Run {
             // Keep the object while a server has lost its disk: the survivor needs the witness to
             // remove that server ("Two servers tolerate no failure" in Guarantees).
             WitnessFault::LoseObject => {
-                if !self.has_loss() {
+                let has_lost_disk = self.has_loss();
+                if !has_lost_disk {
                     cluster.objects().lose_newest();
                 }
             }
             WitnessFault::Pause => self.fault(Fault::Pause { target, ms }, now),
+            // The server becomes the third voter in place of the witness.
             WitnessFault::Promote => self.change_pair(Change::ReplaceWitness(cluster.id(server))),
             WitnessFault::Remove => self.change_pair(Change::RemoveWitness),
             WitnessFault::RestoreObject => self.without_other_faults(Self::restore_object),

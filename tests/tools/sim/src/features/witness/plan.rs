@@ -56,12 +56,14 @@ impl Options {
             election_ticks: rng.choice([10, 20]).unwrap_or(10),
             think_ms: rng.choice([100, 300]).unwrap_or(100),
             snapshot_after: rng.choice([10, 200]).unwrap_or(10),
+            // The number of entries that stay in the log after a compaction.
             trailing: rng.choice([0, 50]).unwrap_or(0),
             segment_bytes: 16 << 10,
             loss_ppm: rng.choice([0, 0, 10_000, 100_000]).unwrap_or(0),
             duplication_ppm: rng.choice([0, 50_000]).unwrap_or(0),
             delay_us: rng.choice([1_000, 20_000, 60_000]).unwrap_or(1_000),
             disk: rng.choice([DiskKind::Bytes, DiskKind::Objects]).unwrap_or_default(),
+            // The servers find each other with a list of addresses.
             has_list: true,
             batches: true,
             clients: 3,
@@ -73,7 +75,9 @@ impl Options {
             ..Self::default()
         };
 
+        // Draw the distance between the two servers, and the defects of the witness's store.
         options.draw_pair(&mut rng);
+        // Draw only features that add neither servers nor kinds of faults.
         options.draw_features(&Feature::OF_STATE);
 
         // A third of the runs also change the members.
@@ -104,13 +108,14 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::WitnessFaults);
     let common = permitted_faults(&COMMON, options);
     let rare = permitted_faults(&RARE, options);
-    let timeout = options.election_ms();
+    let election_ms = options.election_ms();
 
     let mut faults = Vec::new();
-    if rng.u8(..8) == 0 {
+    let mounts_late = rng.u8(..8) == 0;
+    if mounts_late {
         // One server starts before the network share that stores the witness is mounted.
         let server = rng.u64(1..=2);
-        let for_ms = rng.u64(..8 * timeout);
+        let for_ms = rng.u64(..8 * election_ms);
         let fault = WitnessFault::Unmount;
         faults.push(Timed { at_ms: 0, fault: Fault::Witness { server, fault, for_ms } });
     }
@@ -121,11 +126,12 @@ pub(super) fn draw_faults(options: &Options) -> Vec<Timed> {
     }
     for mut at_ms in series_starts {
         for _ in 0..rng.u8(4..16) {
-            at_ms += rng.u64(..3 * timeout);
-            let candidates = if rng.u8(..12) == 0 { &rare } else { &common };
+            at_ms += rng.u64(..3 * election_ms);
+            let is_rare = rng.u8(..12) == 0;
+            let candidates = if is_rare { &rare } else { &common };
             let server = rng.u64(options.servers());
             let fault = candidates[rng.usize(..candidates.len())];
-            let for_ms = rng.u64(1..5 * timeout);
+            let for_ms = rng.u64(1..5 * election_ms);
             faults.push(Timed { at_ms, fault: Fault::Witness { server, fault, for_ms } });
         }
     }

@@ -173,13 +173,14 @@ impl Objects {
     ) -> Result<bool, &'static str> {
         let is_stale_read = false;
         let old = self.read(name, is_stale_read);
-        let stored_tag = old.as_ref().map(|(_, tag)| tag.as_str());
+        let stored_tag = old.as_ref().map(|(_, old_tag)| old_tag.as_str());
+        // Some runs simulate a defective store, which writes even if the tags differ.
         if stored_tag != tag && !self.ignores_conditions {
             return Ok(false);
         }
 
         let versions = self.contents.entry(name.to_owned()).or_default();
-        let existed = !versions.is_empty();
+        let has_ever_existed = !versions.is_empty();
         let repeats_content = versions.contains(&Some(new.clone()));
         versions.push(Some(new.clone()));
 
@@ -190,10 +191,11 @@ impl Objects {
         }
 
         match old.and_then(|(content, _)| Record::decode(&content)) {
-            None if existed => return Err("a lost object was created again"),
+            None if has_ever_existed => return Err("a lost object was created again"),
             None => self.register_creation(name)?,
             // A server whose network share is not mounted writes to a local `NAME@SERVER`.
             Some(_) if name.contains('@') => return Err("a copy below a mount point is used"),
+            // Each content must be unique, or a delayed compare-and-swap could match it again.
             Some(_) if repeats_content => return Err("a content has returned"),
             Some(old_record) if old_record.term > new_record.term => {
                 return Err("a later term was replaced");
@@ -283,6 +285,7 @@ impl Connection {
         let cluster = self.cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let timeout = cluster.options.election_timeout();
         let writes_record = record.is_some();
+        // Count the write as in flight until it reaches the store.
         if writes_record {
             cluster.objects().pending += 1;
         }
@@ -311,7 +314,7 @@ impl Connection {
                 drop(sender.send(result));
             }
 
-            // A duplicate of the request arrives much later.
+            // If the request is repeated, its duplicate arrives much later.
             store.timer(store.now() + 50 * delay).await;
             if mishap == Mishap::Repeated && cluster.objects().epoch == epoch {
                 let is_misleading = false;
