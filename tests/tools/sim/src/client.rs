@@ -250,11 +250,12 @@ impl Client {
                 self.report_rejected(pending, &error);
                 false
             }
-            // This outcome is unknown too, but needs no fault as an excuse: unused sessions expire.
+            // Unused sessions expire, so this unknown outcome is valid even without a fault.
             Some(Err(ProposeError::SessionExpired)) => {
                 checker.reported(number, CommandResult::Unknown);
                 false
             }
+            // For any other unknown outcome, the checker requires a fault that explains it.
             Some(Err(_)) | None => {
                 checker.reported(number, CommandResult::Unknown);
                 checker.outcome_unknown(raft.id(), proposed_at, || {
@@ -318,12 +319,14 @@ impl Client {
         let read_index = match result {
             Some(Ok(index)) => index,
             Some(Err(ReadError::Overloaded { .. })) => return false,
-            _ => {
+            // Count timeouts (`None`) and all errors except overload for the coverage report.
+            Some(Err(_)) | None => {
                 checker.sometimes("a read failed");
                 return false;
             }
         };
 
+        // Check the read against both lower bounds from above.
         checker.read(raft.id(), committed, read_index);
         checker.read_changes(raft.id(), membership_index);
 

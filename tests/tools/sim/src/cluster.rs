@@ -603,13 +603,14 @@ impl Cluster {
 impl Server {
     /// Returns server `n` before its first start, with empty stores and no faults.
     fn new(n: u64) -> Self {
+        let moves = 0;
         Self {
             id: NodeId::from(n),
             lost_ids: 0,
             has_other_directory: false,
-            address: address(n, 0),
+            address: address(n, moves),
             wipes: 0,
-            moves: 0,
+            moves,
             release: 1,
             state: State::Absent,
             raft: None,

@@ -25,30 +25,32 @@ impl Client {
     pub(crate) async fn write_or_drop(&mut self, raft: &Raft) -> bool {
         // Some clients number their commands in a session, and must then use the server that has
         // opened it. The session is taken out of `kept_session` for this call.
-        let mut ordered = self.take_session(raft).await;
-        let raft = ordered.as_ref().map_or(raft, |ordered| &ordered.raft).clone();
+        let mut open_session = self.take_session(raft).await;
+        let raft = open_session.as_ref().map_or(raft, |open| &open.raft).clone();
 
+        // Draw a command. Its number encodes the release that all servers need for it.
         let prepared = self.prepare();
         let began = self.cluster.sim.elapsed();
         let (pending, command) = self.begin(&raft, prepared);
         let required_release = needs(pending.number);
         if let Err(error) = self.ensure_version(&raft, required_release).await {
-            self.kept_session = ordered;
+            self.kept_session = open_session;
             return self.finish(&raft, &pending, Some(Err(error)));
         }
 
         let max_wait = self.draw_wait();
-        let result = match &mut ordered {
-            Some(ordered) => self.unless_dropped(max_wait, ordered.session.propose(command)).await,
+        let result = match &mut open_session {
+            Some(open) => self.unless_dropped(max_wait, open.session.propose(command)).await,
             None => self.unless_dropped(max_wait, raft.propose(command)).await,
         };
 
-        self.keep_session_unless_expired(ordered, result.as_ref(), began);
+        self.keep_session_unless_expired(open_session, result.as_ref(), began);
 
         if result.is_none() {
             // The call was dropped. Without a report, the outcome of its command stays unknown.
             return false;
         }
+        // If the session has retried, this corrects the log position to the first application.
         let result = self.check_result(pending.number, result);
         self.finish(&raft, &pending, result)
     }

@@ -55,7 +55,7 @@ pub(crate) fn complete(history: &History, changes: &[Change], key_count: u64) ->
         .collect();
 
     // Replay the log to learn the outcomes of uncertain writes, and the contents of backups.
-    let mut state_at = BTreeMap::from([(0, Values::new())]);
+    let mut values_by_position = BTreeMap::from([(0, Values::new())]);
     let mut values = Values::new();
     for change in changes {
         match change.cause {
@@ -71,15 +71,17 @@ pub(crate) fn complete(history: &History, changes: &[Change], key_count: u64) ->
                     operations.push(Operation { outcome, ..operation });
                 }
             }
+            // A restore returns to the values at the position where its backup was taken.
             Cause::Backup(backup_position) => {
-                let saved = state_at.range(..=backup_position).next_back();
+                let saved = values_by_position.range(..=backup_position).next_back();
                 values = saved.map(|(_, state)| state.clone()).unwrap_or_default();
                 operations.extend(restore_as_writes(change, &values, key_count));
             }
         }
-        state_at.insert(change.position, values.clone());
+        values_by_position.insert(change.position, values.clone());
     }
 
+    // Build a new history from the completed operations.
     record(&operations)
 }
 

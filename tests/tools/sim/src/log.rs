@@ -105,6 +105,7 @@ impl LogStore for WatchedLog {
     /// Recovers the log, and lets the checker compare it with what was written before.
     async fn recover(&mut self) -> Result<Recovered, StorageError> {
         let recovered = self.inner.recover().await?;
+        // The wrappers of this server learn its node id from the log.
         if let Some(identity) = &recovered.identity {
             self.id.set(identity.node);
         }
@@ -137,7 +138,8 @@ impl LogStore for WatchedLog {
     /// Writes a batch, and reports its beginning and its end to the checker.
     ///
     /// The fault plan can kill a server at a `Moment`, such as just before it installs a snapshot,
-    /// or just after it has written a membership change.
+    /// or just after it has written a membership change. A write that is cut short by a kill
+    /// returns `Poisoned`.
     async fn write(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
         let server = self.process.id();
         if installs_snapshot(&batch) {
@@ -164,6 +166,7 @@ impl LogStore for WatchedLog {
 
         self.report_write_done(requests_sync);
 
+        // Each call kills the server only if the fault plan has chosen that moment.
         for moment in moments {
             self.links.kill_at_moment(server, moment);
         }

@@ -41,26 +41,31 @@ impl Cluster {
     }
 
     /// Requests a membership change from a random server, and checks the result. Unlike
-    /// [`change`](Self::change), it proceeds even while the run has paused its operators.
+    /// [`change`](Self::change), it does not wait while `holds_changes` is set.
+    ///
+    /// Returns `Unknown` also if no server is available.
     pub(crate) async fn request_change(&self, change: Change) -> Result<(), MembershipError> {
         let Some(raft) = self.any_server() else { return Err(MembershipError::Unknown) };
         let known_index = self.checker.membership().index();
         self.checker.note(|| format!("operator requests {change:?} from server {}", raft.id()));
         // A change may begin with a leadership transfer, so the checker must permit one.
         self.checker.transfer_requested();
-        let request = self.checker.change_requested(&change);
+        let request_id = self.checker.change_requested(&change);
         let began = self.sim.elapsed();
 
         let result = self.call_change_membership(&raft, &change).await;
 
+        // If the change was a removal and the server is gone, tell the checker.
         self.report_removal(&change, &result);
         self.check_not_stale(known_index, &result).await;
+        // Check the outcome. `sometimes` only counts a situation for the coverage report.
         match &result {
             Ok(after) => self.check_change(&raft, &change, after).await,
             Err(MembershipError::Unknown) => {
                 self.checker.sometimes("the outcome of a membership change stayed unknown");
                 self.checker.outcome_unknown(raft.id(), began, || format!("{change:?}"));
             }
+            // The change is in effect, but no quorum of the voters has confirmed it yet.
             Err(MembershipError::Unconfirmed) => {
                 self.checker.sometimes("the voters did not confirm a change in time");
             }
@@ -69,7 +74,7 @@ impl Cluster {
                     self.checker.sometimes("a change without a reachable majority was rejected");
                 }
                 self.checker.sometimes("a membership change was rejected");
-                self.checker.change_rejected(request);
+                self.checker.change_rejected(request_id);
             }
         }
         result.map(drop)
@@ -149,15 +154,17 @@ impl Cluster {
                 membership.member(*id).is_some_and(|member| member.role == *role)
             }
             Err(MembershipError::Superseded { now }) => membership.index() == *now,
+            // Other errors are not compared with a membership.
             Err(_) => true,
         };
-        if self.checker.is_true_since(known_index, justifies_result) {
+        let is_justified = || self.checker.is_true_since(known_index, justifies_result);
+        if is_justified() {
             return;
         }
 
         // The checker receives new memberships with a short delay.
         self.wait_election_timeout().await;
-        if !self.checker.is_true_since(known_index, justifies_result) {
+        if !is_justified() {
             let what =
                 format!("the result belongs to a membership before {known_index}: {result:?}");
             self.checker.violated(Invariant::MembershipSafety, what);
@@ -262,6 +269,7 @@ impl Cluster {
                 Ok(()) => {
                     self.checker.sometimes("a server joined");
                     self.checker.join_reported(id);
+                    // A client uses the new member at once.
                     self.spawn_early_client(n, &raft);
                     return true;
                 }
@@ -270,6 +278,7 @@ impl Cluster {
                     self.check_was_removed(id).await;
                     return false;
                 }
+                // Remove the cause of the rejection if an operator can, and retry.
                 Err(JoinError::Rejected { source, .. }) => self.resolve_rejection(n, source).await,
                 // Retry after any other error.
                 Err(_) => {}
@@ -483,25 +492,26 @@ impl Cluster {
 
             let n = rng.u64(self.options.servers());
             let transfer_target = self.id(rng.u64(self.options.servers()));
-            let line = draw_request_line(&mut rng, transfer_target);
+            let request_line = draw_request_line(&mut rng, transfer_target);
             // Each `PUT` requests a leadership transfer, which the checker must then permit.
-            if line.starts_with("PUT") {
+            if request_line.starts_with("PUT") {
                 self.checker.transfer_requested();
             }
 
             let server = self.id(n);
             let began = self.sim.elapsed();
-            let response = request(&process, &http_address(n), &line).await;
+            let response = request(&process, &http_address(n), &request_line).await;
             let took = self.sim.elapsed() - began;
 
             let is_late = self.http_time_limit(&response).is_some_and(|limit| took > limit);
             if is_late && !self.checker.was_paused(server, began) {
-                let what = format!("{line} at server {server} took {took:?}");
+                let what = format!("{request_line} at server {server} took {took:?}");
                 self.checker.violated(Invariant::CallsEnd, what);
             }
 
             let Ok(response) = response else { continue };
-            self.checker.sometimes(match response.split(' ').nth(1) {
+            let status_code = response.split(' ').nth(1);
+            self.checker.sometimes(match status_code {
                 Some("200") => "the operator API returned 200",
                 Some("400") => "the operator API returned 400",
                 Some("500") => "the operator API returned 500",

@@ -196,6 +196,8 @@ pub struct Options {
 
 impl Default for Options {
     /// Returns the options of a run with three voters, four clients and no faults.
+    ///
+    /// For most numbers, 0 switches the feature, fault or limit off.
     fn default() -> Self {
         Self {
             seed: 0,

@@ -117,37 +117,39 @@ impl State {
     }
 
     /// Checks that an entry was on the disks of a quorum when it was first seen to be committed.
-    /// `first.holders` are the servers that had stored it then.
+    /// `commit.holders` are the servers that had stored it then.
     ///
     /// The checker learns memberships from the statuses of the servers, which lag behind the logs.
     /// It postpones the check if the membership in effect may still be unknown.
-    fn check_quorum(&mut self, first: FirstApply) {
-        let index = first.at.index;
+    fn check_quorum(&mut self, commit: FirstApply) {
+        let index = commit.at.index;
         // The leader counts the quorum of the last membership up to the entry. If that membership
         // is committed together with the entry, the leader still uses the one before it.
         let known = self.memberships.range(..=index).rev().take(2);
         let candidates: Vec<Membership> = known.map(|(_, members)| members.clone()).collect();
         let Some(newest) = candidates.first() else { return };
+        // A membership's own index counts commands, of which a log entry can hold several.
         let newest_index = self.entry_index_of(newest.index());
 
-        let has_entry = |id| first.holders.contains(&id);
-        let is_on_quorum = |membership| self.is_quorum_in(first.at.term, membership, has_entry);
+        let has_entry = |id| commit.holders.contains(&id);
+        let is_on_quorum = |membership| self.is_quorum_in(commit.at.term, membership, has_entry);
         if candidates.iter().any(is_on_quorum) {
             self.counts.checks += 1;
             return;
         }
 
         // A log has a later change that no server has reported yet, so try again later.
-        if self.changes.range(newest_index + 1..).next().is_some_and(|&change| change <= index) {
-            self.postponed.push(first);
+        let next_change = self.changes.range(newest_index + 1..).next();
+        if next_change.is_some_and(|&change| change <= index) {
+            self.postponed.push(commit);
             return;
         }
 
         // If the entry is itself a change, no status may ever have shown the membership before it,
         // because changes can follow each other quickly. Take that membership from the logs.
-        let has_quorum = newest_index == index && self.is_quorum_before(&first);
+        let has_quorum = newest_index == index && self.is_quorum_before(&commit);
         self.check(Invariant::CommittedOnQuorum, has_quorum, || {
-            let FirstApply { by, at, holders } = &first;
+            let FirstApply { by, at, holders } = &commit;
             format!(
                 "server {by} committed {at}, which only {holders:?} of {candidates:?} had on disk"
             )

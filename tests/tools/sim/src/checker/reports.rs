@@ -108,7 +108,7 @@ impl Checker {
     }
 
     /// Checks that a change that was reported as successful shows in the returned membership,
-    /// `after`.
+    /// `after`, and adds that membership to the known ones.
     pub(crate) fn change_reported(&self, change: &Change, after: &Membership) {
         let has_role = |id, role| after.member(id).is_some_and(|member| member.role == role);
         let is_removed = |id| after.member(id).is_none();

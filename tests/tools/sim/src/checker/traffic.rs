@@ -40,7 +40,7 @@ struct Overloaded {
     /// The number of attempts to send commands since then, and the time of the last one. Commands
     /// that are sent together count once.
     attempts: u32,
-    last: Duration,
+    last_attempt: Duration,
 }
 
 impl Checker {
@@ -100,18 +100,18 @@ impl Checker {
             return;
         }
 
-        // Commands that are sent together count as one attempt.
-        if now < overloaded.last + tick / 2 {
+        // Commands that are sent within half a tick count as one attempt.
+        if now < overloaded.last_attempt + tick / 2 {
             return;
         }
 
         // Permit a fixed number of attempts, and one more for each election timeout.
-        overloaded.last = now;
+        overloaded.last_attempt = now;
         overloaded.attempts += 1;
         let attempts = overloaded.attempts;
         let overloaded_for = now - overloaded.since;
         let timeouts = overloaded_for.as_nanos() / state.election_timeout.as_nanos();
-        let max_attempts = MAX_ATTEMPTS + u32::try_from(timeouts).unwrap_or(u32::MAX);
+        let max_attempts = BASE_ATTEMPTS + u32::try_from(timeouts).unwrap_or(u32::MAX);
         state.check(Invariant::Bounded, attempts <= max_attempts, || {
             format!(
                 "server {from} sent commands {attempts} times in {overloaded_for:?} to an \
@@ -133,7 +133,7 @@ impl Checker {
                 if state.traffic.proposals.get(&to).is_some_and(|sent| sent.contains(&number)) =>
             {
                 state.sometimes("a leader was overloaded");
-                let new = Overloaded { term, since: now, attempts: 0, last: now };
+                let new = Overloaded { term, since: now, attempts: 0, last_attempt: now };
                 state.traffic.overloaded.entry(to).or_insert(new);
             }
             _ => {}
@@ -197,4 +197,4 @@ const REJECTIONS_PER_STEP: u64 = 8;
 const MAX_REJECTIONS: u64 = 1_024;
 /// The maximum number of attempts to send commands to an overloaded leader, in addition to one per
 /// election timeout. The pauses double from one tick to one second.
-const MAX_ATTEMPTS: u32 = 12;
+const BASE_ATTEMPTS: u32 = 12;

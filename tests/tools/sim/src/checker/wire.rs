@@ -34,19 +34,20 @@ impl Checker {
 
         state.record_message_coverage(summary);
 
-        // Check what the message promises.
+        // Check what the message promises. Each arm yields the completed step, if any.
         match summary.kind {
             RaftKind::Append | RaftKind::Heartbeat => state.check_leader(from, summary),
             RaftKind::AppendResponse if !summary.reject => {
                 state.check_acknowledgement(from, summary)
             }
             RaftKind::Vote => {
+                // A candidate votes for itself.
                 state.check_vote(from, from, summary.term);
                 Some(Moment::Campaigned)
             }
             RaftKind::VoteResponse if !summary.reject => {
-                let to = to?;
-                state.check_vote(from, to, summary.term);
+                let candidate = to?;
+                state.check_vote(from, candidate, summary.term);
                 Some(Moment::Voted)
             }
             _ => None,

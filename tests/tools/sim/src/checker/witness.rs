@@ -23,8 +23,8 @@ impl Checker {
     /// Checks that the witness, the tiebreaker of two voters, cannot elect a server that lacks a
     /// committed command. Also checks that the writer of its `record` has stored the record's term.
     ///
-    /// An open record says that `record.server` commits alone, so only this server can be elected.
-    /// A closed record says that both voters are in sync. Nothing is checked if `is_old_copy`: the
+    /// If `record.is_open`, `record.server` commits alone, so only this server can be elected.
+    /// Otherwise, both voters are in sync. Nothing is checked if `is_old_copy`: the
     /// simulator itself has then put an outdated record into the store.
     pub(crate) fn check_record(&self, record: Record, is_old_copy: bool) {
         let mut state = self.lock();
@@ -50,8 +50,8 @@ impl Checker {
             let is_writer = record.server == id.raft_id();
             let stored_term = disk.term;
 
-            let is_safe =
-                !state.can_witness_elect(record, id, disk.last()) || disk.holds(committed);
+            let is_electable = state.can_witness_elect(record, id, disk.last());
+            let is_safe = !is_electable || disk.holds(committed);
             state.check(Invariant::WitnessTruthful, is_safe, || {
                 format!("{record:?} permits server {id}, which lacks {committed}")
             });

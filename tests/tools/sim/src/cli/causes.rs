@@ -11,8 +11,8 @@ use crate::seeds::Overrides;
 /// Checks that each situation of the coverage report (a `Sometimes`) counts what it claims.
 ///
 /// Each situation names a cause, a feature or fault without which it cannot occur. This runs
-/// `count` seeds with each cause switched off in turn, and fails if the situation still occurs.
-pub(crate) fn check(count: u64) -> Result<(), Failed> {
+/// `seed_count` seeds with each cause switched off in turn, and fails if the situation occurs.
+pub(crate) fn check(seed_count: u64) -> Result<(), Failed> {
     // Every run has the load of its clients, so that cause cannot be switched off.
     let mut by_cause: BTreeMap<Cause, Vec<&'static str>> = BTreeMap::new();
     for situation in Sometimes::all().into_iter().filter(|situation| situation.cause != Cause::Load)
@@ -21,14 +21,14 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
     }
 
     let mut violations = 0;
-    let mut unexpected = 0;
-    for seed in 1..=count {
+    let mut without_cause = 0;
+    for seed in 1..=seed_count {
         // Every fourth seed is forced to use simulated files, connections and HTTP.
         let overrides =
             if seed.is_multiple_of(4) { Overrides::BYTES } else { Overrides::default() };
         // Causes that the seed lacks anyway can yield equal options, which run only once.
         let mut cache = ReportCache::default();
-        for (cause, names) in &by_cause {
+        for (cause, situation_names) in &by_cause {
             let mut options = overrides.case(seed).options;
             cause.switch_off(&mut options);
             let report = cache.report(options);
@@ -37,18 +37,18 @@ pub(crate) fn check(count: u64) -> Result<(), Failed> {
                 println!("seed {seed}, without {cause:?}: {violation}");
                 violations += 1;
             }
-            for name in names.iter().filter(|name| report.sometimes.contains_key(*name)) {
+            for name in situation_names.iter().filter(|name| report.sometimes.contains_key(*name)) {
                 println!("seed {seed}, without {cause:?}: {name}");
-                unexpected += 1;
+                without_cause += 1;
             }
         }
     }
 
     let situations: usize = by_cause.values().map(Vec::len).sum();
-    println!("{count} seeds, {} causes, {situations} situations checked", by_cause.len());
-    match (violations, unexpected) {
+    println!("{seed_count} seeds, {} causes, {situations} situations checked", by_cause.len());
+    match (violations, without_cause) {
         (0, 0) => Ok(()),
-        (0, _) => Err(Failed::Coverage(format!("{unexpected} situations lacked their cause"))),
+        (0, _) => Err(Failed::Coverage(format!("{without_cause} situations lacked their cause"))),
         _ => Err(Failed::Violation(format!("{violations} runs violated an invariant"))),
     }
 }

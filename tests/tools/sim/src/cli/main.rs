@@ -94,6 +94,7 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Cases { folder } => cases(&folder),
+        // Checks that no situation of the coverage report occurs while its cause is switched off.
         Command::Dark { count } => causes::check(count),
         Command::Hashes { seeds, overrides } => {
             for seed in seeds {
@@ -102,22 +103,23 @@ fn main() -> ExitCode {
             Ok(())
         }
         Command::Histories { runs, overrides } => {
-            runs.iter().try_for_each(|what| print_histories(what, &overrides))
+            runs.iter().try_for_each(|run| print_histories(run, &overrides))
         }
         Command::Seeds(seeds) => seeds.run(),
         Command::Steps(steps) => steps.run(),
-        Command::Replay { what, overrides, trace, events } => {
+        Command::Replay { what: case, overrides, trace, events } => {
+            // Pair the output file with the function that runs the case and produces that output.
             let trace_output = match (trace, events) {
                 (Some(path), _) => Some((path, run_traced as Traced)),
                 (None, Some(path)) => Some((path, run_with_events as Traced)),
                 (None, None) => None,
             };
-            replay(&what, &overrides, trace_output)
+            replay(&case, &overrides, trace_output)
         }
         Command::Show { seed, overrides } => {
             print_json(&overrides.case(seed)).map_err(Failed::from)
         }
-        Command::Shrink { what, overrides, runs } => shrink_case(&what, &overrides, runs),
+        Command::Shrink { what: case, overrides, runs } => shrink_case(&case, &overrides, runs),
     };
 
     match result {

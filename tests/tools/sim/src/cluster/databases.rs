@@ -110,7 +110,8 @@ impl Cluster {
             DatabaseFault::MarkDamaged => {
                 self.note_disk_failure(n);
                 self.with(n, |server| server.has_damaged_mark = true);
-                return self.checker.sometimes("a mark was damaged");
+                self.checker.sometimes("a mark was damaged");
+                return;
             }
             // These do not change the content of the database. The caller injects them.
             DatabaseFault::LogLost | DatabaseFault::NotMounted(_) => return,
@@ -119,6 +120,7 @@ impl Cluster {
         self.checker.sometimes(situation);
         self.set_database(n, database);
         self.with(n, |server| {
+            // The first flag concerns only the next start. The second one stays set.
             server.has_changed_database = true;
             server.had_database_fault = true;
         });

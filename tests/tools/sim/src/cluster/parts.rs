@@ -29,8 +29,8 @@ use crate::wire::WatchedTransport;
 pub(crate) type Stores = (Box<dyn LogStore>, Arc<dyn SnapshotStore>);
 
 impl Cluster {
-    /// Wraps the stores and the transport of a node, so that they report to the checker and inject
-    /// faults.
+    /// Wraps the stores and the transport of server `n`, so that they report to the checker and
+    /// inject faults.
     pub(crate) fn watch_parts(
         &self,
         n: u64,
@@ -47,8 +47,10 @@ impl Cluster {
             links: Arc::clone(&self.links),
             // Simulated files have their own delays, but a store in memory needs the wrapper's.
             disk_speed: is_in_memory.then(|| self.with(n, |server| Arc::clone(&server.disk_speed))),
+            // Each start of each server gets its own random numbers.
             rng: stream(self.options.seed ^ (n << 32) ^ process.random(), Stream::Messages),
             read_us: self.options.read_us,
+            // Tracks which writes a flipped bit can remove from the log files.
             files: self.options.has(Kind::BitFlip).then(|| Arc::clone(&self.log_files)),
         };
 
@@ -67,6 +69,7 @@ impl Cluster {
             id: id.clone(),
             links: Arc::clone(&self.links),
             checker: self.checker.clone(),
+            // `network` carries whole messages. Runs with byte streams have none.
             sends_whole_messages: self.network.is_some(),
             is_old_release: parts.config.kontiki_version < self.options.config().kontiki_version,
             inbox: Mutex::default(),
@@ -91,10 +94,11 @@ impl Cluster {
     ) -> WatchedMachine {
         // On multi-group servers, this state machine only holds the list of groups. It is not the
         // application's, so it gets no application errors.
-        let has_errors = self.options.has(Kind::Application) && self.options.groups == 0;
+        let is_single_group = self.options.groups == 0;
+        let injects_errors = self.options.has(Kind::Application) && is_single_group;
         let watch = Watch {
             id: id.clone(),
-            application: has_errors.then(|| self.application.clone()),
+            application: injects_errors.then(|| self.application.clone()),
             release: self.release(n),
             checker: self.checker.clone(),
             process: Arc::clone(process),
@@ -103,7 +107,8 @@ impl Cluster {
             state_bytes: self.options.state_bytes,
             responses: Responses::new(&self.options),
         };
-        let leases = (self.options.lease_every > 0).then(Leases::default);
+        let uses_leases = self.options.lease_every > 0;
+        let leases = uses_leases.then(Leases::default);
 
         // A companion adds values to commands before they are proposed. If the state machine has
         // none of its own, some runs use the simulator's.

@@ -31,11 +31,13 @@ impl Cluster {
     pub(super) async fn serve(self: Arc<Self>, n: u64, process: Arc<SimProcess>) {
         let id = self.own_id(n);
         self.prepare_log(n, &process).await;
+        // Without further groups, the server is a plain node. With them, it is a multi-group host.
         let started = match self.options.groups {
             0 => self.start_node(n, &process, id).await,
             _ => self.start_host(n, &process, id).await,
         };
 
+        // Report corruption first, or the checker would count a failed start as a violation.
         self.report_injected_corruption(n);
         let raft = match started {
             Ok(raft) => raft,
@@ -220,7 +222,7 @@ impl Cluster {
         }
     }
 
-    /// Builds and starts the node of a server, with all its parts wrapped for the checker.
+    /// Builds and starts the node of server `n`, with all its parts wrapped for the checker.
     async fn start_node(
         self: &Arc<Self>,
         n: u64,
@@ -228,8 +230,8 @@ impl Cluster {
         id: OwnId,
     ) -> Result<Raft, StartError> {
         let transport = Bound::new(self.transport(n, process).await?, self.address(n));
-        let machine = self.open_machine(n);
-        let machine = self.watch_machine(n, process, &id, machine);
+        let unwatched = self.open_machine(n);
+        let machine = self.watch_machine(n, process, &id, unwatched);
 
         let cluster = Arc::clone(self);
         let runtime = Arc::clone(process);
@@ -246,6 +248,7 @@ impl Cluster {
             builder = builder.data_dir(self.data_dir(n)).witness(self.witness_of(n));
         }
 
+        // Keep the log and the snapshots in simulated files (`Bytes`) or in memory (`Objects`).
         let builder = match self.options.disk {
             DiskKind::Bytes => builder.data_dir(self.data_dir(n)).store_config(self.store_config()),
             DiskKind::Objects => {

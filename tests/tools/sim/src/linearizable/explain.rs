@@ -63,7 +63,7 @@ fn shrink(register: &Register, mut budget: Budget) -> Vec<Step> {
                 parts[..start].iter().chain(&parts[end..]).copied().collect();
             let candidate = only(register, &kept_parts);
 
-            // Building the register has a cost too.
+            // `budget.steps` counts units of work. Building the register costs one per operation.
             let cost = candidate.steps.len() as u64 + 1;
             let Some(left) = budget.steps.checked_sub(cost) else { return best.steps };
             budget.steps = left;
@@ -73,6 +73,7 @@ fn shrink(register: &Register, mut budget: Budget) -> Vec<Step> {
             let mut search = Search::new(candidate.clone());
             let progress = search.run(&mut budget.steps, attempt_budget, budget.memory_bytes);
             if progress == Progress::NotLinearizable {
+                // The chunk was not needed. The next chunk now begins at `start`.
                 parts = kept_parts;
                 best = candidate;
             } else {
@@ -115,14 +116,17 @@ pub(super) fn only(register: &Register, parts: &[Part]) -> Register {
         }
 
         // A rejected compare-and-set may have found any of the removed values.
-        if has_removed_values && matches!(step.need, Need::Other(_)) {
+        let is_rejection = matches!(step.need, Need::Other(_));
+        if has_removed_values && is_rejection {
             continue;
         }
+        // If the step has observed a removed value, a write forgets that, and a read is dropped.
         if let Some(step) = without_removed_observation(step, &keeps_value) {
             steps.push(step);
         }
     }
 
+    // Without the removed values, some deletes no longer have an observable effect.
     if has_removed_values {
         drop_idle_deletes(&mut steps);
     }

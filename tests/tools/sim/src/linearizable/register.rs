@@ -100,7 +100,7 @@ fn step(
         Outcome::Unknown => (Response::Applied, None),
     };
 
-    // Derive the value that the register must have had, and the value that the operation leaves.
+    // Derive what the register must have held (`need`), and the value written, if any (`set`).
     let observed = match response {
         Response::Applied | Response::Refused => Need::Any,
         Response::Found { value } => Need::Equal(number_of(value)),
@@ -112,6 +112,7 @@ fn step(
                 (observed, Some(number_of(Some(value))))
             }
             Response::Found { .. } => (observed, None),
+            // The register held any value other than the expected one.
             Response::Refused => (Need::Other(number_of(expected)), None),
         },
         Call::Delete => (observed, Some(EMPTY)),

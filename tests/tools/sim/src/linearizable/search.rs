@@ -76,6 +76,8 @@ enum Action {
 impl Search {
     /// Prepares the search for a linearization of the operations (steps) on one register.
     pub(super) fn new(mut register: Register) -> Self {
+        // Save work: drop uncertain writes that nothing has observed, and look for contradictions
+        // that show without a search. Rejections are failed compare-and-sets.
         register.drop_unobserved_writes();
         let has_rejections = register.has_rejections();
         let has_contradiction = zones::contradict(&register);
@@ -84,7 +86,7 @@ impl Search {
         // Count for each value how many steps observe and write it.
         let mut remaining_uses = vec![Uses::default(); register.values];
         for step in &steps {
-            update_uses(&mut remaining_uses, step, |number| *number += 1);
+            update_uses(&mut remaining_uses, step, |count| *count += 1);
         }
 
         let events = Events::new(&steps);
@@ -107,7 +109,8 @@ impl Search {
     }
 
     /// Continues the depth-first search for a linearization, for at most `max_moves` moves, which
-    /// are subtracted from `budget`. The visited states may use `memory_bytes`.
+    /// are subtracted from `budget`. The visited states may use `memory_bytes`. Returns
+    /// `Progress::More` if the moves run out before there is a result.
     ///
     /// The cursor walks over the remaining calls and returns in the order of time, and tries each
     /// call as the next operation.
@@ -144,6 +147,7 @@ impl Search {
                     }
                 }
                 Action::Skip => self.cursor = self.events.after(self.cursor),
+                // The step was executed. Look for its successor among all remaining calls.
                 Action::Take => self.cursor = self.events.first(),
             }
         }

@@ -37,13 +37,14 @@ impl Options {
         Self { is_short: true, ..options }
     }
 
-    /// Draws the servers, their environment and their faults, and then each of these features.
+    /// Draws the servers, their environment and their faults, and then each of `features`.
     ///
     /// Each topic has its own stream of random numbers, so a new draw for one topic does not change
     /// the numbers of the others.
     fn with_features(seed: u64, features: &[Feature]) -> Self {
         let mut options = Self::draw(seed);
-        if options.read_us > 2_000 {
+        let has_slow_reads = options.read_us > 2_000;
+        if has_slow_reads {
             // Drop the lowered limits on apply batches. A server that reads its log slowly and
             // applies one entry at a time would never catch up.
             options.limits.retain(|name, _| !name.starts_with("max_apply_"));
@@ -77,6 +78,7 @@ impl Options {
         options.draw_application_errors(&mut stream(seed, Stream::Application));
         options.drops_calls = one_in(&mut stream(seed, Stream::DroppedCalls), 8);
         options.batches = !one_in(&mut stream(seed, Stream::Batches), 4);
+        // The number of commands that a client sometimes proposes with one call, or 0 for none.
         options.unit_commands = pick(&mut stream(seed, Stream::Units), &[0, 3, 20]);
 
         options.draw_features(features);
@@ -144,9 +146,10 @@ impl Options {
         let duplication_ppm = draw_rate(100_000);
         let misdelivery_ppm = draw_rate(2_000);
         let echo_ppm = draw_rate(5_000);
-        let flips_ppm = draw_rate(500);
+        let bit_flips_ppm = draw_rate(500);
 
         // The fields are drawn in this order. Another order would change the run of every seed.
+        // A value that is listed several times is more likely.
         Self {
             seed,
             voters: pick(rng, &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 7]),
@@ -160,6 +163,7 @@ impl Options {
             http: one_in(rng, 8),
             tick_ms: pick(rng, &[20, 50, 50, 100]),
             election_ticks: pick(rng, &[5, 10, 20]),
+            // No automatic snapshots, unless a feature that is drawn later switches them on.
             snapshot_after: 0,
             trailing: pick(rng, &[0, 1, 10, 100]),
             segment_bytes: pick(rng, &[4 << 10, 16 << 10, 64 << 10]),
@@ -170,7 +174,7 @@ impl Options {
             duplication_ppm,
             misdelivery_ppm,
             echo_ppm,
-            flips_ppm,
+            flips_ppm: bit_flips_ppm,
             delay_us: pick(rng, &[1_000, 5_000, 20_000]),
             burst: pick(rng, &[1, 1, 4, 20]),
             waiting_requests: pick(rng, &[2, 10, 512, 512]),
