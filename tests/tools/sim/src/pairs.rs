@@ -83,19 +83,22 @@ impl Feature {
         match self {
             Self::Autopilot => {
                 options.kinds.insert(Kind::Membership);
-                // Autopilot removes failed servers, which then need the whole state again. Lift the
-                // bandwidth limit, because slow links may not carry it.
+                // A removed server needs the whole state again, which slow links may not carry. 0
+                // lifts the bandwidth limit.
                 options.bytes_per_second = 0;
+                // Let autopilot remove failed servers, down to this number of voters.
                 options.min_quorum = Some(rng.u64(0..=options.voters));
             }
             Self::Comparisons => options.compare_states = true,
             Self::ExactlyOnce => options.sessions = Some(SessionOptions::draw_limits(rng)),
             Self::LargeSnapshots => {
-                // Transfers take time, and the log is so short that followers often need one.
+                // Sending a snapshot takes time, because it is large and the links are slow.
                 options.state_bytes = LARGE;
                 options.bytes_per_second = 1_000_000;
                 options.queue_bytes = 1_000_000;
+                // An append is neither tiny nor larger than a quarter of the queue.
                 options.append_bytes = options.append_bytes.clamp(1_000, 250_000);
+                // Compact the log so early that followers often need a snapshot.
                 options.snapshot_after = rng.u64(5..50);
                 options.trailing = rng.u64(0..10);
             }

@@ -394,22 +394,25 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
     // If faults are frequent, they are short, so that the cluster works in between.
     let is_frequent = options.fault_every_ms < 5_000;
     let divisor = if is_frequent { 10 } else { 1 };
-    // `down_ms` is how long a stopped server stays down, and `ms` how long other faults last.
+    // A stopped server stays down for `down_ms`. Other faults derive their duration from
+    // `fault_ms`.
     let down_ms = draw_outage(rng) / divisor;
-    let ms = 200 + rng.u64(..10_000 / divisor);
+    let fault_ms = 200 + rng.u64(..10_000 / divisor);
 
     match kind {
+        // A crash at a particular step of the protocol or file operation.
         Kind::AimedCrash => aimed_crash(options, rng, server, down_ms),
-        Kind::Application => application(rng, server, ms),
-        Kind::BitFlip => corruption(rng, server, ms),
+        Kind::Application => application(rng, server, fault_ms),
+        Kind::BitFlip => corruption(rng, server, fault_ms),
         Kind::Clock => clock(rng, server),
         Kind::Crash => crash(rng, server, down_ms),
-        Kind::DiskFailure => disk_failure(options, rng, server, ms, down_ms),
+        Kind::DiskFailure => disk_failure(options, rng, server, fault_ms, down_ms),
         Kind::Membership => membership(options, rng, server),
-        Kind::Message | Kind::Partition => partition(options, rng, server, ms),
+        // Plans leave out `Message`, because the network injects these faults at random.
+        Kind::Message | Kind::Partition => partition(options, rng, server, fault_ms),
         Kind::Pause => {
             let target = if rng.bool() { Target::Leader } else { Target::Server(server) };
-            Fault::Pause { target, ms: 10 + rng.u64(..2 * ms) }
+            Fault::Pause { target, ms: 10 + rng.u64(..2 * fault_ms) }
         }
         Kind::Restart => {
             let target = if rng.bool() { Target::Leader } else { Target::Server(server) };
@@ -421,7 +424,7 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
             // Some backups are old.
             after_ms: if one_in(rng, 4) { rng.u64(..60_000) } else { rng.u64(..5_000) },
         },
-        Kind::SlowDisk => slow_disk(rng, server, ms),
+        Kind::SlowDisk => slow_disk(rng, server, fault_ms),
         Kind::Transfer => Fault::Transfer { via: any_server(options, rng), to: server },
         Kind::Upgrade => upgrade(rng, server),
         Kind::Wipe => Fault::Wipe { server },

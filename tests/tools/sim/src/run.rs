@@ -273,6 +273,7 @@ impl Run {
 
         // End the faults, and run the final checks that fit this kind of run.
         if self.may_lose_quorum() {
+            // A quorum may have started without its disks, so check that the data is recoverable.
             self.finish_with_hidden_disks();
         } else if options.groups > 0 {
             self.finish_groups();
@@ -280,6 +281,7 @@ impl Run {
             // A test of an application skips the checks that only concern the library.
             self.finish_briefly();
         } else if options.is_short {
+            // Like `finish_briefly`, but also checks the states and the history.
             self.finish_short_run();
         } else {
             self.finish();

@@ -155,7 +155,7 @@ impl Client {
     /// `MAX_ATTEMPTS` attempts in total. The session must apply the command at most once.
     ///
     /// `used_at` is a lower bound for the last use of the session, to check that it does not expire
-    /// too early.
+    /// too early. If no attempt is conclusive and one has timed out, the error is `Unknown`.
     async fn propose_until_known(
         &self,
         first: &Raft,
@@ -166,11 +166,11 @@ impl Client {
         let cluster = &self.cluster;
         let began = self.cluster.sim.elapsed();
         let up = cluster.numbers(|state| state == State::Up);
-        let others = up.into_iter().filter_map(|n| cluster.raft(n));
+        let running_nodes = up.into_iter().filter_map(|n| cluster.raft(n));
 
         let mut may_be_applied = false;
         let mut result = None;
-        for raft in std::iter::once(first.clone()).chain(others).take(MAX_ATTEMPTS) {
+        for raft in std::iter::once(first.clone()).chain(running_nodes).take(MAX_ATTEMPTS) {
             let proposed = raft.propose_once(id, command.clone());
             result = cluster.call(raft.id(), "propose once", proposed).await;
             match &result {
@@ -187,9 +187,11 @@ impl Client {
                     self.session.forget(id.session).await;
                     return result;
                 }
+                // This attempt certainly had no effect. Try the next server.
                 Some(Err(error)) if error.is_not_applied() => {}
                 // `None` means that the call has not returned in time.
                 Some(Err(ProposeError::Unknown)) | None => may_be_applied = true,
+                // All other errors are final.
                 Some(Err(_)) => return result,
             }
         }

@@ -161,6 +161,7 @@ impl Search {
     /// Tries to switch off or simplify each option of a failing run, one at a time. A
     /// simplification is kept if the run still fails.
     fn simplify_options(&mut self) {
+        // A value of 0 switches the feature or fault off.
         let simpler: [fn(&mut Options); 20] = [
             |options| options.companions = false,
             |options| options.database = false,
@@ -186,8 +187,8 @@ impl Search {
                 options.snapshot_after = 0;
                 options.snapshot_after_ms = 0;
             },
-            |options| options.appends_in_flight = 256,
-            |options| options.append_bytes = 1 << 20,
+            |options| options.appends_in_flight = Options::default().appends_in_flight,
+            |options| options.append_bytes = Options::default().append_bytes,
             |options| options.batches = false,
             |options| options.unit_commands = 0,
         ];

@@ -119,6 +119,7 @@ impl Cause {
             options.is_short = true;
         }
 
+        // For an interval or a limit, 0 means that there is none.
         match self {
             Self::AnyFault => options.switch_off(&Kind::ALL),
             Self::Companions => options.companions = false,
@@ -149,7 +150,8 @@ impl Cause {
             Self::Load => {}
             Self::Priorities => options.priorities = false,
             Self::Queues => {
-                options.waiting_requests = 65_536;
+                let ample_capacity = 65_536;
+                options.waiting_requests = ample_capacity;
                 options.waiting_bytes = Options::default().waiting_bytes;
             }
             Self::Sessions => options.sessions = None,

@@ -56,6 +56,7 @@ impl Scenario {
         let name = format!("{}, {disturbance:?}", self.name);
         let plan = self.plan(count, disturbance);
 
+        // The plan is fixed, so these kinds only declare what may occur in the run.
         let mut kinds = vec![Kind::Membership, Kind::Restore, Kind::Transfer];
         if self.name == "upgrade" {
             kinds.push(Kind::Upgrade);
@@ -67,9 +68,11 @@ impl Scenario {
             clients: 3,
             keys: 2,
             think_ms: 20,
+            // The length of the phase in which faults occur.
             faults_ms: 3_300,
             disk,
             tick_ms: ELECTION_MS / 10,
+            // Take a snapshot every 10 entries, and keep only 2 entries after a compaction.
             snapshot_after: 10,
             trailing: 2,
             fast_elections: true,

@@ -13,11 +13,12 @@ impl Client {
         let count = self.cluster.options.unit_commands;
         let prepared: Vec<_> = (0..count).map(|_| self.prepare()).collect();
         let mut pending = Vec::new();
-        let mut commands = Vec::new();
+        let mut payloads = Vec::new();
         for command in prepared {
+            // `begin` records the call for the checker, and `finish` below records its outcome.
             let (begun, bytes) = self.begin(raft, command);
             pending.push(begun);
-            commands.push(bytes);
+            payloads.push(bytes);
         }
 
         let numbers: Vec<u64> = pending.iter().map(|command| command.number).collect();
@@ -25,24 +26,25 @@ impl Client {
         cluster.checker.unit_proposed(&numbers);
 
         // The number of a command encodes the application release that it needs.
-        let release = numbers.iter().copied().map(needs).max().unwrap_or(1);
-        let results = self.propose_when_supported(raft, release, commands).await;
+        let first_release = 1;
+        let release = numbers.iter().copied().map(needs).max().unwrap_or(first_release);
+        let results = self.propose_when_supported(raft, release, payloads).await;
 
         // If the call has not returned in time, each command gets `None`: an unknown outcome.
         let mut results = results.into_iter().flatten();
-        let mut applied = 0;
+        let mut applied_count = 0;
         for command in &pending {
             let result = self.check_result(command.number, results.next());
             let is_applied = self.finish(raft, command, result);
             if is_applied {
-                applied += 1;
+                applied_count += 1;
             }
         }
 
-        if applied > 0 && applied < pending.len() {
+        if applied_count > 0 && applied_count < pending.len() {
             cluster.checker.sometimes("a call was applied in part");
         }
-        applied > 0
+        applied_count > 0
     }
 
     /// Waits until all servers support `release`, and then proposes the commands. Returns one

@@ -359,7 +359,8 @@ impl WatchedTransport {
             return None;
         }
 
-        // An unknown peer may repeat a request in its own name.
+        // An unknown peer may repeat a request in its own name. Each probability is in parts per
+        // million (ppm).
         let stranger_ppm = state.stranger_ppm;
         if state.occurs(stranger_ppm)
             && let Some(copy) = as_unknown_peer(message)
@@ -375,6 +376,7 @@ impl WatchedTransport {
         if state.occurs(echo_ppm) {
             drop(state);
             self.repeat_earlier_message(peer, message);
+            // Without an id, the original reaches whichever server has the address.
             return Some(Peer { id: None, ..peer.clone() });
         }
 
@@ -497,12 +499,14 @@ impl WatchedTransport {
             self.checker.sometimes("messages of one kind were lost");
             return Ok(());
         }
+        // An unknown address gets the number 0, which no server has.
         let to = self.links.directory.machine_at(&peer.address).unwrap_or_default();
         if effect == Some(Effect::Lose) || self.links.is_blocked(from, to) {
             self.report_sent(request, &Ok(()));
             return Ok(());
         }
 
+        // A clogged link holds its messages back, and later delivers them all at once.
         let delay = match effect {
             Some(Effect::Delay) => Some(DELAY),
             _ => self.links.delay_of(from, to, self.sim.elapsed()),

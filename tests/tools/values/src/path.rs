@@ -39,17 +39,19 @@ fn search(
     expected: &Value,
     is_set: IsSet<'_>,
 ) -> Option<String> {
-    let show = |part: &Value| text(part, Order::Keep);
+    let show = |subtree: &Value| text(subtree, Order::Keep);
 
-    // Pair the children of both parts, and keep the pairs that differ.
+    // Pair the children of both subtrees, and keep the pairs that differ.
     let mut pairs = match (actual, expected) {
         (Value::Map(actual), Value::Map(expected)) => pair_fields(actual, expected),
+        // With fewer than two elements, `actual` has no order that could matter.
         (Value::Array(actual), Value::Array(expected))
             if actual.len() > 1 && is_set(index_path) =>
         {
             pair_members(actual, expected)
         }
         (Value::Array(actual), Value::Array(expected)) => pair_elements(actual, expected),
+        // Other values, and values of different types, are reported as a whole.
         _ => return Some(describe(path, Some(show(actual)), Some(show(expected)))),
     };
     pairs.retain(|pair| pair.differs(Order::SortFields));

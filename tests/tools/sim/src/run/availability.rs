@@ -22,7 +22,8 @@ impl Run {
     /// replace this voter with a learner, and the kill follows after the delay.
     pub(super) fn stay_off(&mut self, target: Target, replaces: Option<(Target, u64)>) {
         let cluster = Arc::clone(&self.cluster);
-        if replaces.is_some() && cluster.options.groups == 0 {
+        let is_single_group = cluster.options.groups == 0;
+        if replaces.is_some() && is_single_group {
             self.add_learner();
         }
         // A server with corrupt data can stop at any time, which would be a second failure.
@@ -32,18 +33,19 @@ impl Run {
 
         // A membership change would invalidate the result of `may_stop`, so block other operators.
         cluster.holds_changes.store(true, Ordering::Relaxed);
-        let timeout = cluster.options.election_timeout();
+        let election_timeout = cluster.options.election_timeout();
         let is_ready = |run: &Self| {
             run.cluster.leader().is_some()
                 && run.cluster.requested_changes.load(Ordering::Relaxed) == 0
         };
 
-        if self.until(20 * timeout, is_ready)
+        if self.until(20 * election_timeout, is_ready)
             && let Some(n) = self.choose_server(target)
         {
-            let replaced =
+            let voter_and_delay =
                 replaces.and_then(|(old, delay_us)| Some((self.choose_server(old)?, delay_us)));
-            let has_stopped = self.as_operator(Arc::clone(&cluster).stop_if_permitted(n, replaced));
+            let has_stopped =
+                self.as_operator(Arc::clone(&cluster).stop_if_permitted(n, voter_and_delay));
             if has_stopped {
                 self.check_without(n);
             }
@@ -127,9 +129,10 @@ impl Cluster {
     async fn stop_if_permitted(self: Arc<Self>, n: u64, replaces: Option<(u64, u64)>) -> bool {
         let members = self.checker.membership();
         let learner = self.running_learner(&members);
+        let is_single_group = self.options.groups == 0;
         let replacement = match (replaces, learner) {
-            (Some((old, delay_us)), Some(new)) if self.options.groups == 0 => {
-                Some((old, new, delay_us))
+            (Some((old_voter, delay_us)), Some(new_voter)) if is_single_group => {
+                Some((old_voter, new_voter, delay_us))
             }
             _ => None,
         };
@@ -144,16 +147,18 @@ impl Cluster {
             }
         }
 
-        // Begin the replacement, so that the server fails while it is in progress.
+        // If all members run and have the same membership, begin the replacement, so that server
+        // `n` fails while it is in progress.
         let all_members_run = self.running_members().len() == members.members().count();
-        if let Some((old, new, delay_us)) = replacement
+        if let Some((old_voter, new_voter, delay_us)) = replacement
             && all_members_run
             && self.agrees_on(&members)
         {
-            self.begin_replacement(old, new, Duration::from_micros(delay_us)).await;
-            // With a witness, the leader commits alone if the new voter is too slow. That already
-            // counts as the one failure that the pair tolerates.
-            if !self.options.is_fast() && self.works_alone() {
+            self.begin_replacement(old_voter, new_voter, Duration::from_micros(delay_us)).await;
+            // In a cluster of two voters and a witness, the leader commits alone if the new voter
+            // lags. That already counts as the one failure that such a cluster tolerates.
+            let followers_may_lag = !self.options.is_fast();
+            if followers_may_lag && self.works_alone() {
                 return false;
             }
         }

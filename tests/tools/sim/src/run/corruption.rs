@@ -11,7 +11,7 @@ use crate::plan::Fault;
 impl Run {
     /// Kills a server, corrupts durable data on its disk, and schedules its restart. Does nothing
     /// unless the cluster survives the loss of this server.
-    pub(super) fn damage(&mut self, fault: &Fault, now: u64) {
+    pub(super) fn damage(&mut self, fault: &Fault, now_ms: u64) {
         let (Fault::BitFlip { server }
         | Fault::FileVanishes { server }
         | Fault::Misdirected { server }) = *fault
@@ -27,11 +27,12 @@ impl Run {
         let process = cluster.sim.process(server);
         let mut directories = cluster.directories(server, &process);
         if process.random().is_multiple_of(4) {
-            // Sometimes damage the snapshots first, because there are fewer of them.
+            // The log normally comes first. Sometimes prefer the directory of the snapshots.
             directories.reverse();
         }
 
-        // Corrupt only the first directory that has suitable data.
+        // Each closure tries to corrupt a directory, and `any` stops at the first success.
+        // `situation` names the coverage counter.
         let mut candidates = directories.iter();
         let (is_corrupt, situation) = match fault {
             Fault::FileVanishes { .. } => {
@@ -40,7 +41,7 @@ impl Run {
             Fault::Misdirected { .. } => {
                 (candidates.any(|files| files.misplace_sector()), "a sector was misplaced")
             }
-            // The empty prefix matches all file names.
+            // Only `BitFlip` is left. The empty prefix matches all file names.
             _ => (candidates.any(|files| files.flip_bit("")), "a bit was flipped on a disk"),
         };
         if is_corrupt {
@@ -50,7 +51,8 @@ impl Run {
             self.note_corruption(server, max_records);
         }
 
-        self.schedule_at(now + 100, Action::Start(server));
+        let down_ms = 100;
+        self.schedule_at(now_ms + down_ms, Action::Start(server));
     }
 
     /// Flips a bit on the disk of a running server, whose page cache hides it.
@@ -101,10 +103,10 @@ impl Run {
     fn check_healing(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         let Some(raft) = self.flip_while_running(n) else { return };
-        let before = raft.status().counters;
+        let counters_before = raft.status().counters;
 
         // An unreadable entry that is not applied yet stops the server.
-        let is_running = |run: &Self| {
+        let is_running_member = |run: &Self| {
             let status = raft.status();
             let is_member = run.cluster.checker.membership().member(status.id).is_some();
             run.cluster.raft(n).is_some() && status.stop_reason.is_none() && is_member
@@ -113,22 +115,23 @@ impl Run {
         // already.
         let is_done = |run: &Self| {
             let status = raft.status();
-            let is_scrubbed = status.counters.scrubs > before.scrubs + 1;
-            !is_running(run) || (is_scrubbed && !status.has_corrupt_files)
+            let is_scrubbed = status.counters.scrubs > counters_before.scrubs + 1;
+            !is_running_member(run) || (is_scrubbed && !status.has_corrupt_files)
         };
         let within = 100 * cluster.options.election_timeout() + cluster.options.max_start_time();
         if !self.until_progress_ends(within, is_done) {
             return self.violated(Invariant::DamageFound, &format!("server {n} does not heal"));
         }
 
-        if is_running(self) {
-            if raft.status().counters.corrupt_files > before.corrupt_files {
+        if is_running_member(self) {
+            if raft.status().counters.corrupt_files > counters_before.corrupt_files {
                 cluster.checker.sometimes("scrubbing healed a disk");
             }
             cluster.checker.healed(raft.id());
             cluster.groups.set_damaged(n, false);
             // Restart the server, so that it has to read the repaired files.
-            self.crash(n, self.now_ms());
+            let restart_at_ms = self.now_ms();
+            self.crash(n, restart_at_ms);
         }
     }
 

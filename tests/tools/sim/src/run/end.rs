@@ -26,30 +26,34 @@ impl Run {
     /// Ends all faults, and runs all checks of the healed cluster.
     pub(crate) fn finish(&mut self) {
         if self.cluster.options.is_overloaded {
+            // Each server must have had a fair share of the throughput.
             self.cluster.checker.check_shares(self.cluster.options.voters);
         }
 
-        // Replace the random faults with faults of only a minority.
+        // End the random faults. Some runs then test lasting faults of a minority.
         self.heal();
         self.cluster.checker.stop_leases();
         self.disturb_minority();
+
+        // End these faults too. Some runs then kill a minority for good, which must do no harm.
         self.heal();
         self.check_features();
         self.keep_minority_down();
 
-        let timeout = self.cluster.options.election_timeout();
+        let election_timeout = self.cluster.options.election_timeout();
         // Allow for slow lookups of host names.
-        let connecting = 2 * Duration::from_millis(self.cluster.options.lookup_ms);
+        let lookup_time = 2 * Duration::from_millis(self.cluster.options.lookup_ms);
         // A quorum may now need a follower that is far behind, so wait as long as it catches up.
         let has_leader = |run: &Self| run.cluster.leader().is_some();
-        if !self.until_progress_ends(40 * timeout + connecting, has_leader) {
+        if !self.until_progress_ends(40 * election_timeout + lookup_time, has_leader) {
             return self
                 .violated(Invariant::Progress, "there is no leader after all faults have ended");
         }
 
         // The cluster must serve requests, and all servers must reach the same state.
         self.stop_clients();
-        if !self.serves(&[]) {
+        let skipped_servers = [];
+        if !self.serves(&skipped_servers) {
             return self.violated(Invariant::Progress, "the healed cluster does not serve");
         }
         if !self.reaches_agreement() {
@@ -72,9 +76,9 @@ impl Run {
     /// Shuts the cluster down, checks its history, and tests one kind of disaster recovery.
     fn shut_down_and_recover(&mut self) {
         let mut rng = stream(self.cluster.options.seed, Stream::Recovery);
-        let prefers_recovery = rng.bool();
-        let restores = rng.u8(..3) == 0;
-        let backup = if restores { self.back_up() } else { None };
+        let prefers_bootstrap = !rng.bool();
+        let takes_backup = rng.u8(..3) == 0;
+        let backup = if takes_backup { self.back_up() } else { None };
 
         self.shut_down();
         if !self.is_over() {
@@ -84,10 +88,10 @@ impl Run {
             return;
         }
 
-        // Bootstrapping again with the old ids needs fixed ids. With a list of addresses, kontiki
-        // chooses the ids itself.
-        let can_form_again = !self.cluster.options.has_list && !self.cluster.options.witness;
-        if !prefers_recovery && can_form_again {
+        // A second bootstrap with the old ids is tested only without a witness, and with fixed ids.
+        // With a list of addresses, kontiki chooses the ids itself.
+        let can_bootstrap = !self.cluster.options.has_list && !self.cluster.options.witness;
+        if prefers_bootstrap && can_bootstrap {
             self.reform_cluster();
         } else if let Some(backup) = backup {
             self.restore_offline(backup);
@@ -515,18 +519,22 @@ impl Cluster {
         except: Vec<u64>,
         served: Arc<AtomicU64>,
     ) {
+        let retry_ms = 10;
+        let between_requests_ms = 5;
+
         let mut turn = 0;
         while served.load(Ordering::Relaxed) < FINAL_REQUESTS {
             // Select the next member whose node runs.
             turn += 1;
             let mut servers = self.running_members();
             servers.retain(|n| !except.contains(n));
+            // The list may be empty, so `max` prevents a division by zero.
             let Some(&n) = servers.get(turn % servers.len().max(1)) else {
-                client.pause(10).await;
+                client.pause(retry_ms).await;
                 continue;
             };
             let Some(raft) = self.raft(n) else {
-                client.pause(10).await;
+                client.pause(retry_ms).await;
                 continue;
             };
 
@@ -540,7 +548,7 @@ impl Cluster {
             if has_succeeded {
                 served.fetch_add(1, Ordering::Relaxed);
             }
-            client.pause(5).await;
+            client.pause(between_requests_ms).await;
         }
     }
 

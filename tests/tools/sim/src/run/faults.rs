@@ -19,6 +19,7 @@ impl Run {
         let now = self.now_ms();
         let cluster = Arc::clone(&self.cluster);
         match action {
+            // Deploy a fixed release if the application has errors.
             Action::Correct => self.correct_application(),
             Action::Crash { server, back_ms } => self.crash(server, back_ms),
             Action::EndWitnessFault(n, fault) => self.end_witness_fault(n, fault),
@@ -29,15 +30,20 @@ impl Run {
                 cluster.checker.sometimes("a full disk had room again");
             }
             Action::ReleaseFiles(n) => cluster.set_files_in_use(n, None),
+            // The slowness is a factor, so 1 is the normal speed.
             Action::RestoreDiskSpeed(n) => cluster.set_slowness(n, 1),
             Action::Fault(fault) => self.fault(fault, now),
             Action::Flap { a, b, period_ms, until_ms, cut } => {
                 // Toggle the link in both directions, and leave it connected at the end.
-                let done = now >= until_ms;
+                let has_ended = now >= until_ms;
                 for (from, to) in [(a, b), (b, a)] {
-                    if cut && !done { cluster.cut(from, to) } else { cluster.reconnect(from, to) }
+                    if cut && !has_ended {
+                        cluster.cut(from, to)
+                    } else {
+                        cluster.reconnect(from, to)
+                    }
                 }
-                if !done {
+                if !has_ended {
                     let next = Action::Flap { a, b, period_ms, until_ms, cut: !cut };
                     self.schedule_at(now + period_ms, next);
                 }
@@ -55,6 +61,7 @@ impl Run {
                 self.read_stopped(n);
                 cluster.start(n);
             }
+            // A scheduled start applies only to a server that is still down.
             Action::Start(_) => {}
         }
     }
@@ -79,7 +86,7 @@ impl Run {
             | Fault::CrashLoop { .. }
             | Fault::Pause { .. }
             | Fault::Restart { .. }
-            | Fault::RollingRestart { .. } => self.process_fault(&fault, now),
+            | Fault::RollingRestart { .. } => self.interrupt_servers(&fault, now),
             Fault::AtMessage { .. }
             | Fault::Bridge { .. }
             | Fault::Flap { .. }
@@ -92,11 +99,13 @@ impl Run {
             | Fault::HangingCommand { .. }
             | Fault::UnreadableState { .. } => self.application_fault(&fault, now),
             Fault::Clog { .. } | Fault::Mute { .. } => self.message_fault(&fault, now),
+            // `servers` are wrongly told that the server `about` is gone.
             Fault::FalseEvidence { about, servers, cut_ms } => self.mislead(about, servers, cut_ms),
             Fault::Drift { .. } | Fault::WallClock { .. } => self.clock_fault(&fault),
             Fault::BitFlip { .. } | Fault::FileVanishes { .. } | Fault::Misdirected { .. } => {
                 self.damage(&fault, now);
             }
+            // A bit flips on the disk of a server that keeps running.
             Fault::BitRot { server, must_heal } => self.rot(server, must_heal),
             Fault::DiskFull { .. }
             | Fault::DirectorySyncFails { .. }
@@ -110,6 +119,7 @@ impl Run {
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
             Fault::Database { server, fault } => self.database_fault(server, fault, now),
+            // A server loses its disk or its address.
             Fault::Loss { server, loss, step, disturbance } => {
                 self.loss(server, loss, step, disturbance);
             }
@@ -130,7 +140,7 @@ impl Run {
             | Fault::Replace { .. }
             | Fault::Restore { .. }
             | Fault::SetTarget { .. }
-            | Fault::Transfer { .. } => self.operation(&fault),
+            | Fault::Transfer { .. } => self.start_operation(&fault),
             Fault::BackUpGroups { .. }
             | Fault::CreateGroup { .. }
             | Fault::PlaceGroup { .. }
@@ -200,11 +210,13 @@ impl Run {
 
     /// Injects a crash, a pause or a restart, and arranges for the servers to return. Ignores
     /// faults of other categories.
-    fn process_fault(&mut self, fault: &Fault, now: u64) {
+    fn interrupt_servers(&mut self, fault: &Fault, now: u64) {
         let servers: Vec<u64> = self.cluster.options.servers().collect();
         match *fault {
             Fault::Crash { target, down_ms } => {
                 let Some(n) = self.choose_server(target) else { return };
+                // Update the coverage counter only in runs that enable crashes. Other kinds of
+                // faults schedule crashes too.
                 if self.cluster.options.has(Kind::Crash) && self.cluster.raft(n).is_some() {
                     self.cluster.checker.sometimes("a server crashed");
                 }
@@ -338,6 +350,7 @@ impl Run {
                 // The action has cut the link. This call only counts the fault as a partition.
                 self.cut_links(Vec::new(), until_ms);
             }
+            // A `Flap` between a server and itself, or a fault of another category.
             _ => {}
         }
     }
@@ -365,9 +378,10 @@ impl Run {
     }
 
     /// Injects a fault of a disk, and schedules its end if it has a duration. Ignores faults that
-    /// do not apply to the present state of the server, or to a run with groups.
+    /// do not apply to the present state of the server. Two faults apply only without groups.
     ///
     /// A fault with `down_ms` may stop the server, which then restarts after that time.
+    /// `note_disk_failure` tells the simulator that such a stop is permitted.
     fn disk_fault(&mut self, fault: &Fault, now: u64) {
         let cluster = Arc::clone(&self.cluster);
         match *fault {
@@ -393,7 +407,8 @@ impl Run {
                 cluster.checker.sometimes("files of a log could not be removed");
                 cluster.set_files_in_use(server, Some(part));
                 let crash = Fault::Crash { target: Target::Server(server), down_ms: 100 };
-                self.schedule_at(now + ms - ms / 4, Action::Fault(crash));
+                let last_quarter_begins = now + ms - ms / 4;
+                self.schedule_at(last_quarter_begins, Action::Fault(crash));
                 self.schedule_at(now + ms, Action::ReleaseFiles(server));
             }
             Fault::ReadFails { server, down_ms } if cluster.state(server) == State::Up => {
@@ -429,6 +444,7 @@ impl Run {
                 cluster.kill(server);
                 self.replace(server);
             }
+            // A guard above has failed, or the fault has another category.
             _ => {}
         }
     }
@@ -477,7 +493,7 @@ impl Run {
 
     /// Lets an operator change the members, transfer the leadership or restore a backup. Skips
     /// operations that the cluster cannot be expected to survive now.
-    fn operation(&mut self, fault: &Fault) {
+    fn start_operation(&mut self, fault: &Fault) {
         let cluster = Arc::clone(&self.cluster);
         let membership = cluster.checker.membership();
         if self.is_moving() && !matches!(fault, Fault::Add { .. } | Fault::Transfer { .. }) {
@@ -504,15 +520,17 @@ impl Run {
             }
             Fault::Restore { from, to, after_ms } => {
                 let Some(group) = cluster.any_group() else { return };
+                // The planned servers may never have had a node of this group. Use ones that have.
                 let from = group.server_near(from);
                 let to = group.server_near(to);
                 return cluster.operate(async move { group.restore(from, to, after_ms).await });
             }
             Fault::SetTarget { ref voters } => return self.request_target(voters.clone()),
             Fault::Transfer { via, to } => {
-                let to = cluster.id(to);
-                return self.cluster.operate(async move { cluster.transfer(via, to).await });
+                let successor = cluster.id(to);
+                return self.cluster.operate(async move { cluster.transfer(via, successor).await });
             }
+            // A removal while only one voter is left, or a fault of another category.
             _ => return,
         };
         self.cluster.operate(async move { cluster.change_if_safe(change).await });
@@ -612,7 +630,7 @@ impl Run {
         // A server that has run before must be erased first.
         if cluster.state(n) != State::Absent {
             if !cluster.checker.was_member(cluster.id(n)) {
-                // The server is already being added, and this cannot be undone.
+                // It has started but has never been a member, so it is still being added.
                 return false;
             }
             if cluster.leader().is_none() {

@@ -31,16 +31,18 @@ impl Run {
             return;
         }
 
-        // The first of these voters that exits cleanly keeps its old log.
+        // Call `exit` on the stopped voters until one exits cleanly. That one keeps its old log.
         let mut stopped = cluster.numbers(|state| state == State::Stopped).into_iter();
-        let Some(old) = stopped.find(|&n| n <= options.voters && cluster.exit(n)) else { return };
-        for n in (1..=options.voters).filter(|&n| n != old) {
+        let Some(old_server) = stopped.find(|&n| n <= options.voters && cluster.exit(n)) else {
+            return;
+        };
+        for n in (1..=options.voters).filter(|&n| n != old_server) {
             cluster.kill(n);
         }
 
         cluster.checker.sometimes("a cluster was formed again");
         let within = 400 * options.election_timeout();
-        let forming = Arc::clone(&cluster).serve_reformed(old);
+        let forming = Arc::clone(&cluster).serve_reformed(old_server);
         let (invariant, what) = match cluster.sim.run_until(within, forming) {
             Ok(Ok(has_old_taken_part)) => {
                 if !has_old_taken_part {
@@ -49,7 +51,9 @@ impl Run {
                 (Invariant::MembershipSafety, "it contains a server of the old cluster".into())
             }
             Ok(Err(error)) => (Invariant::NoPanic, format!("a server cannot start: {error}")),
-            Err(error) => (Invariant::Progress, format!("it does not serve requests: {error}")),
+            Err(unfinished) => {
+                (Invariant::Progress, format!("it does not serve requests: {unfinished}"))
+            }
         };
         cluster.checker.violated(invariant, format!("after a cluster was formed again: {what}"));
     }

@@ -87,6 +87,7 @@ impl Run {
         self.check_features();
         self.stop_clients();
 
+        // `wait_for_groups` lets the servers agree again after a step has changed the groups.
         let short_steps: &[fn(&mut Self)] = &[
             Self::wait_for_groups,
             |run| run.check_that_all_serve(run.cluster.time_to_serve()),
@@ -156,28 +157,36 @@ impl Run {
     fn work_without_a_server(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let mut rng = stream(cluster.options.seed, Stream::Minority);
-        let n = rng.u64(1..=cluster.options.voters);
-        let number = rng.u64(1..=cluster.options.groups);
+        let victim = rng.u64(1..=cluster.options.voters);
+        let replaced_group = rng.u64(1..=cluster.options.groups);
 
         // Each group needs three voters to survive the kill. `wait_for_groups` alone could return
-        // just before a server that has joined gets its missing replica.
-        let is_complete = |group: &Group| group.cluster.checker.membership().voters().count() >= 3;
-        self.until(MAX_SETTLE_TIME, |run| run.cluster.current_groups().iter().all(is_complete));
+        // just before a server that has joined gets its missing replica. Each group is modeled as
+        // a `cluster` of its own. The checks below run even if this wait times out.
+        let has_three_voters =
+            |group: &Group| group.cluster.checker.membership().voters().count() >= 3;
+        self.until(MAX_SETTLE_TIME, |run| {
+            run.cluster.current_groups().iter().all(has_three_voters)
+        });
         self.wait_for_groups();
 
-        cluster.kill(n);
+        cluster.kill(victim);
         // This start is never due, but `heal` below executes all scheduled starts.
-        self.schedule_at(u64::MAX, Action::Start(n));
+        let never = u64::MAX;
+        self.schedule_at(never, Action::Start(victim));
         self.check_that_all_serve(cluster.time_to_serve());
 
-        // Replace one group while the server is off.
+        // Replace one group while the server is off. The simulator models the requests of an
+        // operator as faults.
         for fault in [
-            Fault::RemoveGroup { group: number },
-            Fault::CreateGroup { group: number, servers: Vec::new() },
+            Fault::RemoveGroup { group: replaced_group },
+            // With an empty list, kontiki selects the servers.
+            Fault::CreateGroup { group: replaced_group, servers: Vec::new() },
         ] {
             self.fault(fault, self.now_ms());
-            let is_done = |run: &Self| run.cluster.operators.load(Ordering::Relaxed) == 0;
-            if !self.until(MAX_SETTLE_TIME, is_done) {
+            let operators_are_done =
+                |run: &Self| run.cluster.operators.load(Ordering::Relaxed) == 0;
+            if !self.until(MAX_SETTLE_TIME, operators_are_done) {
                 let what = "a group cannot be replaced while one server is off";
                 return self.violated(Invariant::Progress, what);
             }

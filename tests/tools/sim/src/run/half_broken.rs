@@ -61,6 +61,7 @@ impl Run {
     /// the fault without the help of commands.
     fn operate_during(&mut self, fault: HalfBroken) {
         let cluster = Arc::clone(&self.cluster);
+        // A fault without a particular victim affects all servers.
         let victims: Vec<u64> = match fault.victim {
             Some(target) => self.choose_server(target).into_iter().collect(),
             None => cluster.options.servers().collect(),
@@ -83,9 +84,10 @@ impl Run {
         }
         cluster.checker.fault_began();
         cluster.checker.sometimes("a fault lasted while an operator acted");
-        self.let_fault_show(fault);
+        self.wait_until_noticeable(fault);
         if must_commit && !fault.is_idle {
             self.check_commits(fault, "the cluster commits nothing");
+            // A victim that can serve no request must report that it is not ready.
             if is_minority {
                 for &n in &victims {
                     self.check_unready(n, fault);
@@ -124,7 +126,7 @@ impl Run {
 
     /// Waits until the servers can have noticed the fault. A leader must not step down because of a
     /// disk that is as slow as all others.
-    fn let_fault_show(&mut self, fault: HalfBroken) {
+    fn wait_until_noticeable(&mut self, fault: HalfBroken) {
         let cluster = Arc::clone(&self.cluster);
         let leader = cluster.leader().and_then(|n| cluster.raft(n));
         let term = cluster.checker.newest_term();
@@ -242,17 +244,19 @@ impl Cluster {
     /// Gives server `n` a gray failure: it keeps running with a defective link or disk until the
     /// faults end.
     fn break_server(&self, n: u64, defect: Defect) {
-        let others = |n| self.options.servers().filter(move |other| *other != n);
+        let all_except = |excluded| self.options.servers().filter(move |other| *other != excluded);
         match defect {
+            // All that `n` sends to the ports of the other servers is dropped.
             Defect::Egress => {
-                for to in others(n) {
+                for to in all_except(n) {
                     self.links.block_port(n, to);
                 }
             }
+            // Only the links of the leader remain. Without a leader, those of `n` remain.
             Defect::FollowersApart => {
                 let leader = self.leader().unwrap_or(n);
-                for from in others(leader) {
-                    for to in others(leader).filter(|to| *to != from) {
+                for from in all_except(leader) {
+                    for to in all_except(leader).filter(|to| *to != from) {
                         self.cut(from, to);
                     }
                 }
@@ -263,12 +267,12 @@ impl Cluster {
             }
             Defect::HungDisk => self.set_disk_stalled(n, true),
             Defect::Ingress => {
-                for from in others(n) {
+                for from in all_except(n) {
                     self.links.block_port(from, n);
                 }
             }
             Defect::OneWayLink => {
-                if let Some(to) = others(n).next() {
+                if let Some(to) = all_except(n).next() {
                     self.cut(n, to);
                 }
             }

@@ -17,10 +17,13 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         // Earlier ids and addresses count as peers, because their connections are closed late.
         let peers = cluster.options.servers().count() - 1 + cluster.earlier_identities();
-        if cluster.options.unknown_host_ms > 0 {
+        let max_connections = MAX_CONNECTIONS_PER_PEER * peers;
+
+        let has_unknown_hosts = cluster.options.unknown_host_ms > 0;
+        if has_unknown_hosts {
             // Machines outside of the cluster may still be trying to join. Wait until their
             // requests have timed out, and their idle connections are closed.
-            let has_few = |n| cluster.sim.connections(n) <= MAX_CONNECTIONS * peers;
+            let has_few = |n| cluster.sim.connections(n) <= max_connections;
             let within = Config::default().request_timeout + IDLE_TIMEOUT;
             self.until(within, |_| cluster.options.servers().all(has_few));
         }
@@ -29,10 +32,10 @@ impl Run {
             let max_snapshots = self.max_snapshots(n);
 
             let counts = [
-                ("connections", cluster.sim.connections(n), MAX_CONNECTIONS * peers),
+                ("connections", cluster.sim.connections(n), max_connections),
                 ("open files", cluster.sim.open_files(n), MAX_OPEN_FILES),
                 ("snapshots", cluster.snapshots(n), max_snapshots),
-                ("tasks", cluster.sim.tasks(n), MAX_TASKS + MAX_CONNECTIONS * peers),
+                ("tasks", cluster.sim.tasks(n), MAX_TASKS + max_connections),
             ];
             for (kind, count, max) in counts {
                 if count > max {
@@ -76,7 +79,7 @@ impl Run {
 }
 
 /// The maximum number of connections for each other server: an outgoing and an incoming one.
-const MAX_CONNECTIONS: usize = 2;
+const MAX_CONNECTIONS_PER_PEER: usize = 2;
 /// The maximum number of open files: the current and the next segment of the log, and some that
 /// were read recently.
 const MAX_OPEN_FILES: usize = 12;

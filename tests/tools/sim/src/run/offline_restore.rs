@@ -79,7 +79,7 @@ impl Cluster {
     /// Forms a new cluster of one server from a backup. Returns whether the server has the state of
     /// the backup.
     async fn serve_restored(self: Arc<Self>, backup: Backup) -> Result<bool, BoxError> {
-        let Backup { bytes, at, state, server: n } = backup;
+        let Backup { bytes, at: last_in_backup, state, server: n } = backup;
         let process = self.sim.process(n);
         let bytes = Box::pin(Cursor::new(bytes));
 
@@ -89,15 +89,16 @@ impl Cluster {
         let empty_log = Box::new(log.clone());
         // A bump makes the new cluster skip log positions and terms, so that fencing tokens keep
         // increasing.
-        let newest_version = u32::MAX;
-        let (bump, skipped_to) = self.bump(at, newest_version)?;
+        let no_version_limit = u32::MAX;
+        let (bump, skipped_to) = self.bump(last_in_backup, no_version_limit)?;
         match self.read_stopped(n).await?.witness_object() {
             // The restore also retires the old cluster's witness, so that it elects no old server.
             Some(object) => {
-                let names = self.objects().names();
-                let old = OldWitness::new(process.clone(), Arc::new(self.witness_of(n)));
-                let old = old.with_object(object).with_listing(names).with_bump(bump);
-                old.restore(bytes, empty_log, snapshots.clone()).await?;
+                let object_names = self.objects().names();
+                let old_witness = OldWitness::new(process.clone(), Arc::new(self.witness_of(n)));
+                let old_witness =
+                    old_witness.with_object(object).with_listing(object_names).with_bump(bump);
+                old_witness.restore(bytes, empty_log, snapshots.clone()).await?;
             }
             None => bump.restore(bytes, &*process, empty_log, snapshots.clone()).await?,
         }
@@ -116,10 +117,13 @@ impl Cluster {
 
         // Compare the state, and check that new commands follow the skipped positions.
         raft.ensure_linearizable().await?;
-        let is_same = registers.is_equal(&state);
-        let command = with_number(0, &Write::Put { key: 0, value: 0 }.encode(), &[]);
+        let has_backup_state = registers.is_equal(&state);
+        let command_number = 0;
+        let any_write = Write::Put { key: 0, value: 0 }.encode();
+        let no_padding = [];
+        let command = with_number(command_number, &any_write, &no_padding);
         let first_position = raft.propose(command).await?.log_id;
         check_bumped(first_position, skipped_to)?;
-        Ok(is_same)
+        Ok(has_backup_state)
     }
 }

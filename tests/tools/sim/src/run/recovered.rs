@@ -60,9 +60,10 @@ impl Run {
                 Some(data.find_leader(&*process, bound, timeout).await?.id)
             }
         };
+        // This is `None` if the search has not finished, has failed, or has found no leader.
         let reported_leader = cluster.sim.run_until(2 * timeout, searching).ok().flatten();
 
-        let leader = cluster.leader().map(|leader| cluster.id(leader));
+        let leader = cluster.leader().map(|server| cluster.id(server));
         if reported_leader.is_none() || reported_leader != leader {
             let what = format!("the recovery tool finds {reported_leader:?}, but {leader:?} leads");
             self.violated(Invariant::MembershipSafety, &what);

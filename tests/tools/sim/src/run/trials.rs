@@ -36,13 +36,14 @@ impl Run {
         // Change a setting in the membership, and change it back.
         let original = cluster.checker.membership().autopilot().clone();
         let changed = AutopilotConfig { min_quorum: original.min_quorum + 1, ..original };
+        // Process 0 belongs to no server. It only provides the timer here.
         let process = cluster.sim.process(0);
-        let pause = cluster.options.election_timeout();
+        let retry_delay = cluster.options.election_timeout();
         let changes = async move {
             for config in [changed, original] {
                 let change = Change::SetAutopilot(config);
                 while raft.change_membership(change.clone()).await.is_err() {
-                    process.timer(process.now() + pause).await;
+                    process.timer(process.now() + retry_delay).await;
                 }
             }
         };
@@ -67,13 +68,14 @@ impl Run {
             return;
         }
         let voters = cluster.running_voters();
-        let timeout = cluster.options.election_timeout();
+        let election_timeout = cluster.options.election_timeout();
         let Some(leader) = cluster.leader() else { return };
         // A quorum must remain without the leader and the dead follower.
         if voters.len() < 5 {
             return;
         }
         let Some(raft) = cluster.raft(leader) else { return };
+        // The victim is the follower with the highest number.
         let Some(victim) = voters.iter().copied().filter(|n| *n != leader).max() else { return };
 
         let last_before = raft.status().last;
@@ -83,10 +85,10 @@ impl Run {
 
         // The followers alone are a quorum, so the entry commits. Give all of them a moment to
         // store it, and then kill one.
-        let is_replicated = |_: &Self| raft.status().commit > last_before.index;
-        if self.until(timeout / 4, is_replicated) {
-            self.run_for(timeout / 8);
-            if !self.is_over() && self.names_dead_successor(&raft, victim) {
+        let is_committed = |_: &Self| raft.status().commit > last_before.index;
+        if self.until(election_timeout / 4, is_committed) {
+            self.run_for(election_timeout / 8);
+            if !self.is_over() && self.kill_and_see_if_successor(&raft, victim) {
                 let what = format!("the leader names the dead server {victim} as its successor");
                 return self.violated(Invariant::LeaderResponds, &what);
             }
@@ -97,7 +99,7 @@ impl Run {
     }
 
     /// Kills a follower, and returns whether the leader then requests it to campaign.
-    fn names_dead_successor(&mut self, leader: &Raft, follower: u64) -> bool {
+    fn kill_and_see_if_successor(&mut self, leader: &Raft, follower: u64) -> bool {
         self.crash_until_healed(follower);
         let killed_at = self.cluster.sim.elapsed();
         self.run_for(3 * self.cluster.options.election_timeout());

@@ -144,6 +144,7 @@ where
             let replicas = Replicas::new(self.clone());
             let report = run_briefly(&options, &plan, Arc::new(replicas.clone()));
             if report.violation.is_none() {
+                // Also test the user's `expire` with the deadlines that the run has not reached.
                 replicas.expire_remaining_deadlines();
             }
 
