@@ -43,7 +43,8 @@ impl HttpNet {
             path: self.settings.path.as_str().into(),
         };
 
-        // Both ends prove that they know the secret, and derive the key of the session from it.
+        // The request proves that this client knows the secret, and the response proves it for the
+        // server. Both then derive the key of the session from the secret.
         let open_request = self.settings.secret.open(nonce);
         let response = server.post(open_request).await?;
         let id = self.settings.secret.check_opened(nonce, response)?;
@@ -53,6 +54,7 @@ impl HttpNet {
         Ok(Box::new(ClientStream {
             session: Session { server, id, key },
             runtime,
+            // The number of the last request. The first one with data gets 1.
             number: 0,
             pending: None,
             received: Bytes::new(),

@@ -74,23 +74,25 @@ impl Sessions {
         match Request::decode(body).ok_or(invalid)? {
             Request::Open { nonce, proof } => {
                 if !self.secret.is_valid_open(nonce, proof) {
-                    self.reject(from, "the client does not know the secret");
+                    self.report_rejection(from, "the client does not know the secret");
                     return Err((StatusCode::FORBIDDEN, "wrong secret"));
                 }
                 self.open(from, nonce)
             }
             Request::Send { session: id, part, proof } => {
-                let entry = self.lock().open.get(&id).cloned();
-                let (key, session) = entry.ok_or((StatusCode::GONE, "the session has ended"))?;
+                let open_session = self.lock().open.get(&id).cloned();
+                let (key, session) =
+                    open_session.ok_or((StatusCode::GONE, "the session has ended"))?;
                 if !key.is_valid(Side::Client, &part, proof) {
-                    self.reject(from, "the request of a session is forged");
+                    self.report_rejection(from, "the request of a session is forged");
                     return Err((StatusCode::FORBIDDEN, "wrong secret"));
                 }
 
                 let Some(response) = session.exchange(part).await else {
-                    self.reject(from, "the request of a session was repeated");
+                    self.report_rejection(from, "the request of a session was repeated");
                     return Err((StatusCode::CONFLICT, "the request was repeated"));
                 };
+                // Encode the response with this server's proof.
                 Ok(key.response(&response))
             }
         }
@@ -121,7 +123,7 @@ impl Sessions {
     }
 
     /// Lets the transport count and log a rejected request.
-    fn reject(&self, from: &str, reason: &'static str) {
+    fn report_rejection(&self, from: &str, reason: &'static str) {
         let mut state = self.lock();
         let Some(Accepting { rejected, .. }) = &mut state.accepting else { return };
         let failed = FailedStream::new(&io::Error::new(io::ErrorKind::PermissionDenied, reason));

@@ -194,7 +194,7 @@ struct Removal {
 impl Route {
     /// Informs the sender if it was removed, and returns the destination. Must be called after the
     /// lock of the network was released.
-    fn notify_if_removed(self) -> Arc<dyn Inbox> {
+    fn report_removal_and_get_inbox(self) -> Arc<dyn Inbox> {
         if let Some(Removal { sender, reported_by, removed }) = self.removal {
             sender.removed(reported_by, removed);
         }
@@ -289,6 +289,7 @@ impl Transport for MemoryTransport {
         self.network.lock().inboxes.insert(key, inbox);
     }
 
+    /// Passes a message to the inbox of `peer`, subject to the faults of the network.
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError> {
         let mut state = self.network.lock();
         let route = match state.route(&self.address, peer, &message) {
@@ -315,7 +316,7 @@ impl Transport for MemoryTransport {
 
         // Call the inboxes without the lock of the network. If the cluster has removed the sender,
         // it is notified first.
-        let inbox = route.notify_if_removed();
+        let inbox = route.report_removal_and_get_inbox();
         let message = if uses_wire_format { encode_and_decode(message) } else { message };
         if let Some(duplicate_delay) = duplicate_delay {
             self.network.deliver_later(duplicate_delay, Arc::clone(&inbox), message.clone());
@@ -335,6 +336,7 @@ impl Transport for MemoryTransport {
         head: Message,
         body: ByteReader,
     ) -> Result<(), TransportError> {
+        // Do all that needs the lock of the network before the first await.
         let (route, delay, running_stream, abort_registration) = {
             let mut state = self.network.lock();
             let route = state.route(&self.address, peer, &head);
@@ -349,16 +351,19 @@ impl Transport for MemoryTransport {
             // Register the stream, so that detaching either endpoint aborts it.
             let endpoints = [&self.address, &peer.address].map(|name| (name.clone(), head.group()));
             let (abort_handle, abort_registration) = AbortHandle::new_pair();
-            let (number, ended) = state.streams.begin(endpoints, abort_handle);
-            let running_stream =
-                RunningStream { network: self.network.clone(), number, _ended: ended };
+            let (stream_number, end_guard) = state.streams.begin(endpoints, abort_handle);
+            let running_stream = RunningStream {
+                network: self.network.clone(),
+                number: stream_number,
+                _ended: end_guard,
+            };
 
             let delay = state.delay();
             (route, delay, running_stream, abort_registration)
         };
 
         // Notify the sender if the cluster has removed it, and get the inbox of the receiver.
-        let inbox = route.notify_if_removed();
+        let inbox = route.report_removal_and_get_inbox();
 
         // The receiver reads the body within this task, after the delay of the network.
         let runtime = Arc::clone(&self.network.shared.runtime);

@@ -183,7 +183,7 @@ impl AsyncRead for MessageStream {
         let mut state = connection.lock();
 
         // A failure or the end is reported only after all input has been read.
-        let Some(first) = state.input.front_mut() else {
+        let Some(oldest_chunk) = state.input.front_mut() else {
             if state.failed {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
@@ -199,13 +199,14 @@ impl AsyncRead for MessageStream {
         // The peer has sent data, so cancel the idle timeout.
         self.idle_timer = None;
 
-        let len = first.len().min(into.len());
-        first.copy_to_slice(&mut into[..len]);
-        if first.is_empty() {
+        let len = oldest_chunk.len().min(into.len());
+        oldest_chunk.copy_to_slice(&mut into[..len]);
+        if oldest_chunk.is_empty() {
             state.input.pop_front();
         }
         state.consumed += len as u64;
 
+        // Reading frees room in the flow-control window. A credit tells the peer about it.
         self.send_credit_if_due(state);
         Poll::Ready(Ok(len))
     }
@@ -235,15 +236,15 @@ impl AsyncWrite for MessageStream {
 
         // Take as much as the flow-control window and the size of a message allow.
         let unread = state.sent - state.read_by_peer;
-        let credit = usize::try_from(self.shared.window_bytes.saturating_sub(unread));
-        let limit = credit.unwrap_or(usize::MAX).min(self.shared.max_data);
+        let free_window = self.shared.window_bytes.saturating_sub(unread);
+        let max_len = usize::try_from(free_window).unwrap_or(usize::MAX).min(self.shared.max_data);
         let mut data = Vec::new();
         for part in parts {
-            let len = part.len().min(limit - data.len());
+            let len = part.len().min(max_len - data.len());
             data.extend_from_slice(&part[..len]);
         }
 
-        // If the window is full, wait for a credit from the peer.
+        // If the window is full, wait until the peer reports that it has read more.
         if data.is_empty() && parts.iter().any(|part| !part.is_empty()) {
             state.writer = Some(cx.waker().clone());
             return Poll::Pending;

@@ -266,6 +266,8 @@ impl Session<'_> {
     async fn serve_messages(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
 
+        // Report to the peer that its data arrives, so that it can tell a slow link from a dead
+        // one.
         self.start_progress_reports(stream.get_mut());
 
         let mut deadlines = Some(Deadlines::new(&shared.config, shared.runtime.now()));
@@ -292,8 +294,8 @@ impl Session<'_> {
                 return end.report(shared, from);
             }
 
-            // The handshake told the peer whether it is admitted. Repeat it if that has changed, as
-            // after the removal of the peer from the cluster.
+            // The handshake told the peer whether it is admitted. If that has changed, as after its
+            // removal from the cluster, close the write half, so that the peer reconnects.
             if !is_write_closed && self.has_admission_changed() {
                 is_write_closed = true;
                 self.force_new_handshake(&mut stream).await;

@@ -68,6 +68,7 @@ impl Dialer<'_> {
             let first_batch = if self.redial.is_checking() {
                 None
             } else {
+                // Pass `None`, because there is no connection to watch during the wait.
                 let Ok(Some(batch)) = self.source.next_batch(None).await else { return };
                 Some(batch)
             };
@@ -83,6 +84,7 @@ impl Dialer<'_> {
                 Ok((stream, version)) => {
                     let connected_at = self.shared.runtime.now();
                     match self.source.serve(stream, version, first_batch).await {
+                        // The outbox is closed or idle.
                         Ok(()) => return,
                         Err(error) => self.handle_connection_loss(&error, connected_at),
                     }
@@ -453,11 +455,13 @@ pub(crate) async fn send_stream(
     let reading = read_frame(&mut stream, handshake::MAX_RESULT_BYTES);
     let config = &shared.config;
     // Only after a complete transfer does the receiver need time to store the data.
-    let limit = if sent.is_ok() { config.snapshot_ack_timeout } else { config.handshake_timeout };
-    let response = timeout(&shared.runtime, limit, reading).await;
+    let response_timeout =
+        if sent.is_ok() { config.snapshot_ack_timeout } else { config.handshake_timeout };
+    let response = timeout(&shared.runtime, response_timeout, reading).await;
     let stream_result = match response {
         Some(Ok((kind, bytes))) => handshake::decode_stream_result(kind, &bytes),
-        _ => None,
+        // The read has failed or timed out.
+        Some(Err(_)) | None => None,
     };
 
     // The result of the receiver takes precedence over a local error.

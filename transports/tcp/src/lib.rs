@@ -275,6 +275,7 @@ impl TcpTransport {
         address: &str,
         config: TcpConfig,
     ) -> io::Result<Arc<Self>> {
+        // Cap the timeouts, so that adding them to the current time cannot overflow.
         let config = config.limit_durations();
         let listener = net.listen(address).await?;
 
@@ -379,6 +380,7 @@ impl Transport for TcpTransport {
             Some(outbox) => (Arc::clone(outbox), None),
             None => {
                 let (outbox, evicted) = group.add_outbox(peer, config, now);
+                // `enter` counts the dialer as a running task of the group.
                 let dialer = NewDialer { group_task: group.enter(), evicted, rng: rng.fork() };
                 (outbox, Some(dialer))
             }
@@ -394,6 +396,7 @@ impl Transport for TcpTransport {
         }
         match pushed {
             Ok(Some(waker)) => waker.wake(),
+            // The task is not waiting for a message, so it needs no wake-up.
             Ok(None) => {}
             Err(error) => {
                 self.shared.count(|counters| counters.overflowed += 1);

@@ -99,14 +99,16 @@ impl Tcp {
 
 #[async_trait]
 impl Bind for Tcp {
+    /// Starts to listen, and determines the address at which other servers reach this one.
     async fn bind(
         self: Box<Self>,
         runtime: Arc<dyn Runtime>,
         net: Arc<dyn Net>,
     ) -> Result<Bound, BindError> {
-        let net = self.sockets.clone().unwrap_or(net);
+        // Sockets that the application has configured take precedence over `net`.
+        let base_net = self.sockets.clone().unwrap_or(net);
         let (net, certificate_name) =
-            self.with_optional_tls(net).map_err(|error| bind_error(&self.listen, error))?;
+            self.with_optional_tls(base_net).map_err(|error| bind_error(&self.listen, error))?;
 
         let Self { listen, advertise, config, .. } = *self;
         let transport = TcpTransport::bind(runtime, net, &listen, config)
