@@ -83,7 +83,7 @@ use self::report::timings::Timings;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::server_env::Groups;
 pub(crate) use self::server_env::ServerEnv;
-#[cfg(feature = "fuzzing")]
+#[cfg(any(feature = "fuzzing", all(feature = "storage-file", feature = "typed")))]
 pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
 pub(crate) use self::shared::host_share::HostShare;

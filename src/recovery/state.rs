@@ -9,7 +9,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
 use crate::core::committed_membership;
-use crate::driver::read_sessions;
+use crate::driver::{SessionTable, read_sessions};
 use crate::membership::Membership;
 use crate::state::machine::{BoxError, Command, StateMachine};
 use crate::state::sessions::CommandId;
@@ -24,7 +24,7 @@ impl StoppedServer {
         machine: &mut dyn StateMachine,
     ) -> Result<(), RecoveryError> {
         // The log is compacted up to its base, so the snapshot must reach at least that far.
-        let snapshot_end = self.restore_snapshot(machine).await?;
+        let (snapshot_end, sessions) = self.restore_snapshot(machine).await?;
         if snapshot_end.index < self.base().index {
             let reason = format!("there is no snapshot of {}, after which it begins", self.base());
             return Err(RecoveryError::Inconsistent(reason));
@@ -35,7 +35,7 @@ impl StoppedServer {
 
         let mut seen_ids = BTreeSet::new();
         while let Some(entries) = suffix.next().await? {
-            let commands = commands_to_apply(&entries, positions, &mut seen_ids)?;
+            let commands = commands_to_apply(&entries, positions, &sessions, &mut seen_ids)?;
             machine.apply_without_responses(commands).await.map_err(unreadable)?;
         }
 
@@ -60,18 +60,22 @@ impl StoppedServer {
         committed.map_err(RecoveryError::Inconsistent)
     }
 
-    /// Restores the newest snapshot to `machine`. Returns its position, or zero if there is none.
+    /// Restores the newest snapshot to `machine`. Returns its position, which is zero if there is
+    /// none, and its client sessions.
     async fn restore_snapshot(
         &self,
         machine: &mut dyn StateMachine,
-    ) -> Result<LogId, RecoveryError> {
-        let Some(meta) = self.newest_snapshot().await? else { return Ok(LogId::default()) };
+    ) -> Result<(LogId, SessionTable), RecoveryError> {
+        let Some(meta) = self.newest_snapshot().await? else {
+            return Ok((LogId::default(), SessionTable::default()));
+        };
 
-        // Skip the sessions, which precede the state.
+        // The sessions precede the state.
         let mut state = self.snapshots.open(&meta, 0).await?;
-        read_sessions(&mut state).await.map_err(StorageError::io("reading a snapshot"))?;
+        let sessions =
+            read_sessions(&mut state).await.map_err(StorageError::io("reading a snapshot"))?;
         machine.restore(&meta, state).await.map_err(unreadable)?;
-        Ok(meta.log_id)
+        Ok((meta.log_id, sessions))
     }
 }
 
@@ -80,6 +84,7 @@ impl StoppedServer {
 fn commands_to_apply(
     entries: &[Entry],
     positions: Positions,
+    snapshot_sessions: &SessionTable,
     seen_ids: &mut BTreeSet<CommandId>,
 ) -> Result<Vec<Command>, RecoveryError> {
     let mut commands = Vec::new();
@@ -92,8 +97,8 @@ fn commands_to_apply(
             }
             Content::Command(SkippedKind::Session(id), data) => {
                 // A client may retry a command, but only the first attempt has an effect.
-                let is_first_attempt = seen_ids.insert(id);
-                if is_first_attempt {
+                let is_new_in_log = seen_ids.insert(id);
+                if is_new_in_log && !snapshot_sessions.has_applied(id) {
                     commands.push(Command { log_id, data });
                 }
             }

@@ -296,6 +296,8 @@ fn state_consists_of_the_snapshot_and_later_commands() {
             attempt_of(1, "\"c\""),
             internal(&InternalEntry::CompareStates),
             attempt_of(1, "\"c\""),
+            // The snapshot contains the first attempt.
+            attempt_of(2, "\"a\""),
             command("\"d\""),
         ])
         .await;
@@ -305,8 +307,13 @@ fn state_consists_of_the_snapshot_and_later_commands() {
 
         let meta = SnapshotMeta { log_id: at(12), ..SnapshotMeta::default() };
         let mut snapshot = stores.1.create(meta).await.unwrap();
-        // The length of the sessions precedes the state. They consist of a time.
-        snapshot.write_all(&[16, 0, 7].map(u64::to_le_bytes).concat()).await.unwrap();
+        let mut sessions = crate::driver::SessionTable::default();
+        sessions.register(attempt(2).session, crate::SessionLimits::default());
+        assert!(sessions.accept(attempt(2)));
+        // The sessions and their length precede the state.
+        let sessions = sessions.encode();
+        snapshot.write_all(&(sessions.len() as u64).to_le_bytes()).await.unwrap();
+        snapshot.write_all(&sessions).await.unwrap();
         snapshot.write_all(b"[\"a\"]").await.unwrap();
         snapshot.commit().await.unwrap();
         open(&stores).await.load(&mut *machine).await.unwrap();

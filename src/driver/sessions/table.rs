@@ -104,6 +104,12 @@ impl SessionTable {
         (!self.sessions.is_empty()).then(|| self.limits.step())
     }
 
+    /// Returns whether a command has had its effect. Returns `false` for an unknown session.
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    pub(crate) fn has_applied(&self, id: CommandId) -> bool {
+        self.sessions.get(&id.session).is_some_and(|session| session.applied.contains(id.number))
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = self.encode_sessions();
         if !self.sessions.is_empty() {
