@@ -82,7 +82,7 @@ impl SharedHost {
     /// Records that a replica does not run, and opens it again later. A failure of the disk or of
     /// the state machine may be temporary, and the group needs a quorum.
     fn record_failure(self: &Arc<Self>, replica: NodeId, reason: String, attempts: u32) {
-        let backoff = MIN_PAUSE * 2_u32.saturating_pow(attempts);
+        let backoff = MIN_BACKOFF * 2_u32.saturating_pow(attempts);
         let pause = backoff.min(MAX_BACKOFF);
         let retry_at = self.runtime.now() + pause;
 
@@ -212,7 +212,7 @@ impl SharedHost {
             Err(error) => {
                 tracing::warn!(%replica, %error, "old data cannot be deleted yet");
                 self.replicas().remove(&replica);
-                self.work_after(MIN_PAUSE);
+                self.work_after(MIN_BACKOFF);
             }
         }
     }
@@ -273,5 +273,5 @@ pub(super) fn priority(group: &GroupPlan, replica: NodeId) -> i32 {
 }
 
 /// The pause before the first attempt to open a replica again. It doubles with each further one.
-const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);

@@ -164,7 +164,6 @@ impl Space {
         let had_shortage = self.shortage.is_some();
         let shortage = self.update_shortage(node.now, free_bytes, free_after_compaction);
 
-        // Inform the operator and the leader.
         let recommended_bytes = room.map_or(0, |room| room.recommended);
         // Report the level of free space to the operator, and a shortage or its end to the leader.
         self.update_level(node, free_after_compaction, recommended_bytes);
