@@ -38,8 +38,9 @@ impl Raft {
     /// [`Host::may_stop`](crate::Host::may_stop).
     ///
     /// **The check reserves nothing.** Two servers that ask at the same time can both get `Ok`, so
-    /// check and stop one server at a time. Do not use it as a readiness probe: a server that must
-    /// not stop is the one that clients need most.
+    /// check and stop one server at a time. A disk that is low on space passes, and can fill up
+    /// afterwards. Do not use the check as a readiness probe: a server that must not stop is the
+    /// one that clients need most.
     ///
     /// ```no_run
     /// # async fn example(raft: kontiki::Raft) -> Result<(), kontiki::Error> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kontiki::{Change, EventKind, Health, MembershipError, Status, StepDownReason};
+use kontiki::{Change, DiskSpace, EventKind, Health, MembershipError, Status, StepDownReason};
 
 use super::{Run, spawn};
 use crate::checker::Invariant;
@@ -173,7 +173,8 @@ impl Run {
     /// Checks that the cluster, or each group, commits a new command through some server.
     fn check_commits(&mut self, fault: HalfBroken, what: &str) {
         let client_groups = self.client_groups();
-        let pending = Arc::new(AtomicUsize::new(client_groups.len()));
+        let proposed = client_groups.len();
+        let pending = Arc::new(AtomicUsize::new(proposed));
         for cluster in client_groups {
             let pending = Arc::clone(&pending);
             spawn(&self.cluster.sim.process(0), async move {
@@ -188,10 +189,21 @@ impl Run {
         if fault.defect == Defect::SlowDisk && options.limits.contains_key("max_write_bytes") {
             self.wait_for_backlog(within, is_done);
         }
-        if !self.until_progress_ends(within, is_done) {
-            let groups = self.cluster.describe_groups();
-            self.violated(Invariant::Available, &format!("{what} during {fault:?}\n{groups}"));
+        if self.until_progress_ends(within, is_done) {
+            return;
         }
+
+        // If another program has filled all disks, compactions can free room for a few commands.
+        // A stop is then rightly permitted, and the first groups to commit take that room.
+        let were_all_filled = fault.defect == Defect::FullDisk && fault.victim.is_none();
+        let had_room = pending.load(Ordering::Relaxed) < proposed;
+        let is_full_now = self.cluster.statuses().any(|it| it.disk_space == DiskSpace::Full);
+        if were_all_filled && had_room && is_full_now {
+            return;
+        }
+
+        let groups = self.cluster.describe_groups();
+        self.violated(Invariant::Available, &format!("{what} during {fault:?}\n{groups}"));
     }
 
     /// Waits for as long as the disks store further entries. With a lowered limit for writes, each
