@@ -108,9 +108,13 @@ mod tests {
             let task = Arc::<Task>::default();
             let steps: [&dyn Fn(); 2] =
                 [&|| task.flag.is_set.store(true, Ordering::Release), &|| task.flag.waker.wake()];
-            steps[..steps_before].iter().for_each(|step| step());
+            for step in &steps[..steps_before] {
+                step();
+            }
             let is_ready = task.poll();
-            steps[steps_before..].iter().for_each(|step| step());
+            for step in &steps[steps_before..] {
+                step();
+            }
             assert!(is_ready || task.is_woken() && task.poll(), "{steps_before}");
             assert!(!task.poll(), "it counts once");
         }
@@ -137,7 +141,9 @@ mod tests {
     #[test]
     fn several_calls_of_set_count_as_one() {
         let task = Arc::<Task>::default();
-        (0..3).for_each(|_| task.flag.set());
+        for _ in 0..3 {
+            task.flag.set();
+        }
         assert!(task.poll() && !task.poll());
     }
 }

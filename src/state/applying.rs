@@ -40,6 +40,14 @@ pub(crate) struct Stall {
     pub(crate) since: Instant,
 }
 
+/// How far a call of the state machine has come.
+#[derive(Debug, Eq, PartialEq)]
+pub(crate) struct EndedCall {
+    pub(crate) last_started: LogId,
+    /// If this is `false`, `last_started` is only the first command of the call.
+    pub(crate) tracks_each_command: bool,
+}
+
 impl Applying {
     /// Runs `work`, which applies the commands from `first` on. Call [`end`](Self::end) afterwards.
     pub(crate) async fn run<T>(self: &Arc<Self>, first: LogId, work: impl Future<Output = T>) -> T {
@@ -61,12 +69,11 @@ impl Applying {
         self.has_time.store(time.is_some(), Ordering::Relaxed);
     }
 
-    /// Records that the state machine has returned or panicked. Returns its last command, and
-    /// whether this position is exact.
-    pub(crate) fn end(&self) -> (LogId, bool) {
-        let last = self.current().unwrap_or_default();
+    /// Records that the state machine has returned or panicked, and returns how far it came.
+    pub(crate) fn end(&self) -> EndedCall {
+        let last_started = self.current().unwrap_or_default();
         self.set(LogId::default());
-        (last, self.is_exact.load(Ordering::Relaxed))
+        EndedCall { last_started, tracks_each_command: self.is_exact.load(Ordering::Relaxed) }
     }
 
     fn current(&self) -> Option<LogId> {
@@ -174,7 +181,7 @@ mod tests {
         };
         let next = applying.run(first, work).now_or_never().unwrap();
         assert!(!applying.is_on_this_thread());
-        assert_eq!(applying.end(), (next, true));
+        assert_eq!(applying.end(), EndedCall { last_started: next, tracks_each_command: true });
         assert_eq!((at(9), applying.current()), (None, None));
     }
 }

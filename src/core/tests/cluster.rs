@@ -316,7 +316,7 @@ impl Cluster {
         self.work();
         while let Some((from, outgoing)) = self.in_flight.pop_front() {
             let is_lost = self.isolated.contains(&from) || self.isolated.contains(&outgoing.to.0);
-            if let Some(server) = self.servers.get_mut(&outgoing.to.0).filter(|_| !is_lost) {
+            if !is_lost && let Some(server) = self.servers.get_mut(&outgoing.to.0) {
                 server.node.handle_message(RaftId(from), outgoing.message);
             }
             self.work();

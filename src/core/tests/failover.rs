@@ -19,7 +19,9 @@ fn cluster(voters: u64, config: &Config) -> Cluster {
 
 impl Cluster {
     fn suspect(&mut self, voters: &[u64]) {
-        voters.iter().for_each(|id| self.node(*id).handle_gone(RaftId(1)));
+        for id in voters {
+            self.node(*id).handle_gone(RaftId(1));
+        }
         self.settle();
     }
 
@@ -56,8 +58,14 @@ fn minority_with_evidence_keeps_its_leader() {
 
 #[test]
 fn any_message_of_the_leader_cancels_the_evidence() {
-    let refutations: [fn(&mut Cluster); 2] =
-        [|it| it.tick(2), |it| (2..=3).for_each(|id| it.node(id).handle_heard(RaftId(1)))];
+    let refutations: [fn(&mut Cluster); 2] = [
+        |it| it.tick(2),
+        |it| {
+            for id in 2..=3 {
+                it.node(id).handle_heard(RaftId(1));
+            }
+        },
+    ];
     for refute in refutations {
         let mut cluster = cluster(3, &Config::default());
         cluster.suspect(&[2]);
@@ -169,7 +177,9 @@ fn restart_of_a_follower_does_not_complete_a_quorum() {
 fn election_continues_at_once_if_the_evidence_returns_after_a_late_message() {
     let mut cluster = cluster(3, &Config::default());
     cluster.isolated.insert(1);
-    (2..=3).for_each(|id| cluster.node(id).handle_gone(RaftId(1)));
+    for id in 2..=3 {
+        cluster.node(id).handle_gone(RaftId(1));
+    }
     cluster.work();
     cluster.node(2).handle_heard(RaftId(1));
     cluster.settle();
@@ -182,9 +192,13 @@ fn election_continues_at_once_if_the_evidence_returns_after_a_late_message() {
 fn crossing_pre_votes_do_not_split_the_vote() {
     let mut cluster = cluster(3, &Config::default());
     cluster.isolated.insert(1);
-    (2..=3).for_each(|id| cluster.node(id).handle_gone(RaftId(1)));
+    for id in 2..=3 {
+        cluster.node(id).handle_gone(RaftId(1));
+    }
     cluster.work();
-    (0..4).for_each(|_| cluster.node(2).handle_tick());
+    for _ in 0..4 {
+        cluster.node(2).handle_tick();
+    }
     cluster.settle();
     assert_eq!(cluster.candidates(), [3, 2]);
     assert!(cluster.node(3).can_serve());

@@ -260,14 +260,15 @@ impl Applier {
         let (result, call_time) =
             timed(&*self.node.runtime, pin!(caught(tracker.run(first_position, apply)))).await;
         drop(machine);
-        let (last_started, tracks_each_command) = tracker.end();
+        let ended = tracker.end();
 
         self.progress.add_time(call_time.total);
         self.call_times.applied(call_time, positions, &self.node.shared);
 
         // A failure is blamed on the command in progress if that is known, or else on all of them.
-        let is_command_known = tracks_each_command || positions.len() == 1;
-        let suspects = if is_command_known { slice::from_ref(&last_started) } else { positions };
+        let is_command_known = ended.tracks_each_command || positions.len() == 1;
+        let suspects =
+            if is_command_known { slice::from_ref(&ended.last_started) } else { positions };
         let responses = match result {
             Ok(Ok(responses)) => responses,
             Ok(Err(error)) => return Err(self.handle_machine_error(suspects, &error)),

@@ -231,8 +231,8 @@ impl State {
         Ok(Route { inbox: Arc::clone(inbox), removal })
     }
 
-    /// Returns the notice for the sender of `message`, whom the cluster has removed. Returns `None`
-    /// if the sender must not get one.
+    /// Returns the notice for a removed server that has sent `message`. Returns `None` if the
+    /// sender must not get one.
     fn removal_notice(
         &self,
         from: &str,

@@ -103,7 +103,10 @@ fn main() -> ExitCode {
             Ok(())
         }
         Command::Histories { runs, overrides } => {
-            runs.iter().try_for_each(|run| print_histories(run, &overrides))
+            for run in &runs {
+                print_histories(run, &overrides)?;
+            }
+            Ok(())
         }
         Command::Seeds(seeds) => seeds.run(),
         Command::Steps(steps) => steps.run(),
