@@ -6,6 +6,7 @@ use futures::io::Cursor;
 use super::server::{Call, TestServer};
 use crate::backup::RestoreError;
 use crate::common::id::LogId;
+use crate::config::Config;
 use crate::driver::InternalEntry;
 use crate::error::Removed;
 use crate::results::operations::{ProposeError, ReadError};
@@ -71,6 +72,33 @@ fn restoration_ends_if_the_followers_fail() {
     });
     let error = ended.expect("the restoration ends").unwrap_err();
     assert!(matches!(error, RestoreError::Propose(ProposeError::NoLeader(_))), "{error}");
+}
+
+/// If the restore continued without its check, it would report that the node has stopped.
+#[test]
+fn restore_reports_a_full_mailbox_that_rejects_its_check() {
+    let server = TestServer::new(|parts| parts.config.max_pending_requests = 1);
+    server.become_leader();
+    let mut restored = restore(&server);
+
+    // Apply the beginning of the upload and its only part. The check is the next step.
+    let last_part = server.raft.status().last.index + 2;
+    while server.raft.status().applied < last_part {
+        assert!(restored.poll().is_none(), "the call has ended early");
+        server.ticks(1);
+        server.run();
+    }
+
+    // Fill the mailbox. Also use up the pending bytes, so that a restore that continues with its
+    // next entry fails with a different limit.
+    let _read = server.call(|raft| async move { raft.ensure_linearizable().await });
+    let _permit = server.raft.shared().budget.take(Config::default().max_pending_bytes).unwrap();
+
+    let error = server.wait_for(&mut restored).unwrap_err();
+    assert!(
+        matches!(error, RestoreError::Propose(ProposeError::Overloaded { limit: 1 })),
+        "{error}"
+    );
 }
 
 /// A server was removed during a restoration. After a leader has added it again, it receives the
