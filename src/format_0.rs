@@ -272,8 +272,14 @@ const UNKNOWN_INDEX: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
     use super::*;
     use crate::membership::Change;
+    use crate::runtime::Runtime as _;
+    use crate::runtime::sim::Sim;
+    use crate::storage::{FileLogStore, FileStoreConfig, MemoryLogStore};
 
     /// Encodes the record of a change in version 0.
     fn encode_record(record: &ChangeRecord) -> Bytes {
@@ -312,6 +318,18 @@ mod tests {
         }
         assert_eq!(convert_membership(&Bytes::new()), None);
         assert_eq!(convert_record(&Bytes::new()), None);
+    }
+
+    /// A removed server needs the directory to notice that its data was replaced.
+    #[test]
+    fn converted_log_reports_where_it_is_stored() {
+        let sim = Sim::new(1);
+        let files = sim.process(1).directory(Path::new("log")).unwrap();
+        let open = FileLogStore::open(files, FileStoreConfig::default());
+        let file_log = sim.run_until(Duration::from_secs(60), open).unwrap().unwrap();
+
+        assert!(ConvertedLog(Box::new(file_log)).directory().is_some());
+        assert!(ConvertedLog(Box::new(MemoryLogStore::new())).is_in_memory());
     }
 
     /// A removed server must accept that it was removed by a later entry than its last one.
