@@ -45,6 +45,8 @@ mod load;
 mod names;
 mod net;
 mod stream;
+#[cfg(test)]
+mod tests;
 mod verify;
 
 use self::load::{FileVersions, HTTPS_VERSIONS, Loaded, usable_roots};
