@@ -103,10 +103,7 @@ fn main() -> ExitCode {
             Ok(())
         }
         Command::Histories { runs, overrides } => {
-            for run in &runs {
-                print_histories(run, &overrides)?;
-            }
-            Ok(())
+            runs.iter().try_for_each(|run| print_histories(run, &overrides))
         }
         Command::Seeds(seeds) => seeds.run(),
         Command::Steps(steps) => steps.run(),
