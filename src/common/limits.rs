@@ -167,6 +167,9 @@ limits! {
     max_commands_after_snapshot: 1..=8_192,
     /// Maximum size of a state whose snapshots do not wait until the log is as expensive.
     max_small_state_bytes: 1..=1 << 20,
+    /// Maximum number of new commands and linearizable reads that wait at a member that has had no
+    /// leader for several election timeouts. The groups of a host share this limit.
+    max_leaderless_calls: 1..=128,
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ impl Raft {
     /// command hangs.
     pub(crate) async fn catch_up(&self) -> Result<u64, ReadError> {
         loop {
-            match self.ensure_linearizable().await {
+            match self.read_barrier().await {
                 Err(ReadError::TimedOut) if self.node_state().stalled_at.is_none() => {}
                 result => return result,
             }

@@ -1,6 +1,8 @@
 //! The handle of a running node.
 
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 pub(crate) mod any_error;
 #[cfg(feature = "backup")]
@@ -33,7 +35,7 @@ use crate::common::id::NodeId;
 use crate::driver::{Call, Events, NodeState, Rejected, Responder, SharedNode, StatusWatch};
 use crate::error::StopReason;
 use crate::results::status::Status;
-use crate::runtime::{Net, Runtime};
+use crate::runtime::{Net, Runtime, Timer};
 use crate::state::sessions::SessionLimits;
 use crate::transport::{Transport, TransportStats};
 
@@ -68,8 +70,8 @@ struct Handle {
     runtime: Arc<dyn Runtime>,
     /// The sockets of the runtime. Only a builder knows them.
     net: OnceLock<Arc<dyn Net>>,
-    request_timeout: std::time::Duration,
-    tick: std::time::Duration,
+    request_timeout: Duration,
+    tick: Duration,
     session_limits: SessionLimits,
     atomic_batch_limits: AtomicBatchLimits,
     last_read: LastRead,
@@ -165,6 +167,12 @@ impl Raft {
 
     pub(crate) fn shared(&self) -> &Arc<SharedNode> {
         &self.handle.shared
+    }
+
+    /// Returns the short pause before a call is refused for lack of a leader. Callers that retry in
+    /// a loop would otherwise take the processor that the election needs.
+    fn pause_before_refusal(&self) -> Pin<Box<dyn Timer>> {
+        self.runtime().timer(self.runtime().now() + Duration::from_millis(1))
     }
 
     /// Passes a call to the node, and returns its result. A node that does not respond has stopped.

@@ -41,7 +41,10 @@ impl Peers {
         let raft = &self.raft;
         let kind = raft.command_kind().as_envelope();
         raft.check_envelope(kind, &envelope)?;
-        let _pass = raft.admit()?;
+        let _pass = match raft.admit() {
+            Ok(pass) => pass,
+            Err(refusal) => return Err(refusal.into_error().await),
+        };
         self.ensure_version(0).await?;
 
         match &raft.handle.own_session {

@@ -23,6 +23,18 @@ impl Raft {
     ///
     /// See [`ReadError`]. A retry is always safe.
     pub async fn ensure_linearizable(&self) -> Result<u64, ReadError> {
+        match self.shared().load.permit_wait() {
+            Ok(_permit) => self.read_barrier().await,
+            Err(no_leader) => {
+                self.pause_before_refusal().await;
+                self.advise(Err(no_leader.into()))
+            }
+        }
+    }
+
+    /// Like [`ensure_linearizable`](Self::ensure_linearizable), but waits for a leader however many
+    /// calls do so. Operators and kontiki's own tasks must not compete with clients.
+    pub(crate) async fn read_barrier(&self) -> Result<u64, ReadError> {
         let began = self.runtime().now();
         if self.shared().applying.is_on_this_thread() {
             return Err(ReadError::InsideApply);

@@ -25,7 +25,7 @@ impl Raft {
         loop {
             if self.status().health() == Health::Ready {
                 // A new leader may be known before it can serve.
-                let read = self.ensure_linearizable();
+                let read = self.read_barrier();
                 if let Some(Ok(_)) = self.until(deadline, read).await {
                     return Ok(());
                 }

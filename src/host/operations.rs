@@ -122,7 +122,7 @@ impl Host {
     async fn place_once(&self, group: GroupId, servers: &[NodeId]) -> Result<bool, GroupError> {
         // Catch up first, because the local catalog may lack the group.
         let shared = self.shared();
-        shared.catalog.raft().ensure_linearizable().await?;
+        shared.catalog.raft().read_barrier().await?;
         let old_plan = shared.find(group).ok_or(GroupError::NotFound { group })?;
 
         let command = shared.place_command(group, &old_plan, servers);
@@ -151,7 +151,7 @@ impl Host {
     /// See [`GroupError`].
     pub async fn remove(&self, group: GroupId) -> Result<(), GroupError> {
         let shared = self.shared();
-        shared.catalog.raft().ensure_linearizable().await?;
+        shared.catalog.raft().read_barrier().await?;
         let known = shared.find(group).ok_or(GroupError::NotFound { group })?;
 
         let token = known.token.clone();

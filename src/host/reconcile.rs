@@ -173,7 +173,7 @@ impl SharedHost {
     /// Waits until the catalog is up to date for the first time. At the start, its state is an
     /// earlier one, which may contain replicas that this server has deleted since.
     async fn confirm_catalog(self: Arc<Self>) {
-        while self.catalog.raft().ensure_linearizable().await.is_err() {
+        while self.catalog.raft().read_barrier().await.is_err() {
             if self.is_stopping() {
                 return;
             }

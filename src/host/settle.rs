@@ -121,7 +121,7 @@ impl SharedHost {
     async fn change_members(&self, group: GroupId, raft: &Raft, node: &NodeState) -> bool {
         // Catch up first. An outdated plan would remove new members, and a removed id can never
         // rejoin.
-        if self.catalog.raft().ensure_linearizable().await.is_err() {
+        if self.catalog.raft().read_barrier().await.is_err() {
             return false;
         }
         let Some(plan) = self.find(group) else { return true };

@@ -31,7 +31,7 @@ impl OperatorApi {
         mut deadline: Instant,
     ) -> Option<Result<u64, ReadError>> {
         if !matches!(operation, Operation::RestoreBackup | Operation::SaveBackup) {
-            return self.raft.until(deadline, self.raft.ensure_linearizable()).await;
+            return self.raft.until(deadline, self.raft.read_barrier()).await;
         }
 
         // For backups, extend the deadline while the state machine is still applying entries, for

@@ -237,6 +237,7 @@ impl Driver {
         // for it once the new leader is known.
         node.requests.handle_leader_change(node.now + node.env.config.election_timeout);
         if node.core.leader().is_some() {
+            node.shared.load.set_leaderless(false);
             for request in node.requests.take_repeatable(node.core.term()) {
                 request.respond(Err(Rejection::Unknown));
             }

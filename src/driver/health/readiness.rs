@@ -24,6 +24,8 @@ pub(super) struct Readiness {
     fault: Option<Fault>,
     /// The number of ticks since this server has lost its leader, if it ever had one.
     leaderless_ticks: Option<u64>,
+    /// The number of ticks for which this server has had no leader that it can use.
+    outage_ticks: u64,
     /// The impairment that the status shows.
     published: Option<Impairment>,
 }
@@ -85,6 +87,22 @@ impl Readiness {
             node.restart_catch_up();
         }
         self.publish_impairment(node);
+        self.limit_waiting_calls(node);
+    }
+
+    /// Lets only a limited number of calls wait if an outage lasts longer than a failover.
+    fn limit_waiting_calls(&mut self, node: &NodeContext) {
+        if node.core.leader().is_some() && !is_cut_off(node) {
+            self.outage_ticks = 0;
+        } else {
+            self.outage_ticks += 1;
+        }
+
+        // A server catches up after its restart and after the loss of its leader, but not while its
+        // cluster forms. That can take any time, and the first calls should wait for it.
+        let is_long = self.outage_ticks >= OUTAGE_TIMEOUTS * node.env.ticks.election as u64;
+        let is_leaderless = is_long && node.shared.with_state(|state| state.is_catching_up);
+        node.shared.load.set_leaderless(is_leaderless);
     }
 
     /// Remembers a fault until it has been gone for [`HOLD_TIMEOUTS`] election timeouts.
@@ -149,8 +167,7 @@ impl Readiness {
             return Some(Impairment::Disk { since });
         }
 
-        let is_cut_off = health.silent().any(|id| node.core.leader() == Some(id.to_raft()));
-        is_cut_off.then_some(Impairment::LeaderUnreachable)
+        is_cut_off(node).then_some(Impairment::LeaderUnreachable)
     }
 
     /// Measures how long this server needs to apply what another one has applied. Its requests wait
@@ -193,6 +210,14 @@ impl Readiness {
     }
 }
 
+/// Returns whether this server knows a leader that does not respond to it.
+fn is_cut_off(node: &NodeContext) -> bool {
+    node.core.health().silent().any(|id| node.core.leader() == Some(id.to_raft()))
+}
+
+/// The election timeouts without a leader after which the waiting calls are limited. A failover
+/// takes less, also with a split vote.
+const OUTAGE_TIMEOUTS: u64 = 4;
 /// The election timeouts for which a fault must be gone before the server is ready again. A new
 /// leader finds a lasting fault again in this time.
 const HOLD_TIMEOUTS: u64 = 3;

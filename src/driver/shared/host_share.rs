@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 #[cfg(any(feature = "metrics", all(feature = "storage-file", feature = "typed")))]
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use super::SharedNode;
@@ -23,6 +23,8 @@ pub(crate) struct HostShare {
     pub(crate) data_dir: OnceLock<Arc<DataDir>>,
     /// Limits the pending commands of all nodes.
     pub(in crate::driver) budget: Arc<Budget>,
+    /// The number of calls that wait in groups without a leader.
+    pub(super) leaderless_calls: Arc<AtomicUsize>,
     /// The number of snapshots that nodes may take at the same time.
     max_snapshots: usize,
     /// The nodes that take a snapshot.
@@ -43,6 +45,7 @@ impl HostShare {
             name: OnceLock::new(),
             data_dir: OnceLock::new(),
             budget: Budget::new(max_pending_bytes),
+            leaderless_calls: Arc::default(),
             max_snapshots,
             snapshots: Mutex::default(),
             is_version_held: AtomicBool::new(true),

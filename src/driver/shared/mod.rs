@@ -9,6 +9,7 @@ use tracing::Span;
 
 pub(super) mod applying_callers;
 pub(super) mod host_share;
+pub(crate) mod load;
 pub(super) mod mailbox;
 pub(super) mod node_state;
 pub(crate) mod queries;
@@ -17,6 +18,8 @@ pub(super) mod status_cell;
 pub(super) mod time_estimate;
 
 use self::applying_callers::ApplyingCallers;
+use self::host_share::HostShare;
+use self::load::Load;
 use self::mailbox::Mailbox;
 use self::node_state::NodeState;
 use self::queries::PendingQueries;
@@ -49,6 +52,7 @@ pub(crate) struct SharedNode {
     /// Counts the commands of callers in this process, including their retries.
     pub(crate) commands: Gate,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) load: Load,
     pub(crate) max_command_bytes: usize,
     /// The maximum size of a list of responses that are kept for late callers. There are at most
     /// two.
@@ -119,8 +123,14 @@ impl SharedNode {
         snapshots: Arc<dyn SnapshotStore>,
         runtime: Arc<dyn Runtime>,
         decoder: Option<Arc<dyn Decoder>>,
-        budget: Arc<Budget>,
+        host: Option<&HostShare>,
     ) -> Self {
+        // The nodes of a host share the limits on pending calls.
+        let (budget, leaderless_calls) = match host {
+            Some(host) => (host.budget.part(), Arc::clone(&host.leaderless_calls)),
+            None => (Budget::new(config.max_pending_bytes), Arc::default()),
+        };
+
         let name = config.name.as_str();
         // The span has the level `ERROR`, so that it is enabled at every log level. Omit it without
         // a subscriber, because the `log` feature of `tracing` would log it as an error.
@@ -135,6 +145,7 @@ impl SharedNode {
             calls: Mailbox::new(config.max_pending_requests),
             commands: Gate::default(),
             budget,
+            load: Load::new(Arc::clone(&config.limits), leaderless_calls),
             max_command_bytes: config.max_command_bytes,
             // The state machine's task and the event loop each keep a list of recent responses, so
             // each list gets half of the limit.

@@ -79,7 +79,7 @@ impl Raft {
         if self.are_envelopes_pending() {
             // Catch up with the leader first. A server that has just restarted or joined may not
             // know that the format is active already.
-            self.ensure_linearizable().await?;
+            self.read_barrier().await?;
         }
 
         // Wait while the format is not ready, but can still be expected. All calls share the end of

@@ -3,15 +3,17 @@
 //! Retries do not come here again. So a shutdown waits for them, and never reports a command as
 //! not applied after an attempt with an unknown outcome.
 
+use std::pin::Pin;
 use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::results::Results;
 use crate::common::gate::Pass;
+use crate::driver::shared::load::WaitPermit;
 use crate::handle::Raft;
 use crate::results::operations::ProposeError;
-use crate::runtime::yield_now;
+use crate::runtime::{Timer, yield_now};
 use crate::storage::EntryKind;
 
 /// The commands of a call, which may be proposed. A shutdown waits until this value is dropped.
@@ -19,14 +21,22 @@ pub(super) struct Prepared<'a> {
     /// The kind of entry to propose. `None` if the commands need
     /// [`prepare_after_wait`](Raft::prepare_after_wait) first.
     pub(super) kind: Option<EntryKind>,
+    _pass: Admitted<'a>,
+}
+
+/// Counts a call as pending until it is dropped.
+pub(in crate::handle) struct Admitted<'a> {
     _pass: Pass<'a>,
+    _wait: WaitPermit<'a>,
 }
 
 /// The reason why no command of a call is proposed.
-pub(super) struct Refusal {
+pub(in crate::handle) struct Refusal {
     /// The invalid command, unless the error concerns all of them.
     index: Option<usize>,
     error: Box<ProposeError>,
+    /// Delays the error.
+    pause: Option<Pin<Box<dyn Timer>>>,
 }
 
 impl Raft {
@@ -76,11 +86,18 @@ impl Raft {
         self.wrap_all(kind, commands)
     }
 
-    /// Counts a call as pending until the pass is dropped. Returns an error if the node
-    /// [drains](Self::run_until).
+    /// Counts a call as pending until the result is dropped. Returns an error if the node
+    /// [drains](Self::run_until), or if too many calls wait for a leader.
     #[inline]
-    pub(in crate::handle) fn admit(&self) -> Result<Pass<'_>, ProposeError> {
-        self.shared().commands.enter().ok_or_else(|| self.stop_reason().into())
+    pub(in crate::handle) fn admit(&self) -> Result<Admitted<'_>, Refusal> {
+        let Some(pass) = self.shared().commands.enter() else {
+            return Err(ProposeError::from(self.stop_reason()).into());
+        };
+
+        match self.advise(self.shared().load.permit_wait().map_err(ProposeError::from)) {
+            Ok(wait) => Ok(Admitted { _pass: pass, _wait: wait }),
+            Err(error) => Err(Refusal { pause: Some(self.pause_before_refusal()), ..error.into() }),
+        }
     }
 
     /// Replaces commands by their envelopes, if the cluster uses envelopes. Returns the kind of
@@ -100,7 +117,7 @@ impl Raft {
 
 impl Refusal {
     fn at(index: usize) -> impl FnOnce(ProposeError) -> Self {
-        move |error| Self { index: Some(index), error: Box::new(error) }
+        move |error| Self { index: Some(index), error: Box::new(error), pause: None }
     }
 
     /// Returns the results of a call with `count` commands.
@@ -108,15 +125,21 @@ impl Refusal {
         if let Some(index) = self.index {
             return self.error.reject_all(index, count);
         }
+        vec![Err(self.into_error().await); count]
+    }
 
-        // A caller that retries in a loop would keep the node from finishing its shutdown.
-        yield_now().await;
-        vec![Err(*self.error); count]
+    pub(in crate::handle) async fn into_error(self) -> ProposeError {
+        match self.pause {
+            Some(pause) => pause.await,
+            // A caller that retries in a loop would keep the node from finishing its shutdown.
+            None => yield_now().await,
+        }
+        *self.error
     }
 }
 
 impl From<ProposeError> for Refusal {
     fn from(error: ProposeError) -> Self {
-        Self { index: None, error: Box::new(error) }
+        Self { index: None, error: Box::new(error), pause: None }
     }
 }

@@ -15,7 +15,6 @@ use crate::driver::InternalEntry;
 use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
-use crate::runtime::yield_now;
 use crate::state::sessions::{CommandId, NUMBER_ZERO, Outcome, encode_command};
 use crate::storage::EntryKind;
 
@@ -34,11 +33,7 @@ impl Raft {
     pub async fn register_session(&self) -> Result<SessionId, ProposeError> {
         match self.admit() {
             Ok(_pass) => self.register_admitted().await,
-            Err(error) => {
-                // A caller that retries in a loop would keep the node from finishing its shutdown.
-                yield_now().await;
-                Err(error)
-            }
+            Err(refusal) => Err(refusal.into_error().await),
         }
     }
 

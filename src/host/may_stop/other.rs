@@ -104,7 +104,7 @@ impl SharedHost {
 
     /// Returns the groups that now have a replica on `server`.
     async fn groups_on(&self, server: NodeId) -> Result<Vec<AffectedGroup>, MayStopError> {
-        self.catalog.raft().ensure_linearizable().await.map_err(|_| MayStopError::NoLeader)?;
+        self.catalog.raft().read_barrier().await.map_err(|_| MayStopError::NoLeader)?;
 
         self.catalog.read_stale(|catalog| {
             let mut affected = Vec::new();
