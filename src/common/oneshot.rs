@@ -4,6 +4,7 @@
 //! it.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
@@ -13,11 +14,17 @@ use super::lock::lock;
 
 /// Sends the value. The receiver gets an error if the sender is dropped instead.
 #[derive(Debug)]
-pub(crate) struct Sender<T>(Option<Arc<Mutex<ChannelState<T>>>>);
+pub(crate) struct Sender<T>(Option<Arc<Channel<T>>>);
 
 /// Waits for the value.
 #[derive(Debug)]
-pub(crate) struct Receiver<T>(Arc<Mutex<ChannelState<T>>>);
+pub(crate) struct Receiver<T>(Arc<Channel<T>>);
+
+#[derive(Debug)]
+struct Channel<T> {
+    state: Mutex<ChannelState<T>>,
+    is_abandoned: AtomicBool,
+}
 
 #[derive(Debug)]
 enum ChannelState<T> {
@@ -28,8 +35,9 @@ enum ChannelState<T> {
 }
 
 pub(crate) fn channel<T>() -> (Sender<T>, Receiver<T>) {
-    let state = Arc::new(Mutex::new(ChannelState::Waiting(Waker::noop().clone())));
-    (Sender(Some(Arc::clone(&state))), Receiver(state))
+    let state = Mutex::new(ChannelState::Waiting(Waker::noop().clone()));
+    let channel = Arc::new(Channel { state, is_abandoned: AtomicBool::new(false) });
+    (Sender(Some(Arc::clone(&channel))), Receiver(channel))
 }
 
 impl<T> Sender<T> {
@@ -38,12 +46,17 @@ impl<T> Sender<T> {
         self.end(Some(value));
     }
 
+    /// Returns whether the receiver was dropped or [abandoned](Receiver::abandon).
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.0.as_ref().is_some_and(|channel| channel.is_abandoned.load(Ordering::Relaxed))
+    }
+
     fn end(&mut self, value: Option<T>) {
-        let Some(state) = self.0.take() else { return };
-        let before = std::mem::replace(&mut *lock(&state), ChannelState::Ended(value));
+        let Some(channel) = self.0.take() else { return };
+        let before = std::mem::replace(&mut *lock(&channel.state), ChannelState::Ended(value));
 
         // Release this reference before the wake-up, so that dropping the receiver needs no lock.
-        drop(state);
+        drop(channel);
         if let ChannelState::Waiting(waker) = before {
             waker.wake();
         }
@@ -56,11 +69,18 @@ impl<T> Drop for Sender<T> {
     }
 }
 
+impl<T> Receiver<T> {
+    /// Tells the sender that the value is no longer wanted. It can still be received.
+    pub(crate) fn abandon(&self) {
+        self.0.is_abandoned.store(true, Ordering::Relaxed);
+    }
+}
+
 impl<T> Future for Receiver<T> {
     type Output = Result<T, Canceled>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.0.state);
         let old_waker = match &mut *state {
             ChannelState::Ended(value) => return Poll::Ready(value.take().ok_or(Canceled)),
             ChannelState::Waiting(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
@@ -78,8 +98,10 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         // After the response, the sender does not exist any more, and the lock is not needed.
         if Arc::strong_count(&self.0) > 1 {
+            self.abandon();
+
             // The sender must not wake a task that does not wait for it.
-            let old = std::mem::replace(&mut *lock(&self.0), ChannelState::Ended(None));
+            let old = std::mem::replace(&mut *lock(&self.0.state), ChannelState::Ended(None));
             drop(old);
         }
     }

@@ -1,7 +1,7 @@
 //! What the components of the driver, its handles and its tasks pass to each other.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -211,12 +211,43 @@ pub(crate) struct ProposeCaller {
     pub(crate) continues_atomic_batch: bool,
     /// The leader has returned the index of the entry, which may differ from the position.
     pub(crate) has_entry_index: bool,
+    /// An earlier attempt has an unknown outcome, which a refusal of this one would not resolve.
+    pub(crate) follows_unknown: bool,
+    pub(crate) presence: Presence,
+}
+
+/// Tells whether the caller of a command that continues in the background has left. The default is
+/// for other commands, whose callers drop the receiver of the response instead.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Presence {
+    has_left: Option<Arc<AtomicBool>>,
+}
+
+impl Presence {
+    pub(crate) fn tracked() -> Self {
+        Self { has_left: Some(Arc::default()) }
+    }
+
+    pub(crate) fn leave(&self) {
+        if let Some(has_left) = &self.has_left {
+            has_left.store(true, Ordering::Relaxed);
+        }
+    }
 }
 
 impl ProposeCaller {
     pub(super) fn respond(self, result: Result<Applied, ProposeError>) {
         self.responder.respond_locally(result);
         drop(self.permit);
+    }
+
+    /// Returns whether the application has dropped the future of the call.
+    pub(super) fn has_left(&self) -> bool {
+        match (&self.presence.has_left, &self.responder) {
+            (Some(has_left), _) => has_left.load(Ordering::Relaxed),
+            (None, Responder::Local(sender)) => sender.is_abandoned(),
+            (None, _) => false,
+        }
     }
 
     pub(super) fn is_expired(&self, now: Instant) -> bool {
@@ -652,6 +683,7 @@ pub(super) struct AppliedEntries {
     /// The number of commands and other entries.
     pub(super) count: u64,
     pub(super) cost: Cost,
+    pub(super) commands: CommandWork,
     pub(super) responses: Option<RecentResponses>,
     /// The upload whose parts the state machine has received, if it is not in force yet, and its
     /// first entry.
@@ -662,6 +694,13 @@ pub(super) struct AppliedEntries {
     pub(super) time_step: Option<Duration>,
     /// The time until the deadline of the state, if it has one.
     pub(super) time_to_deadline: Option<Duration>,
+}
+
+/// The commands that have reached the state machine in one job, and the time of those calls.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CommandWork {
+    pub(super) count: usize,
+    pub(super) time: Duration,
 }
 
 /// The size of commands or of a state, and the time in which this server has processed them.

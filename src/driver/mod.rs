@@ -75,7 +75,9 @@ use self::machine::Machine;
 use self::members::Members;
 #[cfg(feature = "backup")]
 pub(crate) use self::messages::Export;
-pub(crate) use self::messages::{Call, ChangeRequest, PeerTestState, ProposeCaller, Responder};
+pub(crate) use self::messages::{
+    Call, ChangeRequest, PeerTestState, Presence, ProposeCaller, Responder,
+};
 use self::messages::{Inbound, JobDone};
 use self::peers::duplicates::RequestDeduplicator;
 use self::reads::Reads;

@@ -262,7 +262,7 @@ impl Applier {
         drop(machine);
         let ended = tracker.end();
 
-        self.progress.add_time(call_time.total);
+        self.progress.add_call(positions.len(), call_time.total);
         self.call_times.applied(call_time, positions, &self.node.shared);
 
         // A failure is blamed on the command in progress if that is known, or else on all of them.

@@ -73,6 +73,7 @@ impl Applier {
             last,
             count: work.count,
             cost: work.cost,
+            commands: work.commands,
             responses: kept_responses,
             upload: self.current_upload(),
             has_upload_ended,

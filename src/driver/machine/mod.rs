@@ -43,7 +43,8 @@ use self::state_replacement::StateReplacement;
 use super::context::NodeContext;
 use super::internal_entry::InternalEntry;
 use super::messages::{
-    AppliedEntries, ApplyTask, CheckResult, ProposeCaller, Responder, StateDigest, UploadEvent,
+    AppliedEntries, ApplyTask, CheckResult, Presence, ProposeCaller, Responder, StateDigest,
+    UploadEvent,
 };
 use crate::common::id::{LogId, RaftId};
 use crate::common::position::EntryIndex;
@@ -187,6 +188,8 @@ impl Machine {
             may_take_long: false,
             continues_atomic_batch: false,
             has_entry_index: false,
+            follows_unknown: false,
+            presence: Presence::default(),
         };
         Some((entry.encode(), caller))
     }

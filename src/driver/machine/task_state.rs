@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::core::Core;
-use crate::driver::messages::Cost;
+use crate::driver::messages::{CommandWork, Cost};
 use crate::driver::snapshots::save::Checkpoint;
 use crate::membership::Membership;
 use crate::state::time::LogTime;
@@ -33,6 +33,7 @@ pub(super) struct Work {
     pub(super) count: u64,
     /// What they have cost, and would cost again after a restart.
     pub(super) cost: Cost,
+    pub(super) commands: CommandWork,
 }
 
 impl Progress {
@@ -64,6 +65,13 @@ impl Progress {
 
     pub(super) fn add_time(&mut self, time: Duration) {
         self.work.cost.time += time;
+    }
+
+    /// Records a call in which the state machine has applied commands.
+    pub(super) fn add_call(&mut self, commands: usize, time: Duration) {
+        self.add_time(time);
+        self.work.commands.count += commands;
+        self.work.commands.time += time;
     }
 
     /// Ends a job at the entry `last`, and returns what the job has applied.

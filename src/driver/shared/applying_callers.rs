@@ -1,6 +1,7 @@
 //! The callers whose entries the state machine is about to apply.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crate::common::id::LogId;
@@ -11,11 +12,15 @@ use crate::results::operations::ProposeError;
 /// The callers whose entries the state machine's task applies, in order of index. That task
 /// responds to them. The driver fails them at their deadline.
 #[derive(Debug, Default)]
-pub(crate) struct ApplyingCallers(Mutex<Vec<(LogId, ProposeCaller)>>);
+pub(crate) struct ApplyingCallers {
+    callers: Mutex<Vec<(LogId, ProposeCaller)>>,
+    /// The number of callers that had left when their responses were ready.
+    departed: AtomicUsize,
+}
 
 impl ApplyingCallers {
     pub(crate) fn extend(&self, callers: Vec<(LogId, ProposeCaller)>) {
-        let mut waiting = lock(&self.0);
+        let mut waiting = lock(&self.callers);
         if waiting.is_empty() {
             *waiting = callers;
         } else {
@@ -25,13 +30,13 @@ impl ApplyingCallers {
 
     /// Returns whether there are callers up to `index`.
     pub(crate) fn has_up_to(&self, index: u64) -> bool {
-        lock(&self.0).first().is_some_and(|(position, _)| position.index <= index)
+        lock(&self.callers).first().is_some_and(|(position, _)| position.index <= index)
     }
 
     /// Removes and returns the callers up to `index`, which must receive their responses now. The
     /// first response releases the bytes of all their commands with one operation.
     pub(crate) fn take_up_to(&self, index: u64) -> Vec<(LogId, ProposeCaller)> {
-        let mut callers = lock(&self.0);
+        let mut callers = lock(&self.callers);
         let count = callers.partition_point(|(position, _)| position.index <= index);
         let later = callers.split_off(count);
         let mut taken = std::mem::replace(&mut *callers, later);
@@ -40,7 +45,17 @@ impl ApplyingCallers {
         if let Some(((_, first), others)) = taken.split_first_mut() {
             first.permit.merge(others.iter_mut().map(|(_, other)| &mut other.permit));
         }
+
+        let departed = taken.iter().filter(|(_, caller)| caller.has_left()).count();
+        if departed > 0 {
+            self.departed.fetch_add(departed, Ordering::Relaxed);
+        }
         taken
+    }
+
+    /// Returns how many responses have come too late for their callers since the last call.
+    pub(crate) fn take_departed(&self) -> usize {
+        self.departed.swap(0, Ordering::Relaxed)
     }
 
     /// Fails the calls whose deadline has passed. Entries that load a state have more time.
@@ -59,7 +74,8 @@ impl ApplyingCallers {
     }
 
     fn fail(&self, filter: impl Fn(&ProposeCaller) -> bool) {
-        let failed: Vec<_> = lock(&self.0).extract_if(.., |(_, caller)| filter(caller)).collect();
+        let failed: Vec<_> =
+            lock(&self.callers).extract_if(.., |(_, caller)| filter(caller)).collect();
         for (_, caller) in failed {
             caller.respond(Err(ProposeError::Unknown));
         }
@@ -69,7 +85,7 @@ impl ApplyingCallers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::messages::{Budget, Responder};
+    use crate::driver::messages::{Budget, Presence, Responder};
     use crate::storage::EntryKind;
 
     #[test]
@@ -84,6 +100,8 @@ mod tests {
                 may_take_long: false,
                 continues_atomic_batch: false,
                 has_entry_index: false,
+                follows_unknown: false,
+                presence: Presence::default(),
             };
             (LogId { term: 1, index }, caller)
         };

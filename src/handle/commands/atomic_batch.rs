@@ -12,7 +12,7 @@ use super::detached::Detached;
 use super::results::{Results, count_applied};
 use crate::common::oneshot::Receiver;
 use crate::config::{COMMAND_OVERHEAD_BYTES, Config};
-use crate::driver::{Call, ProposeCaller, Responder};
+use crate::driver::{Call, Presence, ProposeCaller, Responder};
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
@@ -41,8 +41,9 @@ impl Raft {
     /// before it was applied, and has its own
     /// [`Config::request_timeout`](crate::Config::request_timeout). A part has at most 4,096
     /// commands and [`Config::max_append_bytes`](crate::Config::max_append_bytes), where each
-    /// command counts 256 bytes more than its size. Dropping the future does not cancel the current
-    /// part.
+    /// command counts 256 bytes more than its size. It is shorter if the state machine would need
+    /// more than a quarter of the timeout for it. Dropping the future affects the current part like
+    /// a [single command](Self::propose).
     ///
     /// # Errors
     ///
@@ -68,12 +69,12 @@ impl Raft {
             return self.propose_after_wait(commands).await;
         };
 
-        let proposing = self.clone().propose_parts(kind, commands, None);
+        let propose = |presence| self.clone().propose_parts(kind, commands, None, presence);
         if kind.has_command_id() {
             // The retries of a session must continue if the caller drops the future.
-            return Detached::new(&self.handle.runtime, proposing).await;
+            return Detached::new(&self.handle.runtime, propose).await;
         }
-        proposing.await
+        propose(Presence::default()).await
     }
 
     /// Proposes commands in parts that each fit into a message, and returns one result per command.
@@ -85,18 +86,25 @@ impl Raft {
         kind: EntryKind,
         commands: Vec<Bytes>,
         mut first_deadline: Option<Instant>,
+        presence: Presence,
     ) -> Results {
         let mut results = Results::new();
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
             let part_len = self.handle.atomic_batch_limits.first_part(rest);
+            let part_len = part_len.min(self.shared().load.max_batch_commands());
             let part = rest[..part_len].to_vec();
-            let part_deadline = first_deadline.take();
+
+            let deadline = first_deadline.take();
             let part_results = match &self.handle.own_session {
                 Some(session) => {
-                    self.propose_in_session(session, kind, &part, None, part_deadline).await
+                    self.propose_in_session(session, kind, &part, None, deadline, &presence).await
                 }
-                None => self.propose_atomic_batch(kind, part, part_deadline).await,
+                None => {
+                    let attempt =
+                        BatchAttempt { deadline, follows_unknown: false, presence: &presence };
+                    self.propose_atomic_batch(kind, part, attempt).await
+                }
             };
             results.extend(part_results);
 
@@ -110,16 +118,15 @@ impl Raft {
         results
     }
 
-    /// Replicates commands or internal entries as one atomic batch. Ends at `deadline`, or by
-    /// default after the request timeout.
+    /// Replicates commands or internal entries as one atomic batch.
     pub(super) async fn propose_atomic_batch(
         &self,
         kind: EntryKind,
         commands: Vec<Bytes>,
-        deadline: Option<Instant>,
+        attempt: BatchAttempt<'_>,
     ) -> Results {
         let count = commands.len();
-        let responses = match self.send_atomic_batch(kind, commands, deadline) {
+        let responses = match self.send_atomic_batch(kind, commands, attempt) {
             Ok(responses) => responses,
             Err(error) => return vec![Err(error); count],
         };
@@ -142,7 +149,7 @@ impl Raft {
         &self,
         kind: EntryKind,
         commands: Vec<Bytes>,
-        deadline: Option<Instant>,
+        attempt: BatchAttempt<'_>,
     ) -> Result<Vec<Receiver<Result<Applied, ProposeError>>>, ProposeError> {
         // Reserve the pending bytes of the whole batch at once, so that all commands fit or none.
         let overloaded = |limit| ProposeError::Overloaded { limit };
@@ -157,12 +164,14 @@ impl Raft {
             let (responder, receiver) = Responder::local();
             let caller = ProposeCaller {
                 responder,
-                deadline,
+                deadline: attempt.deadline,
                 permit: permit.split_off(bytes_of(&command)),
                 kind,
                 may_take_long: false,
                 continues_atomic_batch: index > 0,
                 has_entry_index: false,
+                follows_unknown: attempt.follows_unknown,
+                presence: attempt.presence.clone(),
             };
             batch.push((command, caller));
             receivers.push(receiver);
@@ -171,6 +180,15 @@ impl Raft {
         self.send(Call::ProposeMany(batch), overloaded)?;
         Ok(receivers)
     }
+}
+
+/// What the node must know about one attempt to propose an atomic batch; see [`ProposeCaller`].
+#[derive(Clone, Copy)]
+pub(super) struct BatchAttempt<'a> {
+    /// By default, the attempt ends after the request timeout.
+    pub(super) deadline: Option<Instant>,
+    pub(super) follows_unknown: bool,
+    pub(super) presence: &'a Presence,
 }
 
 /// The limits of an atomic batch. It must fit in one proposal, and in the limit on pending bytes.

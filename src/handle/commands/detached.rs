@@ -4,21 +4,26 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use crate::driver::Presence;
 use crate::runtime::{BoxFuture, Runtime};
 
 /// A future that continues in the background if it is dropped before it is done.
 pub(super) struct Detached<T: Send + 'static> {
     runtime: Arc<dyn Runtime>,
+    presence: Presence,
     /// `None` when it is done.
     work: Option<BoxFuture<'static, T>>,
 }
 
 impl<T: Send + 'static> Detached<T> {
-    pub(super) fn new(
-        runtime: &Arc<dyn Runtime>,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Self {
-        Self { runtime: Arc::clone(runtime), work: Some(Box::pin(work)) }
+    /// Creates the future with `work`, whose argument tells the node when the caller has left.
+    pub(super) fn new<F>(runtime: &Arc<dyn Runtime>, work: impl FnOnce(Presence) -> F) -> Self
+    where
+        F: Future<Output = T> + Send + 'static,
+    {
+        let presence = Presence::tracked();
+        let work = Box::pin(work(presence.clone()));
+        Self { runtime: Arc::clone(runtime), presence, work: Some(work) }
     }
 }
 
@@ -36,6 +41,7 @@ impl<T: Send + 'static> Future for Detached<T> {
 impl<T: Send + 'static> Drop for Detached<T> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
+            self.presence.leave();
             self.runtime.spawn(Box::pin(async move { drop(work.await) }));
         }
     }

@@ -49,10 +49,10 @@ impl Raft {
     /// commands, they are not cancelled if the caller drops the future.
     pub(super) fn propose_after_wait(&self, mut commands: Vec<Bytes>) -> Detached<Results> {
         let raft = self.clone();
-        Detached::new(&self.handle.runtime, async move {
+        Detached::new(&self.handle.runtime, |presence| async move {
             let deadline = raft.deadline();
             match raft.prepare_after_wait(raft.command_kind(), &mut commands, deadline).await {
-                Ok(kind) => raft.propose_parts(kind, commands, Some(deadline)).await,
+                Ok(kind) => raft.propose_parts(kind, commands, Some(deadline), presence).await,
                 Err(refusal) => refusal.into_results(commands.len()).await,
             }
         })

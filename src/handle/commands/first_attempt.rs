@@ -76,9 +76,9 @@ impl Raft {
         first: Option<FirstResult>,
     ) -> Detached<ProposeResult> {
         let raft = self.clone();
-        Detached::new(&self.handle.runtime, async move {
+        Detached::new(&self.handle.runtime, |presence| async move {
             let session = raft.handle.own_session.as_ref().expect("the node has `exactly_once`");
-            only(raft.propose_in_session(session, kind, &[command], first, None).await)
+            only(raft.propose_in_session(session, kind, &[command], first, None, &presence).await)
         })
     }
 }
@@ -123,13 +123,14 @@ impl ExactlyOnce<'_> {
 impl Drop for ExactlyOnce<'_> {
     fn drop(&mut self) {
         let Some(Attempt { command, numbered, response }) = self.take_attempt() else { return };
+        response.abandon();
 
         let raft = self.raft.clone();
         let kind = self.kind;
         self.raft.runtime().spawn(Box::pin(async move {
             let result = response.await.unwrap_or(Err(ProposeError::Unknown));
-            // Nobody waits for the result.
-            let _ = raft.retries(kind, command, Some(FirstResult { numbered, result })).await;
+            // The dropped retries continue in the background, and know that nobody waits for them.
+            drop(raft.retries(kind, command, Some(FirstResult { numbered, result })));
         }));
     }
 }

@@ -31,7 +31,10 @@ impl Raft {
     ///
     /// Every server accepts commands. A server that does not lead forwards them to the leader, and
     /// responds after it has applied the command itself. A caller can therefore read its own writes
-    /// on the same server. Dropping the future does not cancel the command.
+    /// on the same server.
+    ///
+    /// Dropping the future does not cancel the command. But an overloaded server discards the
+    /// commands without a caller that are not in the log yet.
     ///
     /// # Errors
     ///

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::common::oneshot::Receiver;
 use crate::config::COMMAND_OVERHEAD_BYTES;
-use crate::driver::{Call, ProposeCaller, Responder};
+use crate::driver::{Call, Presence, ProposeCaller, Responder};
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
@@ -58,6 +58,8 @@ impl Raft {
             may_take_long: time_limit == TimeLimit::UntilCommitted,
             continues_atomic_batch: false,
             has_entry_index: false,
+            follows_unknown: false,
+            presence: Presence::default(),
         };
         self.send(Call::Propose(command, caller), overloaded)?;
         Ok(response)

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::lock::Mutex;
 
+use super::atomic_batch::BatchAttempt;
 use super::results::{Results, count_applied, only};
 use crate::common::id::SessionId;
 use crate::common::lock::lock;
-use crate::driver::InternalEntry;
+use crate::driver::{InternalEntry, Presence};
 use crate::error::NoLeader;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
@@ -42,8 +43,11 @@ impl Raft {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());
         let entry = InternalEntry::RegisterSession { session, limits: self.handle.session_limits };
+
+        let entries = [entry.encode()];
+        let presence = Presence::default();
         let attempts =
-            self.retry(EntryKind::System, &[entry.encode()], self.deadline(), None).await;
+            self.retry(EntryKind::System, &entries, self.deadline(), None, &presence).await;
         only(attempts.results).map(|_| session)
     }
 
@@ -80,7 +84,7 @@ impl Raft {
         };
 
         let entry = encode_command(id, &commands[0]);
-        let attempts = self.retry(kind, &[entry], deadline, None).await;
+        let attempts = self.retry(kind, &[entry], deadline, None, &Presence::default()).await;
         only(attempts.outcomes())
     }
 
@@ -98,6 +102,7 @@ impl Raft {
         commands: &[Bytes],
         mut first_attempt: Option<FirstResult>,
         deadline: Option<Instant>,
+        presence: &Presence,
     ) -> Results {
         let deadline = match &first_attempt {
             Some(first_attempt) => first_attempt.numbered.deadline,
@@ -127,7 +132,7 @@ impl Raft {
             // Propose the commands, unless the first attempt has done so, and retry those that
             // fail.
             let entries = session.encode(&numbers, remaining);
-            let attempts = self.retry(kind, &entries, deadline, first_results).await;
+            let attempts = self.retry(kind, &entries, deadline, first_results, presence).await;
 
             // Let later calls reuse the numbers of the commands that had no effect, because a
             // number that is never applied would eventually end the session.
@@ -175,6 +180,7 @@ impl Raft {
         entries: &[Bytes],
         deadline: Instant,
         mut first_results: Option<Results>,
+        presence: &Presence,
     ) -> AtomicBatchAttempts {
         let mut attempts = AtomicBatchAttempts { results: Results::new(), may_be_applied: false };
         let mut backoff = RetryBackoff::new(self.handle.tick);
@@ -182,9 +188,11 @@ impl Raft {
             // The node enforces the deadline instead of a timer here, because only the node knows
             // whether entries that time out may still be applied.
             let remaining = &entries[attempts.results.len()..];
+            let follows_unknown = attempts.may_be_applied;
+            let attempt = BatchAttempt { deadline: Some(deadline), follows_unknown, presence };
             let results = match first_results.take() {
                 Some(results) => results,
-                None => self.propose_atomic_batch(kind, remaining.to_vec(), Some(deadline)).await,
+                None => self.propose_atomic_batch(kind, remaining.to_vec(), attempt).await,
             };
             attempts.results.extend(results.into_iter().map(|result| outcome_of(kind, result)));
 
@@ -202,7 +210,8 @@ impl Raft {
             let term = self.with_state(|node| node.term);
             let pause = backoff.take_pause(error, term);
             let retry_at = self.runtime().now() + pause.unwrap_or_default();
-            let may_retry = attempts.may_retry_after(error) && retry_at < deadline;
+            let is_refused = kind.is_command() && self.shared().load.refuses_commands();
+            let may_retry = attempts.may_retry_after(error, is_refused) && retry_at < deadline;
             if !may_retry || self.node_state().stop_reason.is_some() {
                 return attempts;
             }
@@ -256,8 +265,11 @@ struct AtomicBatchAttempts {
 
 impl AtomicBatchAttempts {
     /// Returns whether another attempt should follow one that has failed with `error`.
-    fn may_retry_after(&self, error: &ProposeError) -> bool {
+    /// `is_refused` says whether an overload makes the node refuse such entries.
+    fn may_retry_after(&self, error: &ProposeError, is_refused: bool) -> bool {
         match error {
+            // A retry would add to the overload, and would only displace another command.
+            ProposeError::Overloaded { .. } if is_refused => self.may_be_applied,
             // The node has waited for space already. Continue only to resolve an unknown outcome.
             ProposeError::StorageFull => self.may_be_applied,
             ProposeError::Unknown => true,
