@@ -43,12 +43,12 @@ impl Driver {
             // Commands and reads. Queued ones are submitted together at the end of the turn.
             Call::Propose(command, mut caller) => {
                 caller.deadline.get_or_insert(default_deadline);
-                self.commands.own.enqueue(command, caller);
+                self.commands.own.queue.push(command, caller);
             }
             Call::ProposeMany(batch) => {
                 for (command, mut caller) in batch {
                     caller.deadline.get_or_insert(default_deadline);
-                    self.commands.own.enqueue(command, caller);
+                    self.commands.own.queue.push(command, caller);
                 }
             }
             Call::AppendAfter { last, commands, responder } => {
@@ -156,13 +156,13 @@ impl Driver {
             // The entries to apply were compacted before the state machine could read them.
             JobDone::Compacted(error) => {
                 machine.entries_compacted(node, error);
-                commands.own.entries_compacted();
+                commands.entries_compacted();
             }
 
             // Divergence checks: each server appends a digest of its state to the log.
             JobDone::Digested { at, digest } => {
                 if let Some((entry, caller)) = Machine::report_state(node, at, digest) {
-                    commands.own.enqueue(entry, caller);
+                    commands.own.queue.push(entry, caller);
                 }
             }
             JobDone::StateReported { server, at, digest } => {
@@ -212,7 +212,7 @@ impl Driver {
         machine.applied(node, &entries);
         log_time.applied(node, &entries);
         snapshots.applied(entries.cost);
-        commands.own.applied(node.core.applied().index, entries.responses, &node.shared);
+        commands.applied(node, entries);
 
         self.send_confirmed();
     }
@@ -448,7 +448,7 @@ impl Driver {
         // The entries may include forwarded commands whose positions the leader has not reported
         // yet. In that case, keep the responses until their callers are known.
         let keep_responses = node.requests.has_commands();
-        let call_count = commands.own.start_applying(&job, keep_responses);
+        let call_count = commands.start_applying(node, &job, keep_responses);
 
         // These callers may soon send their next commands, which can then share a log write.
         event_loop.group_commit.responses_sent(call_count);
@@ -464,7 +464,7 @@ impl Driver {
     /// Rejects the commands and reads of callers in this process, because the cluster has removed
     /// this server.
     pub(super) fn reject_pending(&mut self, removed: Removed) {
-        self.commands.own.reject_queued(&removed.into());
+        self.commands.own.queue.reject_all(&removed.into());
         self.reads.reject_local(&mut self.node, removed);
     }
 

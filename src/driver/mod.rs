@@ -328,6 +328,7 @@ impl Driver {
 
         // Submit the commands and reads that this turn has collected.
         self.propose_queued();
+        self.commands.note_held(&self.node);
         self.reads.start_round(&mut self.node);
         self.node.stop_if_core_failed();
         if self.node.shutdown.has_begun() {

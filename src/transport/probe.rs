@@ -172,6 +172,15 @@ probes! {
         /// To the other voters.
         [24, since 8, Extensible] Vacancy { announcement: Announcement },
     }
+
+    /// Finds forwarded commands whose response is lost. `process` is the incarnation of the
+    /// follower, and `last` the number of its newest overdue request.
+    Forwarding(ForwardingMessage) {
+        /// To the leader.
+        [25, since 9, Extensible] Request { process: u64, last: u64 },
+        /// The sender will not respond to the requests before `first_queued` any more.
+        [26, since 9, Extensible] Response { process: u64, last: u64, first_queued: u64 },
+    }
 }
 
 /// Says that its sender has no leader in `term`.

@@ -61,6 +61,10 @@ impl<T> AppendedCallers<T> {
         self.displaced.shrink_to_fit();
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len() + self.displaced.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.pending.is_empty() && self.displaced.is_empty()
     }

@@ -56,7 +56,13 @@ impl ForwardedCommands {
         }
 
         queue.bytes += bytes;
-        queue.requests.push_back(request);
+        if request.kind.is_command() {
+            queue.requests.push_back(request);
+        } else {
+            // Internal entries need no admission, so they must not wait behind the commands.
+            let first_command = queue.requests.partition_point(|other| !other.kind.is_command());
+            queue.requests.insert(first_command, request);
+        }
         Ok(())
     }
 
@@ -80,6 +86,18 @@ impl ForwardedCommands {
         queue.position = queue.position.max(self.position);
         self.position = queue.position;
         Some(*next)
+    }
+
+    /// Returns a server whose next request has internal entries.
+    pub(crate) fn server_with_internal(&self) -> Option<NodeId> {
+        let mut next_requests = self.queues.values().filter_map(|queue| queue.requests.front());
+        next_requests.find(|request| !request.kind.is_command()).map(|request| request.id.origin)
+    }
+
+    /// Returns the lowest number among the queued requests of one process of a server.
+    pub(crate) fn first_number(&self, server: NodeId, incarnation: u64) -> Option<u64> {
+        let ids = self.queues.get(&server)?.requests.iter().map(|request| request.id);
+        ids.filter(|id| id.incarnation == incarnation).map(|id| id.number).min()
     }
 
     /// Returns the commands of the next request of a server.

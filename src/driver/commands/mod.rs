@@ -1,24 +1,36 @@
-//! Commands, from the call until they are applied. A call adds its command to `own.rs`. At the end
-//! of a turn, the leader proposes all commands together. Other servers forward theirs to it, where
-//! they wait in `forwarded.rs`. When a command has a position in the log, its caller waits in
-//! `appended_callers.rs`, and then in `ApplyingCallers` for the task of the state machine,
-//! which responds. `group_commit.rs` lets simultaneous commands share one log write.
+//! Commands, from the call until they are applied. A call adds its command to `queue.rs`. At the
+//! end of a turn, the leader proposes all commands together. Other servers forward theirs to it,
+//! where they wait in `forwarded.rs`. When a command has a position in the log, `own.rs` keeps its
+//! caller in `appended_callers.rs`, and then in `ApplyingCallers` for the task of the state
+//! machine, which responds. `group_commit.rs` lets simultaneous commands share one log write.
+//!
+//! If commands arrive faster than they are applied, `backpressure.rs` keeps them in the queue, and
+//! refuses some. `lost_responses.rs` ends the wait for a response of the leader that will not come.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 
+mod admission;
 mod appended_callers;
+mod backpressure;
 mod forwarded;
 pub(super) mod group_commit;
+mod lost_responses;
+mod overload;
 mod own;
+mod queue;
+mod speed;
 
+use self::admission::Admission;
 use self::forwarded::{ForwardedCommands, ForwardedRequest, memory_of};
+use self::overload::Overload;
 use self::own::OwnCommands;
 use super::context::NodeContext;
 use super::messages::{Bundle, ProposeCaller, RequestKind};
 use super::pressure::Allowance;
+use crate::common::id::NodeId;
 use crate::common::position::{EntryIndex, Run};
 use crate::core::disk_bytes;
 use crate::error::{NoLeader, Removed};
@@ -30,6 +42,8 @@ use crate::transport::{Peer, Rejection, Reply, RequestBody, RequestId};
 pub(super) struct Commands {
     pub(super) own: OwnCommands,
     forwarded: ForwardedCommands,
+    admission: Admission,
+    overload: Overload,
     last_forwarded: Option<Instant>,
     /// The time since which commands wait for disk space.
     lacks_space_since: Option<Instant>,
@@ -64,6 +78,8 @@ impl Commands {
         Self {
             own,
             forwarded: ForwardedCommands::default(),
+            admission: Admission::new(node.now),
+            overload: Overload::default(),
             last_forwarded: None,
             lacks_space_since: None,
         }
@@ -82,12 +98,11 @@ impl Commands {
                 return None;
             }
 
-            // All servers with queued commands get the same share of the log, including this one.
-            let local_candidate = self.own.has_queued().then_some(node.env.id);
-            let server = self.forwarded.next_server(local_candidate)?;
+            let room = self.room(node);
+            let server = self.next_server(node, room)?;
             let Some(forwarded_commands) = self.forwarded.peek(server) else {
                 // The selected server has no forwarded commands, so it is this leader itself.
-                return self.next_own_proposal(node, allowance);
+                return self.next_own_proposal(node, room, allowance);
             };
 
             // Commands stay in their queue until the disk has space for them.
@@ -107,19 +122,33 @@ impl Commands {
         None
     }
 
+    /// Returns the server whose entries this leader appends next. It admits `room` commands of its
+    /// own callers.
+    fn next_server(&mut self, node: &NodeContext, room: usize) -> Option<NodeId> {
+        let local_candidate = self.own.queue.has_bundle(room).then_some(node.env.id);
+        if room == 0 && self.admission.is_closed(node) {
+            // Only internal entries may pass.
+            return local_candidate.or_else(|| self.forwarded.server_with_internal());
+        }
+
+        // All servers with queued commands get the same share of the log, including this one.
+        self.forwarded.next_server(local_candidate)
+    }
+
     /// Returns the next commands of callers in this process, if the disk has space for them.
     fn next_own_proposal(
         &mut self,
         node: &mut NodeContext,
+        room: usize,
         allowance: &mut Allowance,
     ) -> Option<Proposal> {
         let max_bytes = allowance.bytes.min(allowance.burst_bytes);
-        let bundle = self.own.next_bundle(&node.env.config, max_bytes)?;
+        let bundle = self.own.queue.next_bundle(&node.env.config, room, max_bytes)?;
 
         let has_space = allowance.take(disk_bytes_of(&bundle.commands));
         self.note_space(node, has_space);
         if !has_space {
-            self.own.put_back(bundle);
+            self.own.queue.put_back(bundle);
             return None;
         }
 
@@ -150,6 +179,9 @@ impl Commands {
             Proposer::Server(request_id) => request_id.origin,
         };
         self.forwarded.proposed(server, &commands);
+        if kind.is_command() {
+            self.admission.appended(node, commands.len());
+        }
 
         // The result is a list of runs of consecutive positions, or `None` if nothing was appended.
         let appended_runs = node.core.handle_commands(time_entry, kind, commands);
@@ -183,7 +215,7 @@ impl Commands {
             node.respond_to(id, Err(Rejection::NotLeader));
         }
 
-        if !self.own.has_queued() || node.core.is_leader() {
+        if self.own.queue.is_empty() || node.core.is_leader() {
             self.lacks_space_since = None;
             return;
         }
@@ -201,15 +233,17 @@ impl Commands {
 
     /// Sends queued commands to the leader, until the queue is empty or a limit is reached.
     fn send_queued(&mut self, node: &mut NodeContext, leader: &Peer) {
-        while node.requests.may_forward(node.now) {
-            let Some(bundle) = self.own.next_bundle(&node.env.config, u64::MAX) else { return };
+        while !self.own.queue.is_empty() && node.requests.may_forward(node.now) {
+            let room = self.room(node);
+            let bundle = self.own.queue.next_bundle(&node.env.config, room, u64::MAX);
+            let Some(bundle) = bundle else { return };
             let queue_time = bundle.waited(node.now, node.env.config.request_timeout);
 
             // Limit the bytes in flight. The next response of the leader frees capacity.
             let Some(permit) = node.requests.reserve(memory_of(&bundle.commands)) else {
                 // Record that the limit was reached.
                 node.env.config.limits.max_forwarded_bytes.count_if(true);
-                self.own.put_back(bundle);
+                self.own.queue.put_back(bundle);
                 return;
             };
 
@@ -221,7 +255,7 @@ impl Commands {
             let result = node.send_request(leader, body, pending, deadline);
             if let Err(RequestKind::Propose { bundle, .. }) = result {
                 // The request was not sent, so the commands can be forwarded later.
-                self.own.put_back(bundle);
+                self.own.queue.put_back(bundle);
                 return;
             }
 
@@ -279,13 +313,13 @@ impl Commands {
             Rejection::Unknown => bundle.fail(&ProposeError::Unknown),
             // The event loop rejects the whole queue when it receives this error.
             Rejection::Removed(removed) => {
-                self.own.put_back(bundle);
+                self.own.queue.put_back(bundle);
                 return Err(removed);
             }
             // The closure returns an error for each command that exceeds the leader's limit. These
             // fail together with their atomic batches, and the others are retried.
             Rejection::TooLarge { max_bytes } => {
-                self.own.put_back_unless(bundle, |command, _| {
+                self.own.queue.put_back_unless(bundle, |command, _| {
                     let bytes = command.len();
                     (bytes > max_bytes).then_some(ProposeError::TooLarge { bytes, max_bytes })
                 });
@@ -294,7 +328,7 @@ impl Commands {
             // that have more than half of the request timeout left.
             Rejection::Expired { limit } => {
                 let min_deadline = node.now + node.env.config.request_timeout / 2;
-                self.own.put_back_unless(bundle, |_, caller| {
+                self.own.queue.put_back_unless(bundle, |_, caller| {
                     let is_late = caller.deadline.is_some_and(|deadline| deadline <= min_deadline);
                     is_late.then_some(ProposeError::Overloaded { limit })
                 });
@@ -306,7 +340,7 @@ impl Commands {
                 None => {
                     let tick = node.env.config.tick;
                     node.requests.backoff.rejected(request_number, &rejection, node.now, tick);
-                    self.own.put_back(bundle);
+                    self.own.queue.put_back(bundle);
                 }
             },
         }
@@ -346,8 +380,10 @@ impl Commands {
             return node.respond_to(id, Err(Rejection::TooLarge { max_bytes }));
         }
 
-        // Leave a quarter of the time for the response, and for applying the commands.
-        let expires_at = deadline - deadline.saturating_duration_since(node.now) / 4;
+        // Leave at least a quarter of the time for the response, and for applying the commands.
+        let time_left = deadline.saturating_duration_since(node.now);
+        let margin = self.admission.margin(node).clamp(time_left / 4, time_left / 4 * 3);
+        let expires_at = deadline - margin;
         let request = ForwardedRequest { id, kind, commands, expires_at };
         let limit = node.env.config.limits.max_forwarded_bytes.max();
         if self.forwarded.push(request, limit).is_err() {
@@ -363,7 +399,8 @@ impl Commands {
     ) {
         self.reject_if_disk_stays_full(node, may_regain_space);
 
-        let overload_limit = leader_overload_limit(node);
+        let admission_limit = self.overload.is_held().then(|| self.admission.limit(node.now));
+        let overload_limit = leader_overload_limit(node).or(admission_limit);
         self.expire_forwarded(node, overload_limit);
         self.expire_own(node, overload_limit);
 
@@ -417,7 +454,7 @@ impl Commands {
             return;
         }
 
-        self.own.reject_queued(&ProposeError::StorageFull);
+        self.own.queue.reject_all(&ProposeError::StorageFull);
         for id in self.forwarded.clear() {
             node.respond_to(id, Err(storage_full()));
         }
@@ -431,11 +468,11 @@ impl Commands {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        !self.own.is_empty() || !self.forwarded.is_empty()
+        !self.own.is_empty() || !self.forwarded.is_empty() || self.overload.is_busy()
     }
 
     pub(super) fn has_queued(&self) -> bool {
-        self.own.has_queued() || !self.forwarded.is_empty()
+        !self.own.queue.is_empty() || !self.forwarded.is_empty()
     }
 
     /// Records whether the disk has space for the next commands.

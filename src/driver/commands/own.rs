@@ -1,17 +1,14 @@
 //! Tracks commands of callers in this process until they are applied here.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
-
 use super::appended_callers::AppendedCallers;
+use super::queue::Queue;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Run};
-use crate::config::Config;
-use crate::core::{ApplyJob, disk_bytes};
-use crate::driver::messages::{Bundle, ProposeCaller};
+use crate::core::ApplyJob;
+use crate::driver::messages::ProposeCaller;
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::applying_callers::ApplyingCallers;
@@ -24,8 +21,7 @@ use crate::results::operations::ProposeError;
 /// command in the log, and receives the response of the state machine on this server.
 #[derive(Debug)]
 pub(crate) struct OwnCommands {
-    /// Commands that no leader has accepted yet.
-    queued: VecDeque<(Bytes, ProposeCaller)>,
+    pub(crate) queue: Queue,
     /// Callers whose command has a position in the log.
     appended: AppendedCallers<ProposeCaller>,
     /// Callers whose entry was passed to the state machine's task, which responds to them.
@@ -44,93 +40,13 @@ impl OwnCommands {
     /// Creates an empty queue for a state machine that has applied the log up to `applied`.
     pub(crate) fn new(applied: u64, applying: Arc<ApplyingCallers>) -> Self {
         Self {
-            queued: VecDeque::new(),
+            queue: Queue::default(),
             appended: AppendedCallers::new(),
             applying,
             last_applying: applied,
             applying_term: 0,
             late: Vec::new(),
             responses: RecentResponses::default(),
-        }
-    }
-
-    pub(crate) fn enqueue(&mut self, command: Bytes, caller: ProposeCaller) {
-        self.queued.push_back((command, caller));
-    }
-
-    /// Takes as many commands from the queue as fit into one proposal. Returns `None` if the queue
-    /// is empty.
-    ///
-    /// An atomic batch, whose commands must be applied all or not at all, is never split. A single
-    /// command counts as a batch of one.
-    pub(crate) fn next_bundle(&mut self, config: &Config, max_disk_bytes: u64) -> Option<Bundle> {
-        let bundle_len = self.next_bundle_len(config, max_disk_bytes)?;
-        let (commands, callers) = self.queued.drain(..bundle_len).unzip();
-        Some(Bundle { commands, callers })
-    }
-
-    /// Returns how many queued commands fit into one proposal without splitting an atomic batch, or
-    /// `None` if the queue is empty.
-    fn next_bundle_len(&self, config: &Config, max_disk_bytes: u64) -> Option<usize> {
-        let max_commands = config.limits.max_bundle_commands.cap(self.queued.len());
-        let max_bytes = config.max_proposal_bytes();
-        let (_, first_caller) = self.queued.front()?;
-        let kind = first_caller.kind;
-
-        // The bundle ends before the first batch that exceeds a limit or has another kind of entry.
-        let mut batch_start = 0;
-        let mut bytes = 0;
-        let mut bytes_on_disk = 0;
-        for (offset, (command, caller)) in self.queued.iter().enumerate() {
-            if !caller.continues_atomic_batch {
-                batch_start = offset;
-            }
-            bytes += command.len() as u64;
-            bytes_on_disk += disk_bytes(command);
-
-            let is_small_enough = bytes <= max_bytes && bytes_on_disk <= max_disk_bytes;
-            let fits = offset < max_commands && is_small_enough && caller.kind == kind;
-            // The first batch is always taken, so that a large one cannot block the queue.
-            if !fits && batch_start > 0 {
-                return Some(batch_start);
-            }
-        }
-        Some(self.queued.len())
-    }
-
-    /// Returns commands that had no effect to the front of the queue.
-    pub(crate) fn put_back(&mut self, bundle: Bundle) {
-        for command in bundle.commands.into_iter().zip(bundle.callers).rev() {
-            self.queued.push_front(command);
-        }
-    }
-
-    /// Returns commands to the front of the queue for a retry, except those for which `rejection`
-    /// returns an error. Such a command fails together with the rest of its atomic batch.
-    pub(crate) fn put_back_unless(
-        &mut self,
-        bundle: Bundle,
-        rejection: impl Fn(&Bytes, &ProposeCaller) -> Option<ProposeError>,
-    ) {
-        let batches = bundle.callers.chunk_by(|_, next| next.continues_atomic_batch);
-        let lengths: Vec<usize> = batches.map(<[ProposeCaller]>::len).collect();
-
-        let mut commands = bundle.commands.into_iter().zip(bundle.callers);
-        let mut retries = Vec::new();
-        for length in lengths {
-            let batch: Vec<_> = commands.by_ref().take(length).collect();
-            match batch.iter().find_map(|(command, caller)| rejection(command, caller)) {
-                Some(error) => {
-                    for (_, caller) in batch {
-                        caller.respond(Err(error.clone()));
-                    }
-                }
-                None => retries.extend(batch),
-            }
-        }
-
-        for command in retries.into_iter().rev() {
-            self.queued.push_front(command);
         }
     }
 
@@ -251,37 +167,12 @@ impl OwnCommands {
             caller.respond(Err(ProposeError::Unknown));
         }
 
-        self.expire_queued(now, queue_error);
-    }
-
-    fn expire_queued(&mut self, now: Instant, error: &ProposeError) {
-        // Commands that were put back may precede older ones, so the whole queue is searched.
-        if !self.queued.iter().any(|(_, caller)| caller.is_expired(now)) {
-            return;
-        }
-
-        let queued = std::mem::take(&mut self.queued);
-        let (expired, remaining): (Vec<_>, Vec<_>) =
-            queued.into_iter().partition(|(_, caller)| caller.is_expired(now));
-        self.queued = remaining.into();
-
-        for (_, caller) in expired {
-            caller.respond(Err(error.clone()));
-        }
-    }
-
-    /// Rejects the commands in the queue.
-    pub(crate) fn reject_queued(&mut self, error: &ProposeError) {
-        for (_, caller) in self.queued.drain(..) {
-            caller.respond(Err(error.clone()));
-        }
+        self.queue.expire(now, queue_error);
     }
 
     /// Fails all calls because the node stops, except those of the state machine's task.
     pub(crate) fn fail_all(&mut self, reason: &StopReason) {
-        for (_, caller) in self.queued.drain(..) {
-            caller.respond(Err(ProposeError::Stopped(reason.clone())));
-        }
+        self.queue.reject_all(&ProposeError::Stopped(reason.clone()));
 
         // Commands that are in a log may still be applied.
         let late = self.late.drain(..).map(|(_, caller)| caller);
@@ -292,7 +183,7 @@ impl OwnCommands {
 
     /// Drops everything that only pending commands need. There must be none.
     pub(crate) fn free_memory(&mut self) {
-        self.queued.shrink_to_fit();
+        self.queue.free_memory();
         self.appended.free_memory();
         self.late.shrink_to_fit();
         self.responses = RecentResponses::default();
@@ -300,11 +191,12 @@ impl OwnCommands {
 
     /// Returns whether no call is pending, except those whose entries are being applied.
     pub(crate) fn is_empty(&self) -> bool {
-        self.queued.is_empty() && self.appended.is_empty() && self.late.is_empty()
+        self.queue.is_empty() && self.appended.is_empty() && self.late.is_empty()
     }
 
-    pub(crate) fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+    /// Returns the number of commands that are in a log, but not with the state machine yet.
+    pub(super) fn appended_count(&self) -> usize {
+        self.appended.len()
     }
 
     /// Rejects the commands of earlier terms that lie behind a committed entry of a later one. The

@@ -71,6 +71,7 @@ impl Driver {
     /// Fails the operations whose deadline has passed.
     fn expire_operations(&mut self) {
         let Self { node, commands, members, reads, snapshots, space, .. } = self;
+        commands.tick(node);
         commands.expire(node, |node| space.may_recover(node));
         reads.expire(node);
         for request in node.requests.expire(node.now) {

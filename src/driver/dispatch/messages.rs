@@ -102,6 +102,7 @@ impl Driver {
             Probe::Check(message) => self.handle_check_probe(from, message),
             Probe::Shutdown(message) => self.handle_shutdown_probe(from, message),
             Probe::Failover(message) => node.handle_failover_message(from, &message),
+            Probe::Forwarding(message) => self.commands.handle_message(node, from, &message),
             Probe::Health(message) => {
                 health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
             }

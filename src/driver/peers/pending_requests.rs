@@ -1,6 +1,7 @@
 //! Requests that this server has sent to other servers.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -29,6 +30,8 @@ pub(crate) struct PendingRequests {
     /// Limits the bytes of forwarded commands that the current leader has not responded to.
     budget: Arc<Budget>,
     max_command_bytes: usize,
+    /// The sum of [`PendingRequest::counted_commands`].
+    forwarded_commands: usize,
     pub(crate) backoff: Backoff,
 }
 
@@ -38,6 +41,11 @@ struct PendingRequest {
     term: u64,
     deadline: Instant,
     kind: RequestKind,
+    /// The number of forwarded commands, as long as the leader can be expected to append them.
+    counted_commands: usize,
+    /// The ticks since the leader was last known to have these commands. `None` if the request has
+    /// none, or its response is lost.
+    silent_ticks: Option<usize>,
 }
 
 impl PendingRequests {
@@ -50,6 +58,7 @@ impl PendingRequests {
             paused: false,
             budget: Budget::new(max_command_bytes),
             max_command_bytes,
+            forwarded_commands: 0,
             backoff: Backoff::default(),
         }
     }
@@ -74,10 +83,66 @@ impl PendingRequests {
         deadline: Instant,
         kind: RequestKind,
     ) {
-        if matches!(kind, RequestKind::Propose { .. }) {
+        let mut request =
+            PendingRequest { to, term, deadline, kind, counted_commands: 0, silent_ticks: None };
+        if let RequestKind::Propose { bundle, .. } = &request.kind {
             self.backoff.sent(self.last_number);
+            self.forwarded_commands += bundle.commands.len();
+            request.counted_commands = bundle.commands.len();
+            request.silent_ticks = Some(0);
         }
-        self.pending.insert(self.last_number, PendingRequest { to, term, deadline, kind });
+        self.pending.insert(self.last_number, request);
+    }
+
+    /// Returns the number of commands that are on their way to the leader, or in its queue.
+    pub(crate) fn forwarded_commands(&self) -> usize {
+        self.forwarded_commands
+    }
+
+    /// Counts a tick for the forwarded commands. Returns the number of the newest request about
+    /// which the leader should be asked now. That happens twice in each election timeout.
+    pub(crate) fn tick_forwarded(&mut self, election_ticks: usize) -> Option<u64> {
+        let mut last_overdue = None;
+        for (&number, request) in &mut self.pending {
+            let Some(ticks) = &mut request.silent_ticks else { continue };
+            *ticks += 1;
+            if *ticks % election_ticks.div_ceil(2) == 0 {
+                last_overdue = Some(number);
+            }
+
+            // A leader of an old release never answers. Lost commands must not hold back new ones.
+            if *ticks > election_ticks {
+                self.forwarded_commands -= mem::take(&mut request.counted_commands);
+            }
+        }
+        last_overdue
+    }
+
+    /// Handles the answer of `leader` about the requests up to `last`. Removes and returns those
+    /// without a response whose callers can repeat them. The others can only wait.
+    pub(crate) fn take_lost(
+        &mut self,
+        leader: NodeId,
+        last: u64,
+        first_queued: u64,
+    ) -> Vec<RequestKind> {
+        let mut repeatable = Vec::new();
+        for (&number, request) in self.pending.range_mut(..=last) {
+            let RequestKind::Propose { bundle, .. } = &request.kind else { continue };
+            if request.to != Some(leader) {
+                continue;
+            }
+
+            if number >= first_queued {
+                request.silent_ticks = Some(0);
+            } else if is_repeatable(bundle) {
+                repeatable.push(number);
+            } else {
+                request.silent_ticks = None;
+                self.forwarded_commands -= mem::take(&mut request.counted_commands);
+            }
+        }
+        repeatable.into_iter().filter_map(|number| self.take(number)).collect()
     }
 
     /// Returns whether commands may be forwarded to the leader.
@@ -99,7 +164,9 @@ impl PendingRequests {
 
     /// Removes and returns the request to which a response has arrived.
     pub(crate) fn take(&mut self, number: u64) -> Option<RequestKind> {
-        self.pending.remove(&number).map(|request| request.kind)
+        let request = self.pending.remove(&number)?;
+        self.forwarded_commands -= request.counted_commands;
+        Some(request.kind)
     }
 
     pub(crate) fn pause(&mut self) {
@@ -154,7 +221,7 @@ impl PendingRequests {
 
     /// Removes and returns all requests because the node stops. Their outcome is unknown.
     pub(crate) fn fail_all(&mut self) -> Vec<RequestKind> {
-        std::mem::take(&mut self.pending).into_values().map(|request| request.kind).collect()
+        self.take_if(|_| true)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -190,6 +257,10 @@ impl PendingRequests {
     /// with the connection.
     fn reset_budget(&mut self) {
         self.budget = Budget::new(self.max_command_bytes);
+        self.forwarded_commands = 0;
+        for request in self.pending.values_mut() {
+            request.counted_commands = 0;
+        }
     }
 }
 

@@ -41,6 +41,9 @@ pub struct Status {
     /// Whether this node has [found corruption](crate::EventKind::CorruptionFound) that is not
     /// healed yet. It may be unable to start again until then.
     pub has_corrupt_files: bool,
+    /// Whether commands have arrived faster than this server applies them for some time. It stays
+    /// ready, but [refuses](crate::ProposeError::Overloaded) those that would miss their deadline.
+    pub is_overloaded: bool,
     /// `true` if this node leads and is ready to serve, because it has committed an entry of its
     /// term.
     pub can_serve: bool,
@@ -129,6 +132,7 @@ impl Status {
             disk_stalled_since: None,
             disk_space: DiskSpace::Enough,
             has_corrupt_files: false,
+            is_overloaded: false,
             can_serve: false,
             membership: Membership::default(),
             last: LogId::default(),

@@ -11,9 +11,9 @@ use crate::common::tick::Tick;
 use crate::membership::LostDiskStep;
 use crate::transport::health::{Finding, MemberHealth, Report, Storing, Survey, SurveyRequest};
 use crate::transport::probe::{
-    Announcement, AppliedMessage, CheckMessage, FailoverMessage, HealthMessage, Probe,
-    QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage, SpaceMessage, TestMessage,
-    WitnessMessage,
+    Announcement, AppliedMessage, CheckMessage, FailoverMessage, ForwardingMessage, HealthMessage,
+    Probe, QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage, SpaceMessage,
+    TestMessage, WitnessMessage,
 };
 
 fn all_probes() -> Vec<Probe> {
@@ -71,6 +71,8 @@ fn all_probes() -> Vec<Probe> {
         Probe::Failover(FailoverMessage::Vacancy {
             announcement: Announcement { term: 4, last, has_evidence: true, is_first: false },
         }),
+        Probe::Forwarding(ForwardingMessage::Request { process: 1, last: 2 }),
+        Probe::Forwarding(ForwardingMessage::Response { process: 1, last: 2, first_queued: 3 }),
     ]
 }
 
@@ -98,7 +100,9 @@ fn encoding_of_probes_does_not_change() {
         15 0100000000000000 0300000000000000;
         16 0100000000000000 0200000000000000 01000000 0300000000000000;
         17 0100000000000000 00000000000000030000000000000000 01000000 0400000000000000;
-        18 0400000000000000 0300000000000000 0900000000000000 01 00;";
+        18 0400000000000000 0300000000000000 0900000000000000 01 00;
+        19 0100000000000000 0200000000000000;
+        1a 0100000000000000 0200000000000000 0300000000000000;";
     fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
 }
 

@@ -1,0 +1,230 @@
+//! Admits only as many commands to the log as the state machine applies well before their deadline.
+//!
+//! A command in the log must be applied, however late. Outside of the log, it can still be refused.
+//! Commands therefore wait at the server of their caller, which alone knows whether the caller is
+//! still there. `overload.rs` decides when they are refused.
+//!
+//! While the state machine applies one *job*, each server passes on its share of the next one. This
+//! is its *window*. The state machine never idles, and a command spends at most two jobs in the
+//! log. The leader also limits the whole backlog, because its followers may be faster, or may run
+//! a release without windows.
+
+use std::time::{Duration, Instant};
+
+use super::speed::Speed;
+use crate::driver::context::NodeContext;
+use crate::driver::messages::CommandWork;
+
+pub(super) struct Admission {
+    speed: Speed,
+    job: Option<Job>,
+    /// The number of commands of all servers in the last job.
+    last_job_commands: usize,
+    /// The number of own commands that may be on their way to the next job.
+    window: usize,
+    /// The number of unapplied commands above which nothing is admitted.
+    max_backlog: usize,
+    slow_start: SlowStart,
+    /// When this leader may append again, while it lets a slightly slower member catch up.
+    paced_until: Option<Instant>,
+}
+
+/// The entries that the state machine is applying.
+#[derive(Clone, Copy)]
+struct Job {
+    /// From then on, the job takes so much longer than planned that the estimates mean nothing.
+    overdue_at: Instant,
+    own_commands: usize,
+}
+
+/// Limits the unapplied own commands to a multiple of their recent number, like TCP's slow start.
+/// The commands of a sudden burst may be far slower than those that were measured.
+struct SlowStart {
+    max_commands: usize,
+    /// The limit returns to [`BURST_COMMANDS`] unless it is needed again before this time.
+    valid_until: Instant,
+}
+
+impl Admission {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            speed: Speed::default(),
+            job: None,
+            last_job_commands: 0,
+            window: usize::MAX,
+            max_backlog: usize::MAX,
+            slow_start: SlowStart { max_commands: UNMEASURED_COMMANDS, valid_until: now },
+            paced_until: None,
+        }
+    }
+
+    /// Returns how many commands of its callers this server may pass on now. `on_their_way` counts
+    /// those that it has passed on, and that are not part of a job yet.
+    pub(super) fn room(&self, node: &NodeContext, on_their_way: usize) -> usize {
+        let is_job_overdue = self.job.is_some_and(|job| job.overdue_at <= node.now);
+        if is_job_overdue || self.is_closed(node) {
+            return 0;
+        }
+
+        let max_on_their_way = self.slow_start.limit(node.now).saturating_sub(self.own_in_job());
+        max_on_their_way.min(self.window).saturating_sub(on_their_way)
+    }
+
+    /// Returns whether no command may enter the log, not even a forwarded one.
+    pub(super) fn is_closed(&self, node: &NodeContext) -> bool {
+        let backlog = backlog(node);
+        let is_paused = self.paced_until.is_some_and(|until| node.now < until);
+        backlog > self.max_backlog || is_paused
+    }
+
+    /// Records that this leader has appended commands.
+    pub(super) fn appended(&mut self, node: &NodeContext, commands: usize) {
+        let Some(until) = &mut self.paced_until else { return };
+
+        // The end of a pause is noticed up to a tick late. That time must not be lost.
+        let last_tick = node.now.checked_sub(node.env.config.tick).unwrap_or(node.now);
+        let time = self.speed.time_for(commands).min(max_backlog_time(node));
+        *until = (*until).max(last_tick) + time + time / PAUSE_PART;
+    }
+
+    pub(super) fn job_started(&mut self, node: &NodeContext, own_commands: usize) {
+        self.job = Some(Job { overdue_at: node.now + max_job_time(node), own_commands });
+    }
+
+    /// Returns the number of own commands that the state machine is applying.
+    pub(super) fn own_in_job(&self) -> usize {
+        self.job.map_or(0, |job| job.own_commands)
+    }
+
+    pub(super) fn job_cancelled(&mut self) {
+        self.job = None;
+    }
+
+    /// Adapts the limits to a finished job, so that the next ones take `target`.
+    pub(super) fn job_finished(
+        &mut self,
+        node: &NodeContext,
+        work: CommandWork,
+        on_their_way: usize,
+        target: Duration,
+    ) {
+        let own_commands = self.job.take().map_or(0, |job| job.own_commands);
+        if work.count == 0 {
+            return;
+        }
+
+        let servers = server_count(node);
+        self.speed.record(work, servers, target);
+        self.last_job_commands = work.count;
+        self.slow_start.record(node, own_commands + on_their_way);
+
+        // If each call of the state machine is slow, smaller jobs would only lower the throughput.
+        let job_time = target.max(2 * self.speed.shortest_job()).min(max_job_time(node));
+        let job_commands = self.speed.commands_in(job_time).max(1);
+
+        // A server keeps its part of the last job, and gets at least an equal share. If all servers
+        // are busy, their parts soon become equal.
+        let last_part = job_commands.saturating_mul(own_commands.min(work.count)) / work.count;
+        self.window = last_part.max(job_commands.div_ceil(servers));
+
+        // If commands are very slow, a follower must still get one into the leader's queue, where
+        // the servers take turns.
+        self.max_backlog = self.speed.commands_in(max_backlog_time(node));
+        node.shared.load.set_max_batch_commands(self.max_backlog.max(1));
+        if !node.core.is_leader() {
+            self.max_backlog = self.max_backlog.max(servers);
+        }
+    }
+
+    /// Lets a leader slow down a little while a working member falls behind. Call this at each
+    /// tick.
+    ///
+    /// No two machines are equally fast, so the lag of the slower one would grow for as long as the
+    /// overload lasts. A much slower member falls behind anyway, and then no longer counts.
+    pub(super) fn tick(&mut self, node: &NodeContext) {
+        if node.core.is_leader() && self.has_straggler(node) {
+            self.paced_until.get_or_insert(node.now);
+        } else {
+            self.paced_until = None;
+        }
+    }
+
+    /// Returns the time that a command needs before its deadline if it has to wait for admission.
+    pub(super) fn margin(&self, node: &NodeContext) -> Duration {
+        // The command waits for two jobs. The rest is a reserve for its commit and for bad luck.
+        let job_commands = self.last_job_commands.max(backlog(node) / 2);
+        let timeout = node.env.config.request_timeout;
+        let margin = self.speed.time_for(3 * job_commands).saturating_add(timeout / 20);
+
+        // A command that is slower than its timeout must still get into the log.
+        margin.min(timeout / 2)
+    }
+
+    /// Returns whether the state machine has several commands left that take at least `time`.
+    pub(super) fn has_backlog_of(&self, node: &NodeContext, time: Duration) -> bool {
+        let backlog = backlog(node);
+        self.speed.time_for(backlog) >= time && backlog > server_count(node)
+    }
+
+    /// Returns the limit for the error of a refused command.
+    pub(super) fn limit(&self, now: Instant) -> usize {
+        self.window.min(self.slow_start.limit(now))
+    }
+
+    fn has_straggler(&self, NodeContext { core, env, .. }: &NodeContext) -> bool {
+        let Some(slowest) = core.health().least_applied() else { return false };
+        let behind = core.commands_between(slowest, core.applied().index);
+        let lag = self.speed.time_for(usize::try_from(behind).unwrap_or(usize::MAX));
+
+        // An equally fast member seems to lag by its current job, and by the age of its report.
+        lag > env.config.request_timeout / MAX_JOB_PART + env.config.election_timeout / 2
+    }
+}
+
+impl SlowStart {
+    /// Records that the state machine has been measured while `unapplied` own commands existed.
+    fn record(&mut self, node: &NodeContext, unapplied: usize) {
+        let max_commands = (GROWTH * unapplied).max(BURST_COMMANDS);
+        if max_commands >= self.max_commands || self.valid_until <= node.now {
+            *self = Self { max_commands, valid_until: node.now + node.env.config.request_timeout };
+        }
+    }
+
+    fn limit(&self, now: Instant) -> usize {
+        if now < self.valid_until {
+            self.max_commands
+        } else {
+            self.max_commands.min(BURST_COMMANDS)
+        }
+    }
+}
+
+/// Returns the number of commands that are in the log of this server, but not applied.
+fn backlog(NodeContext { core, .. }: &NodeContext) -> usize {
+    let count = core.commands_between(core.applied().index, core.last().index);
+    usize::try_from(count).unwrap_or(usize::MAX)
+}
+
+fn server_count(node: &NodeContext) -> usize {
+    node.core.membership().members().count().max(1)
+}
+
+fn max_job_time(node: &NodeContext) -> Duration {
+    node.env.config.request_timeout / MAX_JOB_PART
+}
+
+fn max_backlog_time(node: &NodeContext) -> Duration {
+    2 * max_job_time(node)
+}
+
+/// No job is planned to take longer than this part of the request timeout.
+const MAX_JOB_PART: u32 = 8;
+/// The own commands that a server admits before it has applied any command.
+const UNMEASURED_COMMANDS: usize = 32;
+/// The own commands with which a burst begins.
+const BURST_COMMANDS: usize = 128;
+/// The factor by which a burst grows with each job.
+const GROWTH: usize = 4;
+/// A leader that waits for a slower member lets its own state machine idle for this part of the
+/// time that it works.
+const PAUSE_PART: u32 = 4;

@@ -1,0 +1,116 @@
+//! Applies the decisions of `admission.rs` and `overload.rs` to the queue of this server.
+
+use std::time::Duration;
+
+use super::{Commands, lost_responses};
+use crate::core::ApplyJob;
+use crate::driver::context::NodeContext;
+use crate::driver::messages::{AppliedEntries, ProposeCaller};
+use crate::results::operations::ProposeError;
+
+impl Commands {
+    /// Refuses the commands that should no longer wait, and returns how many of the next ones may
+    /// be passed on now.
+    pub(super) fn room(&mut self, node: &NodeContext) -> usize {
+        let room = self.admission.room(node, self.on_their_way(node));
+        if !self.overload.may_refuse(node) {
+            return room;
+        }
+
+        self.refuse_first_commands(node);
+
+        // End the bundle before the next command that must be refused.
+        let margin = self.admission.margin(node);
+        let callers = self.own.queue.callers().take(room);
+        let wanted =
+            callers.take_while(|caller| !is_unwanted(caller) && !is_late(node, caller, margin));
+        wanted.count()
+    }
+
+    /// Records whether commands stay in the queue for lack of room. Call this in each turn, after
+    /// the others were passed on.
+    pub(in crate::driver) fn note_held(&mut self, node: &NodeContext) {
+        let is_held = self.own.queue.has_commands()
+            && node.core.leader().is_some()
+            && self.lacks_space_since.is_none()
+            && self.admission.room(node, self.on_their_way(node)) == 0;
+        self.overload.set_held(is_held, node.now);
+    }
+
+    pub(in crate::driver) fn tick(&mut self, node: &mut NodeContext) {
+        lost_responses::ask_leader(node);
+        self.admission.tick(node);
+
+        let has_backlog = self.admission.has_backlog_of(node, self.overload.job_target(node) / 8);
+        self.overload.tick(node, has_backlog);
+    }
+
+    /// Hands the callers of a job to the state machine's task. Returns the number of their calls.
+    pub(in crate::driver) fn start_applying(
+        &mut self,
+        node: &NodeContext,
+        job: &ApplyJob,
+        keep_responses: bool,
+    ) -> usize {
+        let appended_before = self.own.appended_count();
+        let call_count = self.own.start_applying(job, keep_responses);
+        self.admission.job_started(node, appended_before - self.own.appended_count());
+        call_count
+    }
+
+    /// Handles the end of a job, whose duration determines the size of the next ones.
+    pub(in crate::driver) fn applied(&mut self, node: &NodeContext, entries: AppliedEntries) {
+        let work = entries.commands;
+        let target = self.overload.job_target(node);
+
+        let departed = node.shared.applying_callers.take_departed();
+        let was_wasted = 2 * departed > self.admission.own_in_job() && work.time >= target / 4;
+        self.overload.job_finished(node, was_wasted);
+        self.admission.job_finished(node, work, self.on_their_way(node), target);
+
+        self.own.applied(node.core.applied().index, entries.responses, &node.shared);
+    }
+
+    /// Handles a job whose entries were compacted before the state machine could read them.
+    pub(in crate::driver) fn entries_compacted(&mut self) {
+        self.admission.job_cancelled();
+        self.own.entries_compacted();
+    }
+
+    /// Refuses commands from the front of the queue, until one is still worth applying.
+    fn refuse_first_commands(&mut self, node: &NodeContext) {
+        let error = ProposeError::Overloaded { limit: self.admission.limit(node.now) };
+        let margin = self.admission.margin(node);
+        let shedding_margin = match self.overload.max_wait(node) {
+            Some(max_wait) => node.env.config.request_timeout - max_wait,
+            None => margin,
+        };
+
+        while let Some(caller) = self.own.queue.first_caller() {
+            let margin = if caller.follows_unknown { margin } else { shedding_margin };
+            if is_unwanted(caller) {
+                self.overload.command_lost(node);
+            } else if is_late(node, caller, margin) {
+                self.overload.command_late(node);
+            } else {
+                return;
+            }
+            self.own.queue.reject_first(&error);
+        }
+    }
+
+    /// Returns the number of commands that this server has passed on, and does not apply yet.
+    fn on_their_way(&self, node: &NodeContext) -> usize {
+        node.requests.forwarded_commands() + self.own.appended_count()
+    }
+}
+
+/// Returns whether nobody needs the result of a command. A session must learn an unknown outcome
+/// even without its caller, because a number that is never applied would end it.
+fn is_unwanted(caller: &ProposeCaller) -> bool {
+    caller.has_left() && !caller.follows_unknown
+}
+
+fn is_late(node: &NodeContext, caller: &ProposeCaller, margin: Duration) -> bool {
+    caller.is_expired(node.now + margin)
+}

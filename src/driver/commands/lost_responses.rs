@@ -1,0 +1,49 @@
+//! Finds out whether forwarded commands, or the response to them, were lost.
+//!
+//! The response travels on the leader's connection, whose failure the follower does not notice. A
+//! timeout cannot tell such a loss from a busy leader or a slow link, where a second copy would do
+//! harm. So the follower asks. Its probe follows the commands, and the answer follows their
+//! response. If a transport reorders them, the only cost is a needless retry.
+
+use super::Commands;
+use crate::common::id::NodeId;
+use crate::driver::context::NodeContext;
+use crate::transport::Rejection;
+use crate::transport::probe::ForwardingMessage;
+
+/// Asks the leader about the commands whose response is overdue. Call this at each tick.
+pub(super) fn ask_leader(node: &mut NodeContext) {
+    let last_overdue = node.requests.tick_forwarded(node.env.ticks.election);
+    if let Some(last) = last_overdue
+        && let Some(leader) = node.core.leader()
+        && !node.core.is_leader()
+    {
+        let process = node.env.incarnation;
+        node.send_probe_to(leader, ForwardingMessage::Request { process, last });
+    }
+}
+
+impl Commands {
+    /// Tells a follower which of its requests are still queued, or handles that answer.
+    pub(in crate::driver) fn handle_message(
+        &self,
+        node: &mut NodeContext,
+        from: NodeId,
+        message: &ForwardingMessage,
+    ) {
+        match *message {
+            ForwardingMessage::Request { process, last } => {
+                let first_queued = self.forwarded.first_number(from, process).unwrap_or(u64::MAX);
+                node.send_probe(from, ForwardingMessage::Response { process, last, first_queued });
+            }
+            ForwardingMessage::Response { process, last, first_queued } => {
+                if process != node.env.incarnation {
+                    return;
+                }
+                for request in node.requests.take_lost(from, last, first_queued) {
+                    request.respond(Err(Rejection::Unknown));
+                }
+            }
+        }
+    }
+}
