@@ -32,6 +32,7 @@ pages! {
     monitoring => "monitoring.md",
     operating => "operating.md",
     operator_api => "../operator-api.md",
+    overload => "overload.md",
     own_database => "own_database.md",
     production => "production.md",
     reads => "reads.md",

@@ -42,6 +42,9 @@ struct Status {
     #[serde(default)]
     majority_lost: bool,
     outage: Option<String>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    overloaded: bool,
     ready: bool,
     servers: Vec<Server>,
     /// Missing in the responses of older releases.
@@ -149,6 +152,9 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
 fn print_text(status: &Status) {
     if !status.ready {
         println!("The server is not ready: {}", status.health);
+    }
+    if status.overloaded {
+        println!("The server is overloaded: commands arrive faster than it applies them");
     }
     if let Some(reason) = &status.snapshot_error {
         println!("The server cannot take snapshots, so its log grows: {reason}");

@@ -115,6 +115,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The state machine of {{ $labels.node }} does not return from a command."
+      - alert: RaftOverloaded
+        expr: raft_isOverloaded == 1 or raft_groups_overloaded > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Commands arrive faster than {{ $labels.node }} applies them, so they wait or are refused."
       - alert: RaftMigrationFailed
         expr: raft_migration_hasFailed == 1
         labels: { severity: warning }

@@ -44,6 +44,7 @@ impl SharedHost {
             ("raft.groups.corrupt", counts.corrupt),
             ("raft.groups.failed", counts.failed),
             ("raft.groups.led", counts.led),
+            ("raft.groups.overloaded", counts.overloaded),
             ("raft.groups.unavailable", counts.unavailable),
             ("raft.groups.withoutSnapshot", counts.without_snapshot),
         ] {
@@ -60,6 +61,7 @@ struct GroupCounts {
     corrupt: u32,
     failed: u32,
     led: u32,
+    overloaded: u32,
     unavailable: u32,
     without_snapshot: u32,
 }
@@ -79,6 +81,9 @@ impl GroupCounts {
         }
         if status.leader == Some(status.id) {
             self.led += 1;
+        }
+        if status.is_overloaded {
+            self.overloaded += 1;
         }
         if status.snapshot_error.is_some() {
             self.without_snapshot += 1;

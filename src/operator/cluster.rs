@@ -150,6 +150,7 @@ impl OperatorApi {
             "Witness": witness(&status),
             "Outage": contacts.outage(self, &status),
             "MigrationError": status.migration_error,
+            "Overloaded": status.is_overloaded,
         });
 
         if self.groups.is_some() {

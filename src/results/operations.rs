@@ -308,7 +308,8 @@ pub enum ProposeError {
         /// The active version of the cluster.
         active: Version,
     },
-    /// Too many commands are pending. Retry later.
+    /// Too many commands are pending, or they arrive [faster](crate::guide::overload) than they are
+    /// applied. Retry later.
     #[error("overloaded: more than {limit} bytes or requests are pending")]
     Overloaded {
         /// The limit that was reached, in bytes or requests.

@@ -8,7 +8,7 @@ use crate::membership::WitnessStatus::Ready;
 impl Status {
     /// Returns the names and values of the gauges. The status numbers single commands (positions),
     /// but the gauges have log indexes, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 19] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 20] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let log_index = |position| self.positions.entry(position).0 as f64;
         let disk_steps = || self.lost_disks.iter().map(|lost| lost.step);
@@ -21,6 +21,7 @@ impl Status {
             ("raft.disk.isLow", flag(self.disk_space != DiskSpace::Enough)),
             ("raft.disk.isStalled", flag(self.disk_stalled_since.is_some())),
             ("raft.fsm.isStalled", flag(self.stalled_at.is_some())),
+            ("raft.isOverloaded", flag(self.is_overloaded)),
             ("raft.lostDisks.isVacant", flag(disk_steps().any(|step| step == Vacant))),
             ("raft.lostDisks.keepsOldData", flag(disk_steps().any(|step| step == KeepsOldData))),
             ("raft.lostDisks.waiting", waiting_disks.count() as f64),

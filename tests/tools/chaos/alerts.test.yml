@@ -167,6 +167,20 @@ tests:
           - exp_labels: { severity: critical, job: db, group: "0", node: a }
             exp_annotations:
               summary: "a cannot replace a corrupt file, and may be unable to restart."
+  - name: an overload lasts
+    interval: 30s
+    input_series:
+      - series: 'raft_isOverloaded{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
+      - series: 'raft_isOverloaded{job="db", group="0", node="b"}'
+        values: '0x18 1x1 0x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftOverloaded
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "Commands arrive faster than a applies them, so they wait or are refused."
   - name: a migration fails
     interval: 30s
     input_series:
