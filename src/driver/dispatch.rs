@@ -45,11 +45,11 @@ impl Driver {
                 caller.deadline.get_or_insert(default_deadline);
                 self.commands.own.queue.push(command, caller);
             }
-            Call::ProposeMany(batch) => {
-                for (command, mut caller) in batch {
+            Call::ProposeMany(mut batch) => {
+                for (_, caller) in &mut batch {
                     caller.deadline.get_or_insert(default_deadline);
-                    self.commands.own.queue.push(command, caller);
                 }
+                self.commands.own.queue.push_batch(batch);
             }
             Call::AppendAfter { last, commands, responder } => {
                 self.append_after(last, commands, responder);

@@ -216,23 +216,16 @@ pub(crate) struct ProposeCaller {
     pub(crate) presence: Presence,
 }
 
-/// Tells whether the caller of a command that continues in the background has left. The default is
-/// for other commands, whose callers drop the receiver of the response instead.
+/// How the node finds out whether the caller of a command still waits.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Presence {
-    has_left: Option<Arc<AtomicBool>>,
-}
-
-impl Presence {
-    pub(crate) fn tracked() -> Self {
-        Self { has_left: Some(Arc::default()) }
-    }
-
-    pub(crate) fn leave(&self) {
-        if let Some(has_left) = &self.has_left {
-            has_left.store(true, Ordering::Relaxed);
-        }
-    }
+pub(crate) enum Presence {
+    /// The call continues in the background, and sets this flag when its caller leaves.
+    Detached(Arc<AtomicBool>),
+    /// The companion of the state machine has made the call, for example for a migration.
+    Internal,
+    /// The caller drops or abandons the receiver of the response.
+    #[default]
+    Receiver,
 }
 
 impl ProposeCaller {
@@ -243,11 +236,16 @@ impl ProposeCaller {
 
     /// Returns whether the application has dropped the future of the call.
     pub(super) fn has_left(&self) -> bool {
-        match (&self.presence.has_left, &self.responder) {
-            (Some(has_left), _) => has_left.load(Ordering::Relaxed),
-            (None, Responder::Local(sender)) => sender.is_abandoned(),
-            (None, _) => false,
+        match (&self.presence, &self.responder) {
+            (Presence::Detached(has_left), _) => has_left.load(Ordering::Relaxed),
+            (Presence::Receiver, Responder::Local(sender)) => sender.is_abandoned(),
+            _ => false,
         }
+    }
+
+    /// Returns whether kontiki or a companion has proposed the entry, and no client.
+    pub(super) fn is_internal(&self) -> bool {
+        !self.kind.is_command() || self.may_take_long || matches!(self.presence, Presence::Internal)
     }
 
     pub(super) fn is_expired(&self, now: Instant) -> bool {
@@ -319,6 +317,11 @@ impl Permit {
     pub(crate) fn split_off(&mut self, bytes: usize) -> Self {
         self.bytes -= bytes;
         Self { budget: Arc::clone(&self.budget), bytes }
+    }
+
+    /// Releases all bytes now.
+    pub(super) fn release(&mut self) {
+        drop(self.split_off(self.bytes));
     }
 
     /// Takes over the shares of other permits of the same budget, so that one operation releases
@@ -485,7 +488,7 @@ pub(super) enum RequestKind {
     Join,
     Propose {
         bundle: Bundle,
-        _permit: Permit,
+        permit: Permit,
     },
     /// The number of the round to confirm.
     ReadIndex(u64),

@@ -326,6 +326,11 @@ impl Driver {
             self.reject_pending(removed);
         }
 
+        // A new job makes room for waiting commands, which should be committed while it runs.
+        if self.commands.are_held() {
+            self.start_apply();
+        }
+
         // Submit the commands and reads that this turn has collected.
         self.propose_queued();
         self.commands.note_held(&self.node);

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures::future::select;
 
 use super::Raft;
-use super::commands::TimeLimit;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
 use crate::driver::Call;
@@ -47,13 +46,7 @@ impl Peers {
         };
         self.ensure_version(0).await?;
 
-        match &raft.handle.own_session {
-            Some(session) => raft.propose_exactly_once(session, kind, envelope).await,
-            None => {
-                let response = raft.send_entry(kind, envelope, TimeLimit::UntilCommitted)?;
-                raft.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
-            }
-        }
+        raft.propose_for_companion(kind, envelope).await
     }
 
     /// Sets whether the first commands of this node wait for the companion, as they do for the

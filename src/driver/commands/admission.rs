@@ -11,12 +11,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::speed::Speed;
+use super::speed::{CommitTime, Speed};
 use crate::driver::context::NodeContext;
 use crate::driver::messages::CommandWork;
 
 pub(super) struct Admission {
     speed: Speed,
+    commit_time: CommitTime,
     job: Option<Job>,
     /// The number of commands of all servers in the last job.
     last_job_commands: usize,
@@ -49,6 +50,7 @@ impl Admission {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             speed: Speed::default(),
+            commit_time: CommitTime::default(),
             job: None,
             last_job_commands: 0,
             window: usize::MAX,
@@ -118,30 +120,28 @@ impl Admission {
         self.last_job_commands = work.count;
         self.slow_start.record(node, own_commands + on_their_way);
 
-        // If each call of the state machine is slow, smaller jobs would only lower the throughput.
-        let job_time = target.max(2 * self.speed.shortest_job()).min(max_job_time(node));
-        let job_commands = self.speed.commands_in(job_time).max(1);
+        let job_commands = self.next_job_size(node, work, target);
+        node.shared.load.set_max_batch_commands(job_commands);
 
         // A server keeps its part of the last job, and gets at least an equal share. If all servers
         // are busy, their parts soon become equal.
         let last_part = job_commands.saturating_mul(own_commands.min(work.count)) / work.count;
         self.window = last_part.max(job_commands.div_ceil(servers));
 
-        // If commands are very slow, a follower must still get one into the leader's queue, where
+        // A follower has a higher limit, so that its commands still reach the leader's queue, where
         // the servers take turns.
         self.max_backlog = self.speed.commands_in(max_backlog_time(node));
-        node.shared.load.set_max_batch_commands(self.max_backlog.max(1));
         if !node.core.is_leader() {
-            self.max_backlog = self.max_backlog.max(servers);
+            self.max_backlog = self.max_backlog.saturating_add(job_commands.max(servers));
         }
     }
 
-    /// Lets a leader slow down a little while a working member falls behind. Call this at each
-    /// tick.
-    ///
-    /// No two machines are equally fast, so the lag of the slower one would grow for as long as the
-    /// overload lasts. A much slower member falls behind anyway, and then no longer counts.
     pub(super) fn tick(&mut self, node: &NodeContext) {
+        self.commit_time.tick(node.env.config.tick, node.core.commit(), node.core.last().index);
+
+        // No two machines are equally fast, so the lag of the slower one would grow for as long as
+        // an overload lasts. The leader therefore slows down a little. A much slower member falls
+        // behind anyway, and then no longer counts.
         if node.core.is_leader() && self.has_straggler(node) {
             self.paced_until.get_or_insert(node.now);
         } else {
@@ -154,21 +154,34 @@ impl Admission {
         // The command waits for two jobs. The rest is a reserve for its commit and for bad luck.
         let job_commands = self.last_job_commands.max(backlog(node) / 2);
         let timeout = node.env.config.request_timeout;
-        let margin = self.speed.time_for(3 * job_commands).saturating_add(timeout / 20);
+        let margin = self.speed.time_for(3 * job_commands).saturating_add(timeout / RESERVE_PART);
 
         // A command that is slower than its timeout must still get into the log.
         margin.min(timeout / 2)
     }
 
-    /// Returns whether the state machine has several commands left that take at least `time`.
-    pub(super) fn has_backlog_of(&self, node: &NodeContext, time: Duration) -> bool {
-        let backlog = backlog(node);
-        self.speed.time_for(backlog) >= time && backlog > server_count(node)
+    /// Returns the time that the state machine needs for the committed commands. One command of
+    /// each server is no backlog, however slow it is.
+    pub(super) fn committed_work(&self, node: &NodeContext) -> Duration {
+        let commands = unapplied_up_to(node, node.core.commit());
+        if commands > server_count(node) { self.speed.time_for(commands) } else { Duration::ZERO }
     }
 
     /// Returns the limit for the error of a refused command.
     pub(super) fn limit(&self, now: Instant) -> usize {
         self.window.min(self.slow_start.limit(now))
+    }
+
+    /// Returns how many commands the jobs after `last` should have.
+    fn next_job_size(&self, node: &NodeContext, last: CommandWork, target: Duration) -> usize {
+        // If each call of the state machine or each commit is slow, shorter jobs would only lower
+        // the throughput.
+        let overhead = self.speed.shortest_job().max(self.commit_time.estimate());
+        let job_time = target.max(2 * overhead).min(max_job_time(node));
+
+        // Only a second command can show that most of the time was the overhead of the call.
+        let min_commands = if last.time < job_time { 2 } else { 1 };
+        self.speed.commands_in(job_time).max(min_commands)
     }
 
     fn has_straggler(&self, NodeContext { core, env, .. }: &NodeContext) -> bool {
@@ -200,8 +213,12 @@ impl SlowStart {
 }
 
 /// Returns the number of commands that are in the log of this server, but not applied.
-fn backlog(NodeContext { core, .. }: &NodeContext) -> usize {
-    let count = core.commands_between(core.applied().index, core.last().index);
+fn backlog(node: &NodeContext) -> usize {
+    unapplied_up_to(node, node.core.last().index)
+}
+
+fn unapplied_up_to(node: &NodeContext, position: u64) -> usize {
+    let count = node.core.commands_between(node.core.applied().index, position);
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
@@ -219,6 +236,8 @@ fn max_backlog_time(node: &NodeContext) -> Duration {
 
 /// No job is planned to take longer than this part of the request timeout.
 const MAX_JOB_PART: u32 = 8;
+/// A waiting command needs this part of the request timeout in addition to the time of its jobs.
+const RESERVE_PART: u32 = 20;
 /// The own commands that a server admits before it has applied any command.
 const UNMEASURED_COMMANDS: usize = 32;
 /// The own commands with which a burst begins.

@@ -11,7 +11,7 @@ use crate::results::operations::ProposeError;
 impl Commands {
     /// Refuses the commands that should no longer wait, and returns how many of the next ones may
     /// be passed on now.
-    pub(super) fn room(&mut self, node: &NodeContext) -> usize {
+    pub(super) fn admit(&mut self, node: &NodeContext) -> usize {
         let room = self.admission.room(node, self.on_their_way(node));
         if !self.overload.may_refuse(node) {
             return room;
@@ -21,7 +21,7 @@ impl Commands {
 
         // End the bundle before the next command that must be refused.
         let margin = self.admission.margin(node);
-        let callers = self.own.queue.callers().take(room);
+        let callers = self.own.queue.next_callers().take(room);
         let wanted =
             callers.take_while(|caller| !is_unwanted(caller) && !is_late(node, caller, margin));
         wanted.count()
@@ -37,12 +37,15 @@ impl Commands {
         self.overload.set_held(is_held, node.now);
     }
 
+    /// Returns whether commands have stayed in the queue for lack of room in the last turn.
+    pub(in crate::driver) fn are_held(&self) -> bool {
+        self.overload.is_held()
+    }
+
     pub(in crate::driver) fn tick(&mut self, node: &mut NodeContext) {
         lost_responses::ask_leader(node);
         self.admission.tick(node);
-
-        let has_backlog = self.admission.has_backlog_of(node, self.overload.job_target(node) / 8);
-        self.overload.tick(node, has_backlog);
+        self.overload.tick(node, self.admission.committed_work(node));
     }
 
     /// Hands the callers of a job to the state machine's task. Returns the number of their calls.
@@ -64,9 +67,15 @@ impl Commands {
         let target = self.overload.job_target(node);
 
         let departed = node.shared.applying_callers.take_departed();
-        let was_wasted = 2 * departed > self.admission.own_in_job() && work.time >= target / 4;
-        self.overload.job_finished(node, was_wasted);
+        let have_most_left = 2 * departed > self.admission.own_in_job();
+        let wasted_time = if have_most_left { work.time } else { Duration::ZERO };
+        self.overload.job_finished(node, wasted_time);
         self.admission.job_finished(node, work, self.on_their_way(node), target);
+
+        let is_log_applied = node.core.applied() == node.core.last();
+        if is_log_applied && self.own.is_empty() && !node.requests.has_commands() {
+            self.overload.drained();
+        }
 
         self.own.applied(node.core.applied().index, entries.responses, &node.shared);
     }
@@ -81,16 +90,12 @@ impl Commands {
     fn refuse_first_commands(&mut self, node: &NodeContext) {
         let error = ProposeError::Overloaded { limit: self.admission.limit(node.now) };
         let margin = self.admission.margin(node);
-        let shedding_margin = match self.overload.max_wait(node) {
-            Some(max_wait) => node.env.config.request_timeout - max_wait,
-            None => margin,
-        };
+        let max_wait = self.overload.max_wait(node);
 
         while let Some(caller) = self.own.queue.first_caller() {
-            let margin = if caller.follows_unknown { margin } else { shedding_margin };
             if is_unwanted(caller) {
                 self.overload.command_lost(node);
-            } else if is_late(node, caller, margin) {
+            } else if is_late(node, caller, margin) || is_shed(node, caller, max_wait) {
                 self.overload.command_late(node);
             } else {
                 return;
@@ -111,6 +116,14 @@ fn is_unwanted(caller: &ProposeCaller) -> bool {
     caller.has_left() && !caller.follows_unknown
 }
 
+/// Returns whether a command has less than `margin` left. After an unknown outcome, it has nothing
+/// to lose by another attempt.
 fn is_late(node: &NodeContext, caller: &ProposeCaller, margin: Duration) -> bool {
-    caller.is_expired(node.now + margin)
+    caller.is_expired(node.now + margin) && !caller.follows_unknown
+}
+
+/// Returns whether a command has waited for longer than a server that sheds load permits.
+fn is_shed(node: &NodeContext, caller: &ProposeCaller, max_wait: Option<Duration>) -> bool {
+    // Each deadline is one request timeout after the call.
+    max_wait.is_some_and(|wait| is_late(node, caller, node.env.config.request_timeout - wait))
 }

@@ -98,7 +98,7 @@ impl Commands {
                 return None;
             }
 
-            let room = self.room(node);
+            let room = self.admit(node);
             let server = self.next_server(node, room)?;
             let Some(forwarded_commands) = self.forwarded.peek(server) else {
                 // The selected server has no forwarded commands, so it is this leader itself.
@@ -234,7 +234,7 @@ impl Commands {
     /// Sends queued commands to the leader, until the queue is empty or a limit is reached.
     fn send_queued(&mut self, node: &mut NodeContext, leader: &Peer) {
         while !self.own.queue.is_empty() && node.requests.may_forward(node.now) {
-            let room = self.room(node);
+            let room = self.admit(node);
             let bundle = self.own.queue.next_bundle(&node.env.config, room, u64::MAX);
             let Some(bundle) = bundle else { return };
             let queue_time = bundle.waited(node.now, node.env.config.request_timeout);
@@ -251,7 +251,7 @@ impl Commands {
             let commands = bundle.commands.clone();
             let body = RequestBody::Propose { kind: bundle.kind(), commands };
             let deadline = bundle.deadline().unwrap_or(node.now);
-            let pending = RequestKind::Propose { bundle, _permit: permit };
+            let pending = RequestKind::Propose { bundle, permit };
             let result = node.send_request(leader, body, pending, deadline);
             if let Err(RequestKind::Propose { bundle, .. }) = result {
                 // The request was not sent, so the commands can be forwarded later.

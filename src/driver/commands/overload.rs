@@ -19,6 +19,8 @@ pub(super) struct Overload {
     has_late_command: bool,
     /// The number of jobs with lost commands since this server last kept up.
     lossy_jobs: u32,
+    /// The end of the last of these jobs.
+    last_lossy_job: Option<Instant>,
     /// The last time at which a command was refused, or applied after its caller had left.
     last_loss: Option<Instant>,
     /// Until when jobs are short, because callers have left before their commands were applied.
@@ -71,11 +73,20 @@ impl Overload {
         node.shared.load.set_refuses_commands(true);
     }
 
-    /// Records the end of a job. It `was_wasted` if it was long, and most of its callers had left.
-    pub(super) fn job_finished(&mut self, node: &NodeContext, was_wasted: bool) {
+    /// Records the end of a job. Its time is `wasted` if most of its callers had left.
+    pub(super) fn job_finished(&mut self, node: &NodeContext, wasted: Duration) {
+        if !self.has_late_command && wasted.is_zero() {
+            return;
+        }
+
+        // Short jobs say little. After one slow command, many of them follow within a moment.
+        let min_time = self.job_target(node) / 2;
+        let was_wasted = wasted >= min_time;
         let has_late_command = std::mem::take(&mut self.has_late_command);
-        if has_late_command || was_wasted {
+        let is_new_loss = self.last_lossy_job.is_none_or(|at| at + min_time <= node.now);
+        if is_new_loss && (has_late_command || was_wasted) {
             self.lossy_jobs = self.lossy_jobs.saturating_add(1);
+            self.last_lossy_job = Some(node.now);
         }
 
         if was_wasted {
@@ -87,8 +98,14 @@ impl Overload {
         }
     }
 
-    /// Ends the shedding after a calm period, and shows the overload in the status.
-    pub(super) fn tick(&mut self, node: &NodeContext, has_backlog: bool) {
+    /// Ends the shedding, because no work is left. The next burst may wait again.
+    pub(super) fn drained(&mut self) {
+        self.lossy_jobs = 0;
+    }
+
+    /// Ends the shedding after a calm period, and shows the overload in the status. The state
+    /// machine needs `committed_work` for its backlog.
+    pub(super) fn tick(&mut self, node: &NodeContext, committed_work: Duration) {
         let period = node.env.config.request_timeout / CALM_PART;
         if self.last_loss.is_some_and(|at| at + period <= node.now) {
             self.last_loss = None;
@@ -97,6 +114,8 @@ impl Overload {
             node.shared.load.set_refuses_commands(false);
         }
 
+        let has_backlog = committed_work >= self.job_target(node) / 2
+            && !node.shared.with_state(|state| state.is_catching_up || !state.has_joined);
         if has_backlog || self.is_held() {
             self.saturated_since.get_or_insert(node.now);
         } else {

@@ -24,6 +24,16 @@ impl Queue {
         self.lane_of(&caller).push_back((command, caller));
     }
 
+    /// Adds an atomic batch. After an unknown outcome, it comes first, because it has had its wait.
+    pub(crate) fn push_batch(&mut self, batch: Vec<(Bytes, ProposeCaller)>) {
+        if batch.first().is_some_and(|(_, caller)| caller.follows_unknown) {
+            return self.push_front(batch.into_iter());
+        }
+        for (command, caller) in batch {
+            self.push(command, caller);
+        }
+    }
+
     /// Returns whether there is something to propose if `room` commands are admitted.
     pub(super) fn has_bundle(&self, room: usize) -> bool {
         !self.internal.is_empty() || (room > 0 && self.has_commands())
@@ -55,9 +65,7 @@ impl Queue {
 
     /// Returns commands that had no effect to the front of the queue.
     pub(super) fn put_back(&mut self, bundle: Bundle) {
-        for (command, caller) in bundle.commands.into_iter().zip(bundle.callers).rev() {
-            self.lane_of(&caller).push_front((command, caller));
-        }
+        self.push_front(bundle.commands.into_iter().zip(bundle.callers));
     }
 
     /// Returns commands to the front of the queue for a retry, except those for which `rejection`
@@ -84,9 +92,7 @@ impl Queue {
             }
         }
 
-        for (command, caller) in retries.into_iter().rev() {
-            self.lane_of(&caller).push_front((command, caller));
-        }
+        self.push_front(retries.into_iter());
     }
 
     /// Returns the caller of the command that is admitted next.
@@ -94,9 +100,11 @@ impl Queue {
         self.commands.front().map(|(_, caller)| caller)
     }
 
-    /// Returns the callers of the commands, in the order of their admission.
-    pub(super) fn callers(&self) -> impl Iterator<Item = &ProposeCaller> {
-        self.commands.iter().map(|(_, caller)| caller)
+    /// Returns the callers of the first commands, as far as these could share a proposal.
+    pub(super) fn next_callers(&self) -> impl Iterator<Item = &ProposeCaller> {
+        let kind = self.first_caller().map(|first| first.kind);
+        let callers = self.commands.iter().map(|(_, caller)| caller);
+        callers.take_while(move |caller| Some(caller.kind) == kind)
     }
 
     /// Fails the first command, together with the rest of its atomic batch.
@@ -146,8 +154,14 @@ impl Queue {
         !self.commands.is_empty()
     }
 
+    fn push_front(&mut self, entries: impl DoubleEndedIterator<Item = (Bytes, ProposeCaller)>) {
+        for (command, caller) in entries.rev() {
+            self.lane_of(&caller).push_front((command, caller));
+        }
+    }
+
     fn lane_of(&mut self, caller: &ProposeCaller) -> &mut Lane {
-        if caller.kind.is_command() { &mut self.commands } else { &mut self.internal }
+        if caller.is_internal() { &mut self.internal } else { &mut self.commands }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Estimates how long the state machine needs for a command.
+//! Estimates how long the state machine needs for a command, and the cluster for a commit.
 
 use std::time::Duration;
 
@@ -46,6 +46,33 @@ impl Speed {
 
     pub(super) fn shortest_job(&self) -> Duration {
         self.shortest_job
+    }
+}
+
+/// Measures in ticks how long an entry takes from this server's log to its commit.
+#[derive(Debug, Default)]
+pub(super) struct CommitTime {
+    /// The position whose commit is awaited.
+    position: u64,
+    waited: Duration,
+    last_two: [Duration; 2],
+}
+
+impl CommitTime {
+    pub(super) fn tick(&mut self, tick: Duration, commit: u64, last: u64) {
+        // A new leader may have shortened the log.
+        if commit < self.position.min(last) {
+            self.waited += tick;
+            return;
+        }
+
+        let last_two = [self.last_two[1], self.waited];
+        *self = Self { position: last, waited: Duration::ZERO, last_two };
+    }
+
+    /// Returns the shorter of the last two times, because one of them may include an outage.
+    pub(super) fn estimate(&self) -> Duration {
+        self.last_two[0].min(self.last_two[1])
     }
 }
 

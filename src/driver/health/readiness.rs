@@ -92,6 +92,11 @@ impl Readiness {
 
     /// Lets only a limited number of calls wait if an outage lasts longer than a failover.
     fn limit_waiting_calls(&mut self, node: &NodeContext) {
+        // The calls to the catalog of a host are those of operators.
+        if node.env.server.groups.is_some() {
+            return;
+        }
+
         if node.core.leader().is_some() && !is_cut_off(node) {
             self.outage_ticks = 0;
         } else {

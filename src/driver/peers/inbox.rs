@@ -203,6 +203,7 @@ mod tests {
     use crate::common::id::{GroupId, LogId};
     use crate::config::Config;
     use crate::driver::NodeState;
+    use crate::driver::messages::Budget;
     use crate::driver::shared::status_cell::StatusCell;
     use crate::membership::{Member, Membership};
     use crate::results::status::Status;
@@ -220,7 +221,7 @@ mod tests {
             snapshots,
             crate::runtime::sim::Sim::new(1).process(1),
             None,
-            None,
+            Budget::new(1),
         )
     }
 

@@ -43,8 +43,8 @@ struct PendingRequest {
     kind: RequestKind,
     /// The number of forwarded commands, as long as the leader can be expected to append them.
     counted_commands: usize,
-    /// The ticks since the leader was last known to have these commands. `None` if the request has
-    /// none, or its response is lost.
+    /// The ticks since the leader was last known to have these commands. `None` if no response to
+    /// commands is expected.
     silent_ticks: Option<usize>,
 }
 
@@ -128,7 +128,7 @@ impl PendingRequests {
     ) -> Vec<RequestKind> {
         let mut repeatable = Vec::new();
         for (&number, request) in self.pending.range_mut(..=last) {
-            let RequestKind::Propose { bundle, .. } = &request.kind else { continue };
+            let RequestKind::Propose { bundle, permit } = &mut request.kind else { continue };
             if request.to != Some(leader) {
                 continue;
             }
@@ -139,6 +139,7 @@ impl PendingRequests {
                 repeatable.push(number);
             } else {
                 request.silent_ticks = None;
+                permit.release();
                 self.forwarded_commands -= mem::take(&mut request.counted_commands);
             }
         }
@@ -147,7 +148,10 @@ impl PendingRequests {
 
     /// Returns whether commands may be forwarded to the leader.
     pub(crate) fn may_forward(&self, now: Instant) -> bool {
-        self.backoff.allows(now, |request| self.pending.contains_key(&request))
+        let expects_response = |number| {
+            self.pending.get(&number).is_some_and(|request| request.silent_ticks.is_some())
+        };
+        self.backoff.allows(now, expects_response)
     }
 
     /// Reserves the bytes of forwarded commands. Returns `None` if too many earlier ones await a

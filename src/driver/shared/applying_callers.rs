@@ -1,5 +1,6 @@
 //! The callers whose entries the state machine is about to apply.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -13,7 +14,7 @@ use crate::results::operations::ProposeError;
 /// responds to them. The driver fails them at their deadline.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyingCallers {
-    callers: Mutex<Vec<(LogId, ProposeCaller)>>,
+    callers: Mutex<VecDeque<(LogId, ProposeCaller)>>,
     /// The number of callers that had left when their responses were ready.
     departed: AtomicUsize,
 }
@@ -22,7 +23,7 @@ impl ApplyingCallers {
     pub(crate) fn extend(&self, callers: Vec<(LogId, ProposeCaller)>) {
         let mut waiting = lock(&self.callers);
         if waiting.is_empty() {
-            *waiting = callers;
+            *waiting = callers.into();
         } else {
             waiting.extend(callers);
         }
@@ -30,7 +31,7 @@ impl ApplyingCallers {
 
     /// Returns whether there are callers up to `index`.
     pub(crate) fn has_up_to(&self, index: u64) -> bool {
-        lock(&self.callers).first().is_some_and(|(position, _)| position.index <= index)
+        lock(&self.callers).front().is_some_and(|(position, _)| position.index <= index)
     }
 
     /// Removes and returns the callers up to `index`, which must receive their responses now. The
@@ -38,8 +39,11 @@ impl ApplyingCallers {
     pub(crate) fn take_up_to(&self, index: u64) -> Vec<(LogId, ProposeCaller)> {
         let mut callers = lock(&self.callers);
         let count = callers.partition_point(|(position, _)| position.index <= index);
-        let later = callers.split_off(count);
-        let mut taken = std::mem::replace(&mut *callers, later);
+        let mut taken: Vec<_> = if count == callers.len() {
+            std::mem::take(&mut *callers).into()
+        } else {
+            callers.drain(..count).collect()
+        };
         drop(callers);
 
         if let Some(((_, first), others)) = taken.split_first_mut() {
@@ -74,8 +78,12 @@ impl ApplyingCallers {
     }
 
     fn fail(&self, filter: impl Fn(&ProposeCaller) -> bool) {
-        let failed: Vec<_> =
-            lock(&self.callers).extract_if(.., |(_, caller)| filter(caller)).collect();
+        let mut callers = lock(&self.callers);
+        let mut waiting = Vec::from(std::mem::take(&mut *callers));
+        let failed: Vec<_> = waiting.extract_if(.., |(_, caller)| filter(caller)).collect();
+        *callers = waiting.into();
+        drop(callers);
+
         for (_, caller) in failed {
             caller.respond(Err(ProposeError::Unknown));
         }

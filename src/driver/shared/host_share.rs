@@ -24,7 +24,7 @@ pub(crate) struct HostShare {
     /// Limits the pending commands of all nodes.
     pub(in crate::driver) budget: Arc<Budget>,
     /// The number of calls that wait in groups without a leader.
-    pub(super) leaderless_calls: Arc<AtomicUsize>,
+    pub(in crate::driver) leaderless_calls: Arc<AtomicUsize>,
     /// The number of snapshots that nodes may take at the same time.
     max_snapshots: usize,
     /// The nodes that take a snapshot.

@@ -14,7 +14,7 @@ pub(crate) struct Load {
     /// This member has had no usable leader for longer than a failover takes.
     is_leaderless: AtomicBool,
     /// The pending calls that have begun during that time. All groups of a host share this number.
-    leaderless_calls: Arc<AtomicUsize>,
+    pub(in crate::driver) leaderless_calls: Arc<AtomicUsize>,
     limits: Arc<Limits>,
 }
 
@@ -22,12 +22,12 @@ pub(crate) struct Load {
 pub(crate) struct WaitPermit<'a>(Option<&'a AtomicUsize>);
 
 impl Load {
-    pub(in crate::driver) fn new(limits: Arc<Limits>, leaderless_calls: Arc<AtomicUsize>) -> Self {
+    pub(in crate::driver) fn new(limits: Arc<Limits>) -> Self {
         Self {
             max_batch_commands: AtomicUsize::new(usize::MAX),
             refuses_commands: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
-            leaderless_calls,
+            leaderless_calls: Arc::default(),
             limits,
         }
     }
@@ -55,7 +55,7 @@ impl Load {
         self.is_leaderless.store(is_leaderless, Ordering::Relaxed);
     }
 
-    /// Returns how many commands the state machine applies well within a request timeout.
+    /// Returns how many commands the state machine applies in one job.
     pub(crate) fn max_batch_commands(&self) -> usize {
         self.max_batch_commands.load(Ordering::Relaxed)
     }

@@ -18,7 +18,6 @@ pub(super) mod status_cell;
 pub(super) mod time_estimate;
 
 use self::applying_callers::ApplyingCallers;
-use self::host_share::HostShare;
 use self::load::Load;
 use self::mailbox::Mailbox;
 use self::node_state::NodeState;
@@ -123,14 +122,8 @@ impl SharedNode {
         snapshots: Arc<dyn SnapshotStore>,
         runtime: Arc<dyn Runtime>,
         decoder: Option<Arc<dyn Decoder>>,
-        host: Option<&HostShare>,
+        budget: Arc<Budget>,
     ) -> Self {
-        // The nodes of a host share the limits on pending calls.
-        let (budget, leaderless_calls) = match host {
-            Some(host) => (host.budget.part(), Arc::clone(&host.leaderless_calls)),
-            None => (Budget::new(config.max_pending_bytes), Arc::default()),
-        };
-
         let name = config.name.as_str();
         // The span has the level `ERROR`, so that it is enabled at every log level. Omit it without
         // a subscriber, because the `log` feature of `tracing` would log it as an error.
@@ -145,7 +138,7 @@ impl SharedNode {
             calls: Mailbox::new(config.max_pending_requests),
             commands: Gate::default(),
             budget,
-            load: Load::new(Arc::clone(&config.limits), leaderless_calls),
+            load: Load::new(Arc::clone(&config.limits)),
             max_command_bytes: config.max_command_bytes,
             // The state machine's task and the event loop each keep a list of recent responses, so
             // each list gets half of the limit.

@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::core::{Core, HeadStart, Start};
 use crate::driver::SharedNode;
 use crate::driver::foreign_database::spawn_removed;
+use crate::driver::messages::Budget;
 use crate::driver::shared::node_state::NodeState;
 use crate::driver::shared::status_cell::StatusCell;
 use crate::driver::snapshots::restore::Restored;
@@ -95,9 +96,10 @@ pub(super) fn start_removed(
     let status = first_status(state, &core, runtime.now());
 
     let local = Local { cluster, group, node };
-    let host = None;
+    let budget = Budget::new(config.max_pending_bytes);
     let decoder = None;
-    let shared = SharedNode::new(&config, local, status, snapshots, runtime.clone(), decoder, host);
+    let shared =
+        SharedNode::new(&config, local, status, snapshots, runtime.clone(), decoder, budget);
     let shared = Arc::new(shared);
 
     // Publish the removal, and spawn a task that rejects calls until the shutdown.
@@ -149,8 +151,17 @@ fn new_shared_node(
     let snapshots = Arc::clone(&parts.snapshots);
     let runtime = Arc::clone(&parts.runtime);
     let decoder = parts.state_machine.decoder();
-    let host = settings.host.as_deref();
 
-    let shared = SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, host);
+    // The nodes of a host share one limit on pending commands.
+    let budget = match &settings.host {
+        Some(host) => host.budget.part(),
+        None => Budget::new(parts.config.max_pending_bytes),
+    };
+
+    let mut shared =
+        SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
+    if let Some(host) = &settings.host {
+        shared.load.leaderless_calls = Arc::clone(&host.leaderless_calls);
+    }
     Arc::new(shared.with_companion(settings.companion.clone()))
 }

@@ -42,8 +42,8 @@ impl Raft {
     /// [`Config::request_timeout`](crate::Config::request_timeout). A part has at most 4,096
     /// commands and [`Config::max_append_bytes`](crate::Config::max_append_bytes), where each
     /// command counts 256 bytes more than its size. It is shorter if the state machine would need
-    /// more than a quarter of the timeout for it. Dropping the future affects the current part like
-    /// a [single command](Self::propose).
+    /// long for it. Dropping the future affects the current part like a
+    /// [single command](Self::propose).
     ///
     /// # Errors
     ///

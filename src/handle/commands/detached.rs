@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use crate::driver::Presence;
@@ -10,7 +11,7 @@ use crate::runtime::{BoxFuture, Runtime};
 /// A future that continues in the background if it is dropped before it is done.
 pub(super) struct Detached<T: Send + 'static> {
     runtime: Arc<dyn Runtime>,
-    presence: Presence,
+    has_left: Arc<AtomicBool>,
     /// `None` when it is done.
     work: Option<BoxFuture<'static, T>>,
 }
@@ -21,9 +22,9 @@ impl<T: Send + 'static> Detached<T> {
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let presence = Presence::tracked();
-        let work = Box::pin(work(presence.clone()));
-        Self { runtime: Arc::clone(runtime), presence, work: Some(work) }
+        let has_left = Arc::default();
+        let work = Box::pin(work(Presence::Detached(Arc::clone(&has_left))));
+        Self { runtime: Arc::clone(runtime), has_left, work: Some(work) }
     }
 }
 
@@ -41,7 +42,7 @@ impl<T: Send + 'static> Future for Detached<T> {
 impl<T: Send + 'static> Drop for Detached<T> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
-            self.presence.leave();
+            self.has_left.store(true, Ordering::Relaxed);
             self.runtime.spawn(Box::pin(async move { drop(work.await) }));
         }
     }

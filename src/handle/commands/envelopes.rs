@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::detached::Detached;
-use super::results::Results;
+use super::results::{Results, only};
+use super::send::TimeLimit;
 use super::versions::may_support;
 use crate::common::error_chain::Chain;
 use crate::common::version::Version;
+use crate::driver::Presence;
 use crate::error::NoLeader;
 use crate::handle::Raft;
-use crate::results::operations::ProposeError;
+use crate::results::operations::{Applied, ProposeError};
 use crate::state::batch::Batch;
 use crate::state::sessions::COMMAND_HEAD_BYTES;
 use crate::storage::EntryKind;
@@ -56,6 +58,22 @@ impl Raft {
                 Err(refusal) => refusal.into_results(commands.len()).await,
             }
         })
+    }
+
+    /// Proposes a valid envelope of the companion, which an overload does not hold back.
+    pub(in crate::handle) async fn propose_for_companion(
+        &self,
+        kind: EntryKind,
+        envelope: Bytes,
+    ) -> Result<Applied, ProposeError> {
+        if kind.has_command_id() {
+            let propose =
+                |_| self.clone().propose_parts(kind, vec![envelope], None, Presence::Internal);
+            return only(Detached::new(&self.handle.runtime, propose).await);
+        }
+
+        let response = self.send_entry(kind, envelope, TimeLimit::UntilCommitted)?;
+        self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 
     /// Delays the first commands of this node until they can be proposed as envelopes: together
