@@ -21,6 +21,8 @@ mod losses;
 #[cfg(feature = "slow-tests")]
 mod moves;
 #[cfg(feature = "slow-tests")]
+mod overload;
+#[cfg(feature = "slow-tests")]
 mod servers;
 #[cfg(feature = "slow-tests")]
 mod tasks;

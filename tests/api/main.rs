@@ -54,6 +54,7 @@ mod metrics;
 mod mixed_runtimes;
 mod network;
 mod old_images;
+mod overload;
 mod proposals;
 mod reads;
 mod recovery;
