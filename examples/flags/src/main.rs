@@ -9,6 +9,7 @@
 //! The directory `deploy` has the files for Docker, systemd and Kubernetes, and
 //! `docs/guide/production.md` explains them.
 
+mod connections;
 mod routes;
 mod settings;
 mod state;
@@ -127,13 +128,11 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
 async fn serve(app: Router, settings: &Settings, stop: impl Future) -> Result<(), Error> {
     let listener = TcpListener::bind(&settings.http).await;
     let listener = listener.map_err(|e| format!("cannot serve HTTP on {}: {e}", settings.http))?;
-    tracing::info!(address = %listener.local_addr()?, "serving HTTP");
+    let max_connections = max_connections();
+    tracing::info!(address = %listener.local_addr()?, max_connections, "serving HTTP");
 
     let (close, closed) = oneshot::channel::<()>();
-    let server = axum::serve(listener, app).with_graceful_shutdown(async {
-        let _ = closed.await;
-    });
-    let server = tokio::spawn(server.into_future());
+    let server = tokio::spawn(connections::serve(listener, app, max_connections, closed));
 
     stop.await;
     tracing::info!("shutting down");
@@ -142,6 +141,18 @@ async fn serve(app: Router, settings: &Settings, stop: impl Future) -> Result<()
         tracing::warn!("requests are still open after {:?}, and are dropped", settings.drain);
     }
     Ok(())
+}
+
+/// Returns how many file descriptors HTTP may use. If clients took all of them, the servers could
+/// not connect to each other to elect a leader.
+fn max_connections() -> usize {
+    #[cfg(unix)]
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    let limit = None::<u64>;
+
+    let limit = limit.map_or(MAX_DESCRIPTORS, |limit| MAX_DESCRIPTORS.min(limit as usize));
+    limit - NODE_DESCRIPTORS.min(limit / 2)
 }
 
 fn collect_metrics() -> Result<PrometheusHandle, BoxError> {
@@ -156,3 +167,8 @@ fn collect_metrics() -> Result<PrometheusHandle, BoxError> {
     });
     Ok(metrics)
 }
+
+/// Connections also need memory, so a higher limit of the process is not used.
+const MAX_DESCRIPTORS: usize = 65_536;
+/// For the files of the node, its connections to other servers, and the runtime.
+const NODE_DESCRIPTORS: usize = 448;

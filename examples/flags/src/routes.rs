@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
-use axum::{Json, Router, http::StatusCode, routing::get};
+use axum::{Json, Router, http::StatusCode, middleware, routing::get};
 use kontiki::Node;
 use kontiki::http::{Tower, error_response};
 use kontiki::operator::{ApiConfig, OperatorApi, TokenList};
 use metrics_exporter_prometheus::PrometheusHandle;
 
+use crate::connections::reject_on_reserve;
 use crate::state::{Command, Flags};
 
 pub(crate) fn router(node: &Node<Flags>, token: Option<&str>, metrics: PrometheusHandle) -> Router {
@@ -20,6 +21,8 @@ pub(crate) fn router(node: &Node<Flags>, token: Option<&str>, metrics: Prometheu
         .with_prometheus(move || metrics.render());
     Router::new()
         .route("/flags/{name}", get(read).put(write))
+        // Applies only to the routes above it.
+        .route_layer(middleware::from_fn(reject_on_reserve))
         // `/live`, `/ready`, `/metrics`, the console at `/ui/raft`, and the operator API at `/v1`.
         .fallback_service(Tower::new(Arc::new(operator)))
         .with_state(node.clone())

@@ -7,6 +7,7 @@
 #[path = "../../../../cli/src/certificates.rs"]
 pub(crate) mod certificates;
 pub(crate) mod cluster;
+mod descriptors;
 pub(crate) mod docker;
 pub(crate) mod kubernetes;
 pub(crate) mod machine;

@@ -21,8 +21,18 @@ pub(crate) struct Launch {
 
 impl Launch {
     pub(crate) fn start(&self) -> Process {
+        self.spawn(Command::new(env!("CARGO_BIN_EXE_flags")))
+    }
+
+    pub(crate) fn start_with_descriptors(&self, limit: usize) -> Process {
+        let script = format!(r#"ulimit -n {limit} && exec "$0" "$@""#);
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_flags")]);
+        self.spawn(shell)
+    }
+
+    fn spawn(&self, mut command: Command) -> Process {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_flags"));
         command.args(&self.arguments).env_clear().envs(self.environment.iter().cloned());
         command.current_dir(&self.directory).stdin(Stdio::null()).kill_on_drop(true);
         let child = command.stderr(File::create(log.path()).unwrap()).spawn().unwrap();

@@ -16,6 +16,11 @@ fn unit_waits_for_the_shutdown() {
     assert!(value("TimeoutStopSec").parse::<u64>().unwrap() > cluster::shutdown_seconds());
 }
 
+#[test]
+fn unit_raises_the_limit_on_descriptors() {
+    assert!(value("LimitNOFILE").parse::<u64>().unwrap() > 1024);
+}
+
 /// Does what the guide tells the operator to do, and then what systemd does.
 fn install(machine: &Machine) -> Server {
     machine.write_settings("/etc/flags/flags.toml", &deployed("flags.toml"));
