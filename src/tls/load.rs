@@ -19,6 +19,7 @@ use super::TlsError;
 use super::names::DnsNames;
 use super::verify::{ServerVerifier, node_name};
 use crate::common::text::decode;
+use crate::runtime::is_out_of_files;
 
 /// Valid certificates, ready for new connections.
 #[derive(Clone)]
@@ -171,7 +172,10 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 /// Reads a file in PEM format, which may have been saved on any system.
 fn read(path: &Path) -> Result<String, TlsError> {
-    let bytes = fs::read(path).map_err(|error| TlsError::new(path, error))?;
+    let bytes = fs::read(path).map_err(|error| TlsError {
+        is_temporary: is_out_of_files(&error),
+        ..TlsError::new(path, error)
+    })?;
 
     // Recognize DER by the tag of an ASN.1 sequence, followed by a length in the long form.
     if matches!(bytes[..], [0x30, 0x80..=0xff, ..]) {

@@ -179,6 +179,8 @@ impl Tls {
 
         let read = self.read(&mut current, files);
         match (read, current.as_ref()) {
+            // The next connection reads the files again.
+            (Err(error), Some(current)) if error.is_temporary => Ok(current.loaded.clone()),
             (Err(error), Some(current)) => {
                 // Perhaps only some of the files have been replaced yet.
                 let text = "new certificates are invalid; the previous ones stay in use";
@@ -195,7 +197,8 @@ impl Tls {
         let result = Loaded::read(names, directory, provider);
 
         // Also remember invalid files, so that they are not read again for each connection.
-        if let Some(current) = current {
+        let is_temporary = result.as_ref().is_err_and(|error| error.is_temporary);
+        if !is_temporary && let Some(current) = current {
             current.files = files.clone();
         }
         let loaded = result?;
@@ -252,11 +255,13 @@ pub struct TlsError {
     pub path: PathBuf,
     /// The reason.
     pub reason: String,
+    /// No file descriptor was free, so the file may be valid.
+    is_temporary: bool,
 }
 
 impl TlsError {
     fn new(path: &Path, reason: impl fmt::Display) -> Self {
-        Self { path: path.to_owned(), reason: reason.to_string() }
+        Self { path: path.to_owned(), reason: reason.to_string(), is_temporary: false }
     }
 }
 

@@ -321,12 +321,25 @@ pub async fn lookup_host(runtime: &dyn Runtime, address: &str) -> io::Result<Vec
     drop(runtime.spawn_blocking(Box::new(move || {
         let result = name
             .to_socket_addrs()
-            .map(|addresses| addresses.map(|address| address.to_string()).collect());
+            .map(|addresses| addresses.map(|address| address.to_string()).collect())
+            .map_err(lookup_failure);
         // The receiver is dropped if the caller has stopped waiting.
         let _ = sender.send(result);
     })));
 
     receiver.await.map_err(io::Error::other)?
+}
+
+/// Returns the real cause of a failed lookup. Without a file descriptor for its configuration,
+/// glibc reports that the name is unknown.
+fn lookup_failure(error: io::Error) -> io::Error {
+    if cfg!(unix)
+        && let Err(cause) = std::fs::File::open("/dev/null")
+        && is_out_of_files(&cause)
+    {
+        return cause;
+    }
+    error
 }
 
 /// Connects to the first address of a name that works. For implementations of [`Net::dial`].
