@@ -94,12 +94,14 @@ pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 #[non_exhaustive]
 pub struct NoLeader {
     /// `true` if this server has known no leader for a minute. A majority of the voters may be
-    /// lost.
+    /// lost. `false` if this server has run out of file descriptors during that minute.
     pub is_lasting: bool,
     /// This server is not part of a cluster, and is not looking for one. Affects only the message.
     pub(crate) is_uninitialized: bool,
     /// The task of the node does not run. Affects only the message.
     pub(crate) is_stalled: bool,
+    /// The transport finds no free file descriptor. Affects only the message.
+    pub(crate) lacks_descriptors: bool,
 }
 
 impl NoLeader {
@@ -107,6 +109,7 @@ impl NoLeader {
         match self {
             Self { is_stalled: true, .. } => format!("; {EXECUTOR_STALLED}"),
             Self { is_uninitialized: true, .. } => UNINITIALIZED.to_owned(),
+            Self { lacks_descriptors: true, .. } => format!("; {OUT_OF_DESCRIPTORS}"),
             Self { is_lasting: true, .. } => LASTING.to_owned(),
             _ => String::new(),
         }
@@ -130,12 +133,15 @@ pub(crate) trait MayLackLeader {
 pub(crate) const LASTING_AFTER: Duration = Duration::from_secs(60);
 pub(crate) const EXECUTOR_STALLED: &str = "the tasks of this node do not run; keep a thread in \
     `Executor::run` if you use Smol::on, and do not block the threads of the executor";
+pub(crate) const OUT_OF_DESCRIPTORS: &str = "this server has no file descriptors left for \
+    connections to other servers; raise the limit on open files, or accept fewer clients";
 /// The end of the message if this server is not part of a cluster.
 const UNINITIALIZED: &str = "; this server is not part of a cluster: \
                              list the other servers in Builder::cluster, \
                              or call Builder::single_server for a cluster of one server";
 /// The end of the message of a lasting [`NoLeader`].
 const LASTING: &str = "; there has been none for a minute. \
+                       Check the other servers and their logs. \
                        If the quorum is lost permanently, see \
                        kontiki::guide::tasks::recover";
 

@@ -108,8 +108,8 @@ impl Raft {
         true
     }
 
-    /// Adds advice to an error if this server has known no leader for long, or is not part of a
-    /// cluster.
+    /// Adds advice to an error if this server has known no leader for long, lacks file
+    /// descriptors, or is not part of a cluster.
     #[inline]
     pub(super) fn advise<T, E: MayLackLeader>(&self, result: Result<T, E>) -> Result<T, E> {
         result.map_err(|error| self.with_advice(error))
@@ -121,10 +121,15 @@ impl Raft {
 
         let status = self.status();
         no_leader.is_stalled = status.health() == Health::ExecutorStalled;
+        no_leader.lacks_descriptors = self.shared().lacks_descriptors();
         if let Some(since) = status.no_leader_since {
             let has_cluster = !status.cluster.is_nil();
             no_leader.is_uninitialized = !has_cluster && status.join_error.is_none();
-            no_leader.is_lasting = has_cluster && self.runtime().now() >= since + LASTING_AFTER;
+
+            // A server that could not connect has no evidence that the others are lost.
+            let could_connect = !self.shared().lacked_descriptors_within(LASTING_AFTER);
+            let has_lasted = self.runtime().now() >= since + LASTING_AFTER;
+            no_leader.is_lasting = has_cluster && has_lasted && could_connect;
         }
         error
     }

@@ -155,7 +155,8 @@ pub enum FormationProblem {
     /// cluster. Its old data may be the last copy, so it forms no new one.
     #[error(
         "this server has old data of cluster {cluster}, but finds no member of it; \
-         start the other servers, or recover the cluster from the directory `replaced`"
+         start the other servers, and check that this one can connect to them; \
+         only if their data is lost, recover the cluster from the directory `replaced`"
     )]
     OldData {
         /// The cluster of the old data.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::OperatorApi;
 use crate::common::id::NodeId;
 use crate::config::Config;
+use crate::error::OUT_OF_DESCRIPTORS;
 use crate::membership::{Member, Membership, WitnessStatus};
 use crate::results::status::{Health, Progress, Status};
 use crate::transport::health::{Finding, MemberHealth, Storing, Survey, SurveyRequest};
@@ -73,9 +74,13 @@ impl PeerContacts {
         }
     }
 
-    /// Returns why the commands of this server fail although it knows a leader, or `None` if no
-    /// such outage is known.
+    /// Returns why the commands of this server fail, or `None` if no other cause than a missing
+    /// leader is known.
     pub(super) fn outage(&self, api: &OperatorApi, status: &Status) -> Option<String> {
+        if api.is_cut_off_by_descriptors(&status.health()) {
+            return Some(OUT_OF_DESCRIPTORS.to_owned());
+        }
+
         // The survey is the leader's report on the health of all members. Without it, the only
         // outage that this server can detect is that it cannot reach the leader.
         let Some(survey) = &self.survey else {

@@ -6,6 +6,7 @@ use http::{Method, StatusCode};
 use super::OperatorApi;
 use super::call::ApiReply;
 use super::nomad::ApiError;
+use crate::error::OUT_OF_DESCRIPTORS;
 use crate::results::status::Health;
 
 impl OperatorApi {
@@ -37,6 +38,15 @@ impl OperatorApi {
         })
     }
 
+    /// Returns whether a lack of file descriptors explains `health`.
+    pub(super) fn is_cut_off_by_descriptors(&self, health: &Health) -> bool {
+        let is_cut_off = matches!(
+            health,
+            Health::Joining(_) | Health::LeaderUnreachable | Health::NoLeader { .. }
+        );
+        is_cut_off && self.raft.shared().lacks_descriptors()
+    }
+
     fn live(&self) -> Result<ApiReply, ApiError> {
         match self.raft.with_status(|status| status.health()) {
             health @ (Health::StateMachineStalled { .. } | Health::Stopped(_)) => {
@@ -48,6 +58,9 @@ impl OperatorApi {
 
     fn ready(&self) -> Result<ApiReply, ApiError> {
         let health = self.raft.with_status(|status| status.health());
+        if self.is_cut_off_by_descriptors(&health) {
+            return Err(unavailable(OUT_OF_DESCRIPTORS));
+        }
         if health != Health::Ready {
             return Err(unavailable(health));
         }

@@ -223,6 +223,13 @@ pub trait Inbox: Send + Sync + 'static {
         let _ = peer;
     }
 
+    /// Reports that a connection could not be opened or accepted, because the process has no file
+    /// descriptor left. For some seconds, the node then names this as the cause of a missing
+    /// leader, so repeat the call after each such failure. This call is optional.
+    ///
+    /// The default implementation does nothing. A wrapper around an inbox should forward the call.
+    fn out_of_descriptors(&self) {}
+
     /// Delivers a stream. Returns after the whole stream has been received or rejected.
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected>;
 

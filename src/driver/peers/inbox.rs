@@ -44,6 +44,10 @@ impl Inbox for SharedNode {
         let _ = self.inbound.push(Inbound::Gone(peer));
     }
 
+    fn out_of_descriptors(&self) {
+        self.note_lack_of_descriptors();
+    }
+
     /// Stores a snapshot of the leader, and passes it to the event loop, which installs it.
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {
         if !self.accepts_message(&head) {

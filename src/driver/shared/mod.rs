@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tracing::Span;
 
@@ -87,6 +87,8 @@ pub(crate) struct SharedNode {
     /// locked.
     snapshots: Mutex<Option<Arc<dyn SnapshotStore>>>,
     store_call: Mutex<StoreCall>,
+    /// The last time at which the transport found no free file descriptor.
+    lacked_descriptors_at: Mutex<Option<Instant>>,
     /// The time of the last tick of the event loop, or `None` while it sleeps.
     pub(super) last_tick: Mutex<Option<Instant>>,
     /// The size of the written part of the snapshot that this server is taking.
@@ -159,6 +161,7 @@ impl SharedNode {
             config: Mutex::new(SharedConfig { current: config.clone(), is_changed: false }),
             configuring: Mutex::default(),
             store_call: Mutex::new(StoreCall::IdleSince(runtime.now())),
+            lacked_descriptors_at: Mutex::default(),
             last_tick: Mutex::new(Some(runtime.now())),
             runtime,
             address: config.address.clone(),
@@ -394,6 +397,20 @@ impl SharedNode {
         }
     }
 
+    pub(super) fn note_lack_of_descriptors(&self) {
+        *lock(&self.lacked_descriptors_at) = Some(self.runtime.now());
+    }
+
+    /// Returns whether the transport currently fails for lack of file descriptors.
+    pub(crate) fn lacks_descriptors(&self) -> bool {
+        self.lacked_descriptors_within(DESCRIPTOR_REPORT_LIFETIME)
+    }
+
+    pub(crate) fn lacked_descriptors_within(&self, period: Duration) -> bool {
+        let now = self.runtime.now();
+        lock(&self.lacked_descriptors_at).is_some_and(|at| now < at + period)
+    }
+
     pub(super) fn warn_out_of_files(&self, error: &StorageError) {
         let error = Chain(error);
         let text = "cannot read the log: too many open files; retrying";
@@ -474,3 +491,6 @@ impl SharedNode {
 
 /// Each job reports once, and the driver limits their number. This limit is far above that.
 const MAX_JOBS: usize = 1 << 16;
+/// The time for which a reported lack of descriptors counts as current. It must exceed the pause
+/// between two attempts of a transport to connect.
+const DESCRIPTOR_REPORT_LIFETIME: Duration = Duration::from_secs(10);

@@ -102,6 +102,13 @@ impl Inbox for SharedInbox {
         }
     }
 
+    fn out_of_descriptors(&self) {
+        self.node.out_of_descriptors();
+        if let Some(link) = self.link.upgrade() {
+            link.report_out_of_descriptors();
+        }
+    }
+
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {
         let Some(link) = self.link(&head) else {
             return self.node.receive_stream(head, body).await;

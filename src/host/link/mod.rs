@@ -202,6 +202,13 @@ impl HostLink {
         }
     }
 
+    fn report_out_of_descriptors(&self) {
+        let replicas = lock(&self.replicas).all();
+        for replica in replicas {
+            replica.inbox.out_of_descriptors();
+        }
+    }
+
     /// Reports to the groups that their recent messages to a server may not have arrived.
     fn report_unreachable(&self, server: NodeId) {
         let now = self.runtime.now();

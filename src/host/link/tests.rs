@@ -257,6 +257,16 @@ fn senders_of_recent_messages_learn_that_a_server_is_unreachable() {
 }
 
 #[test]
+fn all_groups_learn_of_a_lack_of_descriptors() {
+    let servers = Servers::start();
+    let one = &servers.all[0];
+    let replica = one.open(7, 71);
+    servers.network.inbox("a1").out_of_descriptors();
+    assert!(*one.catalog.lacks_descriptors.lock().unwrap());
+    assert!(*replica.inbox.lacks_descriptors.lock().unwrap());
+}
+
+#[test]
 fn silent_server_fails_and_returns() {
     let servers = Servers::start();
     let [one, _, three] = &servers.all[..] else { unreachable!() };

@@ -17,6 +17,7 @@ mod agent;
 mod autopilot;
 mod cases;
 mod console;
+mod descriptors;
 mod forwarding;
 #[cfg(feature = "slow-tests")]
 mod groups;

@@ -26,7 +26,7 @@ use crate::incoming::{Incoming, Slot};
 use crate::progress::{self, Reporting};
 use crate::signal::timeout;
 use crate::stats::{Rejection, host_of};
-use crate::{GroupTask, Shared, TcpConfig, handshake, list};
+use crate::{GroupTask, Shared, TcpConfig, handshake, is_out_of_files, list};
 
 /// Accepts connections until the transport is dropped, and starts a task for each of them.
 pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
@@ -41,7 +41,10 @@ pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to accept a connection");
-                shared.make_room_after(&error);
+                if is_out_of_files(&error) {
+                    shared.report_out_of_files(&error);
+                    shared.make_room();
+                }
                 shared.runtime.timer(shared.runtime.now() + ACCEPT_PAUSE).await;
             }
         }

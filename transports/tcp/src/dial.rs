@@ -23,7 +23,7 @@ use crate::readiness::Readiness;
 use crate::redial::{Redial, Retry};
 use crate::round_trip::{PONG_LEN, RoundTrip};
 use crate::signal::{Signal, timeout};
-use crate::{Shared, list};
+use crate::{Shared, is_out_of_files, list};
 
 /// Sends the messages of one outbox until it is closed or idle.
 pub(crate) async fn run(
@@ -303,9 +303,13 @@ async fn connect(
     let connected = shared.connector.connect(&peer.address, limit, handshake).await;
 
     if let Err(error) = &connected {
-        if peer.id.is_some() {
-            // If file descriptors have run out, free some for the connection to this known server.
-            shared.make_room_after(error);
+        if is_out_of_files(error) {
+            shared.report_out_of_files(error);
+            // Only a known server is worth the connection of another one.
+            if peer.id.is_some() {
+                shared.make_room();
+            }
+            return connected;
         }
 
         let reason = Chain(error);

@@ -52,7 +52,7 @@ use kontiki::runtime::{ByteReader, Connector, Net, Runtime};
 use kontiki::transport::{
     ConnectionCounters, Inbox, Message, Peer, Transport, TransportError, TransportStats,
 };
-use kontiki::{GroupId, NodeId};
+use kontiki::{Chain, GroupId, NodeId};
 
 use self::incoming::Incoming;
 pub use self::message_stream::message_stream;
@@ -463,13 +463,26 @@ impl TcpTransport {
 }
 
 impl Shared {
-    /// Closes connections that no member uses if `error` means that the process has no file
-    /// descriptor left. Without this, unknown hosts could prevent members from connecting.
-    fn make_room_after(&self, error: &(dyn Error + 'static)) {
-        if !is_out_of_files(error) {
-            return;
+    /// Tells the operator and the nodes that the process has no file descriptor left.
+    fn report_out_of_files(&self, error: &(dyn Error + 'static)) {
+        if self.may_warn("out of files") {
+            tracing::warn!(
+                error = %Chain(error),
+                "this server has no file descriptors left for connections to other servers; \
+                 raise the limit on open files, or accept fewer clients"
+            );
         }
 
+        // Call the nodes outside of the lock.
+        let groups: Vec<_> = lock(&self.state).groups.values().map(Group::enter).collect();
+        for group in groups {
+            group.inbox.out_of_descriptors();
+        }
+    }
+
+    /// Frees file descriptors by closing connections that no member uses. Without this, unknown
+    /// hosts could prevent members from connecting.
+    fn make_room(&self) {
         for group in lock(&self.state).groups.values_mut() {
             let least_needed = group
                 .outboxes

@@ -112,6 +112,7 @@ pub(super) struct Recorder {
     messages: Mutex<Vec<Message>>,
     streams: Mutex<Vec<Vec<u8>>>,
     unreachable: Mutex<Vec<NodeId>>,
+    pub(super) lacks_descriptors: Mutex<bool>,
 }
 
 impl Recorder {
@@ -121,6 +122,7 @@ impl Recorder {
             messages: Mutex::default(),
             streams: Mutex::default(),
             unreachable: Mutex::default(),
+            lacks_descriptors: Mutex::default(),
         })
     }
 
@@ -160,6 +162,10 @@ impl Inbox for Recorder {
 
     fn unreachable(&self, peer: NodeId) {
         lock(&self.unreachable).push(peer);
+    }
+
+    fn out_of_descriptors(&self) {
+        *lock(&self.lacks_descriptors) = true;
     }
 
     async fn receive_stream(&self, _: Message, mut body: ByteReader) -> Result<(), StreamRejected> {

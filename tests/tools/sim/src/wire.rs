@@ -643,6 +643,10 @@ impl Inbox for WatchedInbox {
         self.inner.gone(peer);
     }
 
+    fn out_of_descriptors(&self) {
+        self.inner.out_of_descriptors();
+    }
+
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected> {
         self.inner.receive_stream(head, body).await
     }

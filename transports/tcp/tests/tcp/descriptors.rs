@@ -3,6 +3,7 @@
 use kontiki::runtime::Net as _;
 use kontiki::transport::Transport as _;
 
+use crate::logs::logged;
 use crate::{heartbeat_response, in_sim, pause, peer, probe, two};
 
 /// Members both open and accept connections.
@@ -45,4 +46,32 @@ fn members_stay_connected_when_descriptors_are_exhausted() {
         assert_eq!((in_two.messages(), one.stats().counters.connected), (21, 1));
         assert!(sim.descriptors_exhausted() > 10);
     });
+}
+
+#[test]
+fn failures_to_dial_cause_one_warning_in_ten_seconds() {
+    let log = logged(|| {
+        in_sim(|sim| async move {
+            let [(one, _), _two] = two(&sim).await;
+            sim.set_max_descriptors(1, 0);
+            for _ in 0..150 {
+                one.send(&peer(2, "host-2:1"), heartbeat_response(1, 2)).unwrap();
+                pause(&*sim.process(0), 100).await;
+            }
+        });
+    });
+    assert_eq!(log.matches("no file descriptors left").count(), 2, "{log}");
+}
+
+#[test]
+fn failures_to_accept_cause_one_warning_in_ten_seconds() {
+    let log = logged(|| {
+        in_sim(|sim| async move {
+            let _servers = two(&sim).await;
+            sim.set_max_descriptors(1, 0);
+            let _waiting = sim.process(3).dial("host-1:1").await.unwrap();
+            pause(&*sim.process(0), 15_000).await;
+        });
+    });
+    assert_eq!(log.matches("no file descriptors left").count(), 2, "{log}");
 }
