@@ -12,8 +12,10 @@ use axum::{Extension, Router, body, extract::Request, http::StatusCode};
 use axum::{middleware::Next, serve::Listener};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::{server::graceful::GracefulShutdown, service::TowerToHyperService};
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use hyper_util::service::TowerToHyperService;
 use kontiki::http::OUTCOME_HEADER;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tower_http::timeout::RequestBodyTimeoutLayer;
@@ -26,7 +28,6 @@ pub(crate) async fn serve(
     stop: impl Future,
 ) {
     let app = app.layer(RequestBodyTimeoutLayer::new(IDLE_TIMEOUT));
-    let reserve_app = app.clone().layer(Extension(OnReserve));
 
     let max_clients = max_connections - MAX_RESERVE.min(max_connections / 4);
     let client_permits = Arc::new(Semaphore::new(max_clients));
@@ -40,7 +41,7 @@ pub(crate) async fn serve(
         let accept = async {
             let permit = Arc::clone(&permits).acquire_owned().await;
             let (stream, _) = listener.accept().await;
-            (permit, TokioIo::new(stream))
+            (permit, stream)
         };
         let (permit, stream) = tokio::select! {
             accepted = accept => accepted,
@@ -54,17 +55,9 @@ pub(crate) async fn serve(
             next_warning = Instant::now() + WARNING_INTERVAL;
         }
 
-        // hyper's timeout for the headers includes the idle time before each request.
-        let router = if is_reserve { &reserve_app } else { &app };
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(if is_reserve { RESERVE_TIMEOUT } else { IDLE_TIMEOUT })
-            .keep_alive(!is_reserve)
-            .serve_connection(stream, TowerToHyperService::new(router.clone()));
-        let connection = shutdown.watch(connection);
+        let connection = serve_connection(stream, app.clone(), is_reserve, shutdown.watcher());
         tokio::spawn(async move {
-            // Fails if the client times out or disconnects, and then drops its handler.
-            let _ = connection.await;
+            connection.await;
             drop((client_permit, permit));
         });
     }
@@ -87,10 +80,39 @@ pub(crate) async fn reject_on_reserve(request: Request, next: Next) -> Response 
     (StatusCode::SERVICE_UNAVAILABLE, outcome, "too many connections\n").into_response()
 }
 
+/// Serves one connection. If its client disconnects, hyper drops the running handler.
+async fn serve_connection(
+    mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    app: Router,
+    is_reserve: bool,
+    shutdown: Watcher,
+) {
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new());
+    if !is_reserve {
+        // The timeout for the headers includes the idle time before each request.
+        http.header_read_timeout(IDLE_TIMEOUT);
+        let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+        let _ = shutdown.watch(connection).await;
+        return;
+    }
+
+    http.header_read_timeout(RESERVE_TIMEOUT).keep_alive(false);
+    let service = TowerToHyperService::new(app.layer(Extension(OnReserve)));
+    let served = http.serve_connection(TokioIo::new(&mut stream), service).await;
+
+    // A request may still be on its way, and its client must learn the outcome.
+    if served.is_err_and(|error| error.is_timeout()) {
+        let _ = stream.write_all(REJECTION).await;
+    }
+}
+
 /// Marks the request of a connection in the reserve.
 #[derive(Clone)]
 struct OnReserve;
 
+const REJECTION: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nkontiki-outcome: not-applied\r\n\
+    connection: close\r\ncontent-length: 0\r\n\r\n";
 /// Longer than the 60 s of many load balancers, so that they close their connections first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a silent client may occupy the reserve. Kubernetes waits 1 s for a probe.

@@ -27,9 +27,11 @@ async fn full_server_rejects_clients_and_responds_to_probes() {
         assert!(receive(&mut server.send(LIVE).await).await.starts_with(OK));
         assert!(began.elapsed() < Duration::from_secs(1));
 
-        let rejection = receive(&mut server.send(WRITE).await).await;
-        for part in ["HTTP/1.1 503", "kontiki-outcome: not-applied", "connection: close"] {
-            assert!(rejection.contains(part), "{rejection}");
+        for rejected in [WRITE, INCOMPLETE, ""] {
+            let rejection = receive(&mut server.send(rejected).await).await;
+            for part in ["HTTP/1.1 503", "kontiki-outcome: not-applied", "connection: close"] {
+                assert!(rejection.contains(part), "{rejection}");
+            }
         }
 
         drop(clients);
