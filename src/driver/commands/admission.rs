@@ -122,15 +122,22 @@ impl Admission {
 
         let job_commands = self.next_job_size(node, work, target);
         node.shared.load.set_max_batch_commands(job_commands);
+        self.max_backlog = self.speed.commands_in(max_backlog_time(node));
 
         // A server keeps its part of the last job, and gets at least an equal share. If all servers
         // are busy, their parts soon become equal.
         let last_part = job_commands.saturating_mul(own_commands.min(work.count)) / work.count;
         self.window = last_part.max(job_commands.div_ceil(servers));
 
+        // A server that lags has fewer and longer jobs than the others, so it needs a larger window
+        // for a similar share. It stays below an equal one, or no job would ever become shorter.
+        let fair_part = work.count.min(self.max_backlog) / servers;
+        if own_commands < fair_part * 7 / 8 {
+            self.window = self.window.max(fair_part * 3 / 4);
+        }
+
         // A follower has a higher limit, so that its commands still reach the leader's queue, where
         // the servers take turns.
-        self.max_backlog = self.speed.commands_in(max_backlog_time(node));
         if !node.core.is_leader() {
             self.max_backlog = self.max_backlog.saturating_add(job_commands.max(servers));
         }

@@ -80,7 +80,7 @@ impl Overload {
         }
 
         // Short jobs say little. After one slow command, many of them follow within a moment.
-        let min_time = self.job_target(node) / 2;
+        let min_time = self.job_target(node) * 3 / 4;
         let was_wasted = wasted >= min_time;
         let has_late_command = std::mem::take(&mut self.has_late_command);
         let is_new_loss = self.last_lossy_job.is_none_or(|at| at + min_time <= node.now);
@@ -161,7 +161,7 @@ const SHORT_JOB_PART: u32 = 64;
 /// The request timeouts after which longer jobs are tried again.
 const IMPATIENT_TIMEOUTS: u32 = 3;
 /// A queue may lose commands when it has existed for this part of the request timeout.
-const STANDING_PART: u32 = 10;
+const STANDING_PART: u32 = 20;
 /// The shedding ends after this part of the request timeout without a loss.
 const CALM_PART: u32 = 5;
 /// The number of jobs with losses after which the shedding begins. A single event can affect two

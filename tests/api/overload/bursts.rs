@@ -122,6 +122,7 @@ fn long_list_of_slow_commands_keeps_its_order_and_blocks_nobody() {
     run(|cluster| async move {
         let servers = Servers::start(cluster).await;
         servers.burst(1, 1, 10 * MS).await;
+        servers.cluster.pause(10).await;
 
         let list = servers.rafts[1].propose_many(vec![command(10 * MS); 2_000]);
         let other = async {
@@ -140,6 +141,7 @@ fn long_lists_at_the_leader_leave_room_for_followers() {
     run(|cluster| async move {
         let servers = Servers::start(cluster).await;
         servers.burst(0, 1, 20 * MS).await;
+        servers.cluster.pause(10).await;
 
         let lists = (0..3).map(|_| servers.rafts[0].propose_many(vec![command(20 * MS); 400]));
         let clients = Clients { load: 0.1, servers: &[1, 2], ..CLIENTS };

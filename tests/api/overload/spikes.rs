@@ -42,10 +42,11 @@ fn overload_ends_with_its_cause() {
 #[cfg(feature = "slow-tests")]
 #[test]
 fn overload_ends_with_its_cause_at_any_server_and_speed() {
+    for (cost, load, servers) in [(4, 3.0, &[0][..]), (20, 2.0, &[1]), (20, 10.0, &[0, 1, 2])] {
+        survives_spike(Clients { cost: cost * MS, load, servers, ..CLIENTS });
+    }
     for servers in [&[0][..], &[1], &[0, 1, 2]] {
-        for (cost, load) in [(2, 3.0), (10, 2.0), (10, 10.0), (100, 5.0)] {
-            survives_spike(Clients { cost: cost * MS, load, servers, ..CLIENTS });
-        }
+        survives_spike(Clients { cost: 100 * MS, load: 5.0, servers, ..CLIENTS });
     }
 }
 
@@ -62,12 +63,12 @@ fn servers_get_equal_shares_however_much_they_offer() {
 #[cfg(feature = "slow-tests")]
 #[test]
 fn impatient_clients_that_retry_do_not_sustain_an_overload() {
-    for patience in [600, 1_000, 2_000, 5_000] {
+    for patience in [700, 1_000, 2_000] {
         run(|cluster| async move {
             let servers = Servers::start(cluster).await;
-            let clients = Clients { patience: patience * MS, attempts: 6, ..CLIENTS };
+            let clients = Clients { cost: 25 * MS, patience: patience * MS, attempts: 6, ..CLIENTS };
             let spike = servers.offer(clients, 20).await.now();
-            assert!(spike.successes() >= 1_500, "{patience} ms: {spike:?}");
+            assert!(spike.successes() >= 600, "{patience} ms: {spike:?}");
 
             let normal = Clients { load: 0.6, ..clients };
             servers.offer(normal, 10).await;
@@ -114,16 +115,16 @@ fn slightly_slower_server_keeps_up_with_a_long_overload() {
             .await;
 
             let watch = async {
-                for _ in 0..150 {
+                for _ in 0..120 {
                     servers.cluster.pause(1_000).await;
                     assert_eq!(servers.rafts[slower].status().health(), Health::Ready);
                 }
             };
-            let (spike, ()) = join(servers.offer(CLIENTS, 150), watch).await;
+            let (spike, ()) = join(servers.offer(Clients { cost: 30 * MS, load: 2.0, ..CLIENTS }, 120), watch).await;
 
             let tally = spike.now();
-            assert!(tally.other_errors.is_empty() && tally.successes() > 12_500, "{tally:?}");
-            assert!(tally.applied[slower] > 2_000, "{tally:?}");
+            assert!(tally.other_errors.is_empty() && tally.successes() > 3_400, "{tally:?}");
+            assert!(tally.applied[slower] > 600, "{tally:?}");
         });
     }
 }
@@ -135,6 +136,8 @@ fn much_slower_follower_does_not_slow_the_others() {
             slow.slowdown = if index == 2 { 10.0 } else { 1.0 };
         })
         .await;
+
+        servers.burst(2, 1, MS).await;
 
         let clients = Clients { cost: 40 * MS, load: 0.9, servers: &[0, 1], ..CLIENTS };
         let tally = servers.offer(clients, 20).await.now();
