@@ -364,6 +364,13 @@ impl Driver {
             self.commands.propose(&mut self.node, time_entry, proposal);
         }
 
+        // A command that would be rejected need not wait for its admission first.
+        if self.commands.are_held()
+            && let Some((error, _)) = self.reason_to_reject_commands()
+        {
+            self.commands.own.queue.reject_commands(&error);
+        }
+
         if let Some(refused_bytes) = allowance.refused {
             self.space.proposal_refused(&self.node, refused_bytes);
         }

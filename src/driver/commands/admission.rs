@@ -246,7 +246,7 @@ const MAX_JOB_PART: u32 = 8;
 /// A waiting command needs this part of the request timeout in addition to the time of its jobs.
 const RESERVE_PART: u32 = 20;
 /// The own commands that a server admits before it has applied any command.
-const UNMEASURED_COMMANDS: usize = 32;
+const UNMEASURED_COMMANDS: usize = 64;
 /// The own commands with which a burst begins.
 const BURST_COMMANDS: usize = 128;
 /// The factor by which a burst grows with each job.

@@ -134,6 +134,12 @@ impl Queue {
         }
     }
 
+    pub(crate) fn reject_commands(&mut self, error: &ProposeError) {
+        for (_, caller) in self.commands.drain(..) {
+            caller.respond(Err(error.clone()));
+        }
+    }
+
     pub(crate) fn reject_all(&mut self, error: &ProposeError) {
         for (_, caller) in self.internal.drain(..).chain(self.commands.drain(..)) {
             caller.respond(Err(error.clone()));
