@@ -341,8 +341,10 @@ impl State {
     /// Checks that a leader with a stalled disk steps down within two election timeouts, if a
     /// quorum of healthy followers could continue without it. `now` is the time of its own clock.
     fn check_disk(&mut self, status: &Status, now: Instant) {
+        // A full follower could store no commands for another leader either.
         let is_healthy_follower = |peer| {
             peer != status.id
+                && !self.leadership.full.contains(&peer)
                 && self.has_responded_recently(peer, status.id, now)
                 && self.has_fast_disk(peer)
         };
