@@ -26,6 +26,8 @@ pub(super) struct Readiness {
     leaderless_ticks: Option<u64>,
     /// The number of ticks for which this server has had no leader that it can use.
     outage_ticks: u64,
+    /// The commit position at the last tick.
+    last_commit: u64,
     /// The impairment that the status shows.
     published: Option<Impairment>,
 }
@@ -97,17 +99,23 @@ impl Readiness {
             return;
         }
 
-        if node.core.leader().is_some() && !is_cut_off(node) {
-            self.outage_ticks = 0;
-        } else {
+        // A server is behind after its restart and after the loss of its leader, but not while its
+        // cluster forms. That can take any time, and the first calls should wait for it.
+        let is_behind = self.lags || node.shared.with_state(|state| state.is_catching_up);
+
+        // Heartbeats alone are of no use. A snapshot, for instance, needs a new connection.
+        let commit = node.core.commit();
+        let gets_no_entries = commit == self.last_commit && commit == node.core.applied().index;
+        self.last_commit = commit;
+
+        if node.core.leader().is_none() || is_cut_off(node) || (is_behind && gets_no_entries) {
             self.outage_ticks += 1;
+        } else {
+            self.outage_ticks = 0;
         }
 
-        // A server catches up after its restart and after the loss of its leader, but not while its
-        // cluster forms. That can take any time, and the first calls should wait for it.
         let is_long = self.outage_ticks >= OUTAGE_TIMEOUTS * node.env.ticks.election as u64;
-        let is_leaderless = is_long && node.shared.with_state(|state| state.is_catching_up);
-        node.shared.load.set_leaderless(is_leaderless);
+        node.shared.load.set_leaderless(is_long && is_behind);
     }
 
     /// Remembers a fault until it has been gone for [`HOLD_TIMEOUTS`] election timeouts.
