@@ -11,13 +11,14 @@
 
 use std::time::{Duration, Instant};
 
-use super::speed::{CommitTime, Speed};
+use super::speed::{Latency, Speed};
 use crate::driver::context::NodeContext;
 use crate::driver::messages::CommandWork;
 
 pub(super) struct Admission {
     speed: Speed,
-    commit_time: CommitTime,
+    commit_time: Latency,
+    time_until_applied: Latency,
     job: Option<Job>,
     /// The number of commands of all servers in the last job.
     last_job_commands: usize,
@@ -35,6 +36,8 @@ pub(super) struct Admission {
 struct Job {
     /// From then on, the job takes so much longer than planned that the estimates mean nothing.
     overdue_at: Instant,
+    /// The position of its last entry.
+    last: u64,
     own_commands: usize,
 }
 
@@ -50,7 +53,8 @@ impl Admission {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             speed: Speed::default(),
-            commit_time: CommitTime::default(),
+            commit_time: Latency::default(),
+            time_until_applied: Latency::default(),
             job: None,
             last_job_commands: 0,
             window: usize::MAX,
@@ -89,8 +93,8 @@ impl Admission {
         *until = (*until).max(last_tick) + time + time / PAUSE_PART;
     }
 
-    pub(super) fn job_started(&mut self, node: &NodeContext, own_commands: usize) {
-        self.job = Some(Job { overdue_at: node.now + max_job_time(node), own_commands });
+    pub(super) fn job_started(&mut self, node: &NodeContext, last: u64, own_commands: usize) {
+        self.job = Some(Job { overdue_at: node.now + max_job_time(node), last, own_commands });
     }
 
     /// Returns the number of own commands that the state machine is applying.
@@ -144,7 +148,10 @@ impl Admission {
     }
 
     pub(super) fn tick(&mut self, node: &NodeContext) {
-        self.commit_time.tick(node.env.config.tick, node.core.commit(), node.core.last().index);
+        let tick = node.env.config.tick;
+        let last = node.core.last().index;
+        self.commit_time.tick(tick, node.core.commit(), last);
+        self.time_until_applied.tick(tick, node.core.applied().index, last);
 
         // No two machines are equally fast, so the lag of the slower one would grow for as long as
         // an overload lasts. The leader therefore slows down a little. A much slower member falls
@@ -156,12 +163,18 @@ impl Admission {
         }
     }
 
-    /// Returns the time that a command needs before its deadline if it has to wait for admission.
-    pub(super) fn margin(&self, node: &NodeContext) -> Duration {
-        // The command waits for two jobs. The rest is a reserve for its commit and for bad luck.
-        let job_commands = self.last_job_commands.max(backlog(node) / 2);
+    /// Returns the time that a waiting command needs before its deadline: that of `jobs` jobs, and
+    /// a reserve for its commit.
+    pub(super) fn margin(&self, node: &NodeContext, jobs: u32) -> Duration {
+        let running = self.job.map_or(0, |job| unapplied_up_to(node, job.last));
+        let waiting = backlog(node).saturating_sub(running);
+        let job_commands = self.last_job_commands.max(running).max(waiting);
+
+        // An entry normally waits for two jobs. If it waits longer, the log is the bottleneck.
+        let job_time =
+            self.speed.time_for(job_commands).max(self.time_until_applied.estimate() / 2);
         let timeout = node.env.config.request_timeout;
-        let margin = self.speed.time_for(3 * job_commands).saturating_add(timeout / RESERVE_PART);
+        let margin = job_time.min(timeout) * jobs + timeout / RESERVE_PART;
 
         // A command that is slower than its timeout must still get into the log.
         margin.min(timeout / 2)
@@ -244,7 +257,7 @@ fn max_backlog_time(node: &NodeContext) -> Duration {
 /// No job is planned to take longer than this part of the request timeout.
 const MAX_JOB_PART: u32 = 8;
 /// A waiting command needs this part of the request timeout in addition to the time of its jobs.
-const RESERVE_PART: u32 = 20;
+pub(super) const RESERVE_PART: u32 = 20;
 /// The own commands that a server admits before it has applied any command.
 const UNMEASURED_COMMANDS: usize = 64;
 /// The own commands with which a burst begins.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Commands, lost_responses};
+use super::admission::RESERVE_PART;
+use super::overload::JobResult;
+use super::{Commands, lost_responses, reached_limit};
 use crate::core::ApplyJob;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::{AppliedEntries, ProposeCaller};
@@ -19,12 +21,18 @@ impl Commands {
 
         self.refuse_first_commands(node);
 
-        // End the bundle before the next command that must be refused.
-        let margin = self.admission.margin(node);
-        let callers = self.own.queue.next_callers().take(room);
-        let wanted =
-            callers.take_while(|caller| !is_unwanted(caller) && !is_late(node, caller, margin));
-        wanted.count()
+        // End the bundle before the next command that must be refused. Its deadlines must also be
+        // similar, because a leader only learns the latest one.
+        let first = self.own.queue.first_caller();
+        let Some(first_deadline) = first.and_then(|first| first.deadline) else { return room };
+        let max_deadline = first_deadline + node.env.config.request_timeout / RESERVE_PART / 2;
+        let margin = self.margin(node);
+        let fits = |caller: &&ProposeCaller| {
+            caller.is_expired(max_deadline)
+                && !is_unwanted(caller)
+                && !is_late(node, caller, margin)
+        };
+        self.own.queue.next_callers().take(room).take_while(fits).count()
     }
 
     /// Records whether commands stay in the queue for lack of room. Call this in each turn, after
@@ -33,7 +41,7 @@ impl Commands {
         let is_held = self.own.queue.has_commands()
             && node.core.leader().is_some()
             && self.lacks_space_since.is_none()
-            && self.admission.room(node, self.on_their_way(node)) == 0;
+            && self.lacks_room(node);
         self.overload.set_held(is_held, node.now);
     }
 
@@ -57,7 +65,8 @@ impl Commands {
     ) -> usize {
         let appended_before = self.own.appended_count();
         let call_count = self.own.start_applying(job, keep_responses);
-        self.admission.job_started(node, appended_before - self.own.appended_count());
+        let own_commands = appended_before - self.own.appended_count();
+        self.admission.job_started(node, job.last.index, own_commands);
         call_count
     }
 
@@ -67,9 +76,8 @@ impl Commands {
         let target = self.overload.job_target(node);
 
         let departed = node.shared.applying_callers.take_departed();
-        let have_most_left = 2 * departed > self.admission.own_in_job();
-        let wasted_time = if have_most_left { work.time } else { Duration::ZERO };
-        self.overload.job_finished(node, wasted_time);
+        let served = self.admission.own_in_job();
+        self.overload.job_finished(node, JobResult { served, departed, time: work.time });
         self.admission.job_finished(node, work, self.on_their_way(node), target);
 
         let is_log_applied = node.core.applied() == node.core.last();
@@ -86,10 +94,20 @@ impl Commands {
         self.own.entries_compacted();
     }
 
+    /// Returns the time before its deadline at which a waiting command is refused.
+    pub(super) fn margin(&self, node: &NodeContext) -> Duration {
+        self.admission.margin(node, self.overload.margin_jobs())
+    }
+
+    fn lacks_room(&self, node: &NodeContext) -> bool {
+        let is_log_at_limit = node.core.is_leader() && reached_limit(node).is_some();
+        is_log_at_limit || self.admission.room(node, self.on_their_way(node)) == 0
+    }
+
     /// Refuses commands from the front of the queue, until one is still worth applying.
     fn refuse_first_commands(&mut self, node: &NodeContext) {
         let error = ProposeError::Overloaded { limit: self.admission.limit(node.now) };
-        let margin = self.admission.margin(node);
+        let margin = self.margin(node);
         let max_wait = self.overload.max_wait(node);
 
         while let Some(caller) = self.own.queue.first_caller() {

@@ -19,13 +19,24 @@ pub(super) struct Overload {
     has_late_command: bool,
     /// The number of jobs with lost commands since this server last kept up.
     lossy_jobs: u32,
-    /// The end of the last of these jobs.
-    last_lossy_job: Option<Instant>,
+    /// The sum of the jobs that are not judged yet, and the earliest time for that.
+    sample: JobResult,
+    sample_ends: Option<Instant>,
     /// The last time at which a command was refused, or applied after its caller had left.
     last_loss: Option<Instant>,
     /// Until when jobs are short, because callers have left before their commands were applied.
     impatient_until: Option<Instant>,
     is_published: bool,
+}
+
+/// What a job has done for the callers of this server.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct JobResult {
+    pub(super) served: usize,
+    /// How many of them had left.
+    pub(super) departed: usize,
+    /// The time of the state machine, also for the commands of other servers.
+    pub(super) time: Duration,
 }
 
 impl Overload {
@@ -54,6 +65,12 @@ impl Overload {
         self.is_shedding().then(|| self.job_target(node) / 2)
     }
 
+    /// Returns for how many jobs a waiting command must have time. It needs two. If commands are
+    /// being lost anyway, there is no reason to risk an unknown outcome.
+    pub(super) fn margin_jobs(&self) -> u32 {
+        if self.lossy_jobs == 0 { 3 } else { 5 }
+    }
+
     /// Returns how long a job of the state machine should take.
     pub(super) fn job_target(&self, node: &NodeContext) -> Duration {
         let is_impatient = self.impatient_until.is_some_and(|until| node.now < until);
@@ -73,20 +90,24 @@ impl Overload {
         node.shared.load.set_refuses_commands(true);
     }
 
-    /// Records the end of a job. Its time is `wasted` if most of its callers had left.
-    pub(super) fn job_finished(&mut self, node: &NodeContext, wasted: Duration) {
-        if !self.has_late_command && wasted.is_zero() {
+    /// Records the end of a job.
+    pub(super) fn job_finished(&mut self, node: &NodeContext, job: JobResult) {
+        // Short jobs say little, so several of them count as one. They follow a slow command, or
+        // have reached a limit on their size.
+        self.sample.served += job.served;
+        self.sample.departed += job.departed;
+        self.sample.time += job.time;
+        if self.sample_ends.is_some_and(|end| node.now < end) {
             return;
         }
 
-        // Short jobs say little. After one slow command, many of them follow within a moment.
         let min_time = self.job_target(node) * 3 / 4;
-        let was_wasted = wasted >= min_time;
+        self.sample_ends = Some(node.now + min_time);
+        let sample = std::mem::take(&mut self.sample);
+        let was_wasted = 2 * sample.departed > sample.served && sample.time >= min_time / 2;
         let has_late_command = std::mem::take(&mut self.has_late_command);
-        let is_new_loss = self.last_lossy_job.is_none_or(|at| at + min_time <= node.now);
-        if is_new_loss && (has_late_command || was_wasted) {
+        if has_late_command || was_wasted {
             self.lossy_jobs = self.lossy_jobs.saturating_add(1);
-            self.last_lossy_job = Some(node.now);
         }
 
         if was_wasted {
@@ -164,6 +185,6 @@ const IMPATIENT_TIMEOUTS: u32 = 3;
 const STANDING_PART: u32 = 20;
 /// The shedding ends after this part of the request timeout without a loss.
 const CALM_PART: u32 = 5;
-/// The number of jobs with losses after which the shedding begins. A single event can affect two
-/// jobs, for example if many callers leave at once.
-const LOSSY_JOBS: u32 = 3;
+/// The number of jobs with losses after which the shedding begins. A single event can affect
+/// three jobs, for example if many callers leave at once.
+const LOSSY_JOBS: u32 = 4;

@@ -1,4 +1,4 @@
-//! Estimates how long the state machine needs for a command, and the cluster for a commit.
+//! Estimates how long the state machine needs for a command, and how long entries wait.
 
 use std::time::Duration;
 
@@ -49,19 +49,20 @@ impl Speed {
     }
 }
 
-/// Measures in ticks how long an entry takes from this server's log to its commit.
+/// Measures in ticks how long an entry takes from this server's log to a later step.
 #[derive(Debug, Default)]
-pub(super) struct CommitTime {
-    /// The position whose commit is awaited.
+pub(super) struct Latency {
+    /// The position of the entry that is being measured.
     position: u64,
     waited: Duration,
     last_two: [Duration; 2],
 }
 
-impl CommitTime {
-    pub(super) fn tick(&mut self, tick: Duration, commit: u64, last: u64) {
+impl Latency {
+    /// Counts a tick. The log ends at `last`, and has passed the step up to `done`.
+    pub(super) fn tick(&mut self, tick: Duration, done: u64, last: u64) {
         // A new leader may have shortened the log.
-        if commit < self.position.min(last) {
+        if done < self.position.min(last) {
             self.waited += tick;
             return;
         }

@@ -182,6 +182,7 @@ fn bursts_succeed_again_after_an_overload() {
 fn slow_commits_are_no_overload() {
     run(|cluster| async move {
         let servers = Servers::start(cluster).await;
+        servers.burst(0, 1, MS).await;
         servers.cluster.delay_messages(400);
 
         let results = servers.offer(Clients { load: 0.9, servers: &[0], ..CLIENTS }, 60).await;
