@@ -232,7 +232,8 @@ const PERFORMANCE: &[Command] = &[
         "bench",
         "Compares throughput and latency with other libraries, or draws the charts.",
         Options(
-            "[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts | outage-chart | large-state",
+            "[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts | outage-chart | large-state \
+             | overload",
             steps::bench,
         ),
     ),

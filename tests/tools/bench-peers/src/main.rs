@@ -33,6 +33,8 @@ mod openraft_cluster;
 mod openraft_store;
 #[expect(clippy::disallowed_methods, reason = "disturbs real processes at random, real times")]
 mod outages;
+#[expect(clippy::disallowed_methods, reason = "the load must not depend on the measured runtime")]
+mod overload;
 #[path = "../../../examples/ports.rs"]
 mod ports;
 mod process;
@@ -100,6 +102,9 @@ fn main() {
         }
         Some(network::ARGUMENT) => return network::serve(&words[1..]),
         Some(outages::server::ARGUMENT) => return outages::server::run(&words[1..]),
+        Some(overload::ARGUMENT) => {
+            return overload::main(&words[1..]).expect("the benchmark completes");
+        }
         Some("outage-chart") => return outages::draw_chart(),
         Some("charts") => return charts::draw(),
         _ => {}

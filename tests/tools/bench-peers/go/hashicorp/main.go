@@ -19,6 +19,10 @@ import (
 
 func main() {
 	flag.Parse()
+	if *applyTime > 0 {
+		measureOverload(flag.Arg(0))
+		return
+	}
 	if *keys > 0 {
 		measureLargeState(flag.Arg(0))
 		return
@@ -33,6 +37,16 @@ func main() {
 
 // startCluster returns the leader, and a function that stops all servers.
 func startCluster(directory string, newState func() raft.FSM) (*raft.Raft, func()) {
+	servers := startServers(directory, newState)
+	shutDown := func() {
+		for _, server := range servers {
+			load.Check(server.Shutdown().Error())
+		}
+	}
+	return waitForLeader(servers), shutDown
+}
+
+func startServers(directory string, newState func() raft.FSM) []*raft.Raft {
 	var members raft.Configuration
 	var servers []*raft.Raft
 	var transports []*raft.NetworkTransport
@@ -66,15 +80,14 @@ func startCluster(directory string, newState func() raft.FSM) (*raft.Raft, func(
 		load.Check(err)
 		servers = append(servers, server)
 	}
-	shutDown := func() {
-		for _, server := range servers {
-			load.Check(server.Shutdown().Error())
-		}
-	}
+	return servers
+}
+
+func waitForLeader(servers []*raft.Raft) *raft.Raft {
 	for {
 		for _, server := range servers {
 			if server.State() == raft.Leader {
-				return server, shutDown
+				return server
 			}
 		}
 		time.Sleep(10 * time.Millisecond)
