@@ -18,18 +18,23 @@ import (
 )
 
 var (
-	applyTime    = flag.Duration("apply", 0, "the duration of Apply; selects the overload workload")
-	capacityTime = flag.Duration("capacity-time", 0, "the time for measuring the capacity")
-	spike        = flag.Duration("spike", 0, "the duration of the spike, in whole seconds")
-	spikeLoad    = flag.Float64("spike-load", 0, "the load of the spike, divided by the capacity")
-	normalLoad   = flag.Float64("normal-load", 0, "the later load, divided by the capacity")
-	deadline     = flag.Duration("deadline", 0, "the time for which a client waits")
+	applyTime     = flag.Duration("apply", 0, "the duration of Apply; selects this workload")
+	capacityLoops = flag.Int("capacity-loops", 0, "the number of measurements of the capacity")
+	capacityTime  = flag.Duration("capacity-time", 0, "the duration of each measurement")
+	spike         = flag.Duration("spike", 0, "the duration of the spike, in whole seconds")
+	spikeLoad     = flag.Float64("spike-load", 0, "the load of the spike, divided by the capacity")
+	normalLoad    = flag.Float64("normal-load", 0, "the later load, divided by the capacity")
+	deadline      = flag.Duration("deadline", 0, "the time for which a client waits")
 )
 
 func measureOverload(directory string) {
 	servers := startServers(directory, func() raft.FSM { return &sleeper{} })
 	leader := waitForLeader(servers)
-	capacity := measureCapacity(leader)
+
+	capacity := 0.0
+	for range *capacityLoops {
+		capacity = max(capacity, measureCapacity(leader))
+	}
 	fmt.Println("capacity", capacity)
 
 	term := leader.CurrentTerm()

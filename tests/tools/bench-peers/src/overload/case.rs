@@ -97,8 +97,10 @@ pub(super) const GOAL_LOAD: f64 = 3.0;
 /// The load after the spike.
 pub(super) const NORMAL_LOAD: f64 = 0.5;
 
-/// The duration of the closed loop that measures the capacity.
-pub(super) const CAPACITY_TIME: Duration = Duration::from_secs(3);
+/// The duration of a closed loop that measures the capacity.
+pub(super) const CAPACITY_TIME: Duration = Duration::from_secs(2);
+/// The best of these loops counts, because a capacity that is too low would improve all results.
+pub(super) const CAPACITY_LOOPS: usize = 3;
 pub(super) const SPIKE: Duration = Duration::from_secs(20);
 /// The time after the spike at which a run gives up waiting for normal latency.
 pub(super) const MAX_RECOVERY: Duration = Duration::from_secs(20);

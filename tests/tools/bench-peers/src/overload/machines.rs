@@ -72,7 +72,7 @@ pub(super) fn database(path: &Path, apply_ms: f64) -> Result<Database, Error> {
 const MIN_SLEEP_MS: f64 = 1.0;
 
 /// The approximate speed of [`SCAN`] on a core with 2 GHz.
-const ROWS_PER_MS: f64 = 10_000.0;
+const ROWS_PER_MS: f64 = 5_000.0;
 const SCHEMA: &str = "CREATE TABLE orders (amount INTEGER); \
     CREATE TABLE reports (total INTEGER, note BLOB)";
 const FILL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \

@@ -16,7 +16,9 @@ mod results;
 mod run;
 mod tally;
 
-use self::case::{CAPACITY_TIME, Case, DEADLINE, GOAL_LOAD, NORMAL_LOAD, SPIKE, System};
+use self::case::{
+    CAPACITY_LOOPS, CAPACITY_TIME, Case, DEADLINE, GOAL_LOAD, NORMAL_LOAD, SPIKE, System,
+};
 use self::results::Measured;
 use crate::go;
 
@@ -145,6 +147,7 @@ fn command(case: Case) -> Result<Command, BoxError> {
     command.args([
         format!("-apply={}ms", case.apply_ms),
         format!("-clients={}", case.clients()),
+        format!("-capacity-loops={CAPACITY_LOOPS}"),
         format!("-capacity-time={}s", CAPACITY_TIME.as_secs()),
         format!("-spike={}s", SPIKE.as_secs()),
         format!("-spike-load={}", case.load),

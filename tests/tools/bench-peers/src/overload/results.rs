@@ -64,7 +64,9 @@ fn row(case: Case, run: &Measured) -> [String; COLUMNS.len()] {
         Some(seconds) => format!("{seconds:.1}"),
         None => format!("> {}", MAX_RECOVERY.as_secs()),
     };
-    let goals = if case.load != GOAL_LOAD || case.system == System::Hashicorp {
+    let goals = if run.goodput > MAX_PLAUSIBLE_GOODPUT {
+        "disturbed"
+    } else if case.load != GOAL_LOAD || case.system == System::Hashicorp {
         "–"
     } else if run.meets_goals() {
         "met"
@@ -93,6 +95,8 @@ fn path(directory: &Path, case: Case, round: usize) -> PathBuf {
 }
 
 const MIN_GOODPUT: f64 = 0.9;
+/// A higher value shows that the capacity was measured too low.
+const MAX_PLAUSIBLE_GOODPUT: f64 = 1.1;
 const COLUMNS: [&str; 11] = [
     "apply, load, system",
     "capacity per s",

@@ -12,14 +12,19 @@ use futures::channel::oneshot;
 use futures::future::try_join_all;
 use kontiki::{BoxError, ProposeError};
 
-use super::case::{CAPACITY_TIME, Case, NORMAL_LOAD, SPIKE};
+use super::case::{CAPACITY_LOOPS, CAPACITY_TIME, Case, NORMAL_LOAD, SPIKE};
 use super::cluster::Cluster;
 use crate::threads;
 
 pub(super) fn execute(case: Case, directory: &Path) -> Result<(), BoxError> {
     let runtime = threads::runtime();
     let cluster = Arc::new(runtime.block_on(Cluster::start(case, directory))?);
-    let capacity = runtime.block_on(measure_capacity(&cluster, case.clients()))?;
+
+    let mut capacity = 0.0_f64;
+    for _ in 0..CAPACITY_LOOPS {
+        let throughput = runtime.block_on(measure_capacity(&cluster, case.clients()))?;
+        capacity = capacity.max(throughput);
+    }
     println!("capacity {capacity}");
 
     // The open loop has its own thread, so that a busy runtime does not reduce the offered load.
