@@ -25,19 +25,14 @@ struct Connection {
     clock: RequestClock,
     /// The purpose of the last request.
     purpose: Purpose,
-    /// The time at which the connection was opened, until its first request.
-    unused_since: Option<Instant>,
+    opened_at: Instant,
+    has_had_request: bool,
 }
 
 impl Connection {
-    /// Returns whether the connection has just been opened, and has had no request yet.
-    fn is_new(&self, now: Instant) -> bool {
-        self.unused_since.is_some_and(|unused_since| now < unused_since + FIRST_REQUEST_TIME)
-    }
-
     /// Returns `false` if the connection is idle between two requests.
     fn is_in_use(&self) -> bool {
-        self.unused_since.is_some() || self.clock.idle_since().is_none()
+        !self.has_had_request || self.clock.idle_since().is_none()
     }
 }
 
@@ -82,8 +77,13 @@ impl Connections {
         clock: RequestClock,
     ) -> Option<Admitted> {
         let now = clock.now();
-        let connection =
-            Connection { client, clock, purpose: Purpose::Other, unused_since: Some(now) };
+        let connection = Connection {
+            client,
+            clock,
+            purpose: Purpose::Other,
+            opened_at: now,
+            has_had_request: false,
+        };
         if let Some(admitted) = self.make_room(&connection.client, now) {
             self.add_ordinary(number, connection);
             return Some(admitted);
@@ -110,7 +110,7 @@ impl Connections {
         // The connection is missing if it was evicted just before the request arrived.
         let connection = self.connection_mut(number)?;
         connection.clock.begin_handling();
-        connection.unused_since = None;
+        connection.has_had_request = true;
 
         // Each request of a server arrives as `NewServer`, that is, not yet authenticated. That
         // must not downgrade a connection on which an earlier request was authenticated.
@@ -145,6 +145,18 @@ impl Connections {
     pub(super) fn close(&mut self, number: u64) {
         self.remove_ordinary(number);
         self.reserve.remove(&number);
+    }
+
+    /// Returns the earliest time for the next connection, if it may replace one of the reserve.
+    ///
+    /// Without this delay, a burst would replace connections before their requests are read. Probes
+    /// would fail, and clients would get a reset instead of their refusal.
+    pub(super) fn next_opening(&self) -> Option<Instant> {
+        if self.reserve.len() < self.config.max_reserved_connections {
+            return None;
+        }
+        let replaced = self.reserve.get(&self.least_needed()?)?;
+        Some(replaced.opened_at + MIN_RESERVE_TIME)
     }
 
     pub(super) fn contains(&self, number: u64) -> bool {
@@ -189,9 +201,9 @@ impl Connections {
         let (_, evicted) = self
             .ordinary
             .iter()
-            .filter(|(_, connection)| !connection.is_new(now))
             .filter(|(_, connection)| !client_is_at_limit || connection.client == client)
             .filter_map(|(number, connection)| Some((connection.clock.idle_since()?, *number)))
+            .filter(|(idle_since, _)| now >= *idle_since + MIN_IDLE_TIME)
             .min()?;
         self.remove_ordinary(evicted);
         Some(Admitted { is_reserved: false, evicted: Some(evicted) })
@@ -240,8 +252,12 @@ impl Connections {
     }
 }
 
-/// The time for which a new connection does not count as idle. Its request may be on the way.
-const FIRST_REQUEST_TIME: Duration = Duration::from_millis(250);
+/// The time for which an ordinary connection must be idle before another one can replace it. The
+/// next request of a busy client may be on its way, and would end without a known outcome.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(2);
+/// The time for which a new connection keeps its place in the reserve. It must be short, because
+/// probes wait in the same queue of the listener as a flood of silent connections.
+const MIN_RESERVE_TIME: Duration = Duration::from_millis(10);
 /// Writes use at most the reserve divided by this number.
 const WRITE_SHARE: usize = 4;
 
@@ -260,7 +276,7 @@ mod tests {
         };
         let mut connections = Connections::new(limits);
         open(sim, &mut connections, 1).unwrap();
-        sim.run_for(FIRST_REQUEST_TIME * 2);
+        sim.run_for(MIN_IDLE_TIME * 2);
         connections
     }
 
@@ -314,7 +330,7 @@ mod tests {
             connections.open(number, client, RequestClock::new(sim.process(1))).unwrap();
             connections.begin(number - rng.u64(..5), purposes[rng.usize(..4)]);
             connections.close(number - rng.u64(..20));
-            sim.run_for(Duration::from_millis(100));
+            sim.run_for(Duration::from_millis(800));
             assert!(connections.ordinary.len() <= 5 && connections.reserve.len() <= 4);
             assert!(connections.clients.values().all(|count| (1..=3).contains(count)));
         }

@@ -21,6 +21,8 @@ mod connections;
 mod io_adapter;
 pub(crate) mod outcome;
 #[cfg(feature = "http-server")]
+mod refusal;
+#[cfg(feature = "http-server")]
 mod request_clock;
 #[cfg(feature = "http-server")]
 mod server;
@@ -29,6 +31,8 @@ mod stall_timeout;
 mod status;
 #[cfg(feature = "tower")]
 mod tower;
+#[cfg(feature = "http-server")]
+pub(crate) mod warnings;
 #[cfg(feature = "http-client")]
 mod witness_client;
 mod witness_handler;

@@ -51,6 +51,10 @@ impl RequestClock {
         self.runtime.now()
     }
 
+    pub(super) fn is_handling(&self) -> bool {
+        matches!(*lock(&self.state), ClockState::Handling)
+    }
+
     /// Returns since when the connection is idle, or `None` if it is in use.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         match *lock(&self.state) {

@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::io::{AsyncRead as _, AsyncWriteExt as _};
-use http::header::{CONNECTION, CONTENT_TYPE, DATE, HeaderValue};
+use http::header::{CONNECTION, DATE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
 use super::connections::{Admitted, Connections, Purpose};
 use super::io_adapter::HyperIo;
+use super::refusal::{self, OutcomeIo};
 use super::request_clock::{RequestClock, RequestTimer};
 use super::stall_timeout::{StallTimeout, TimeoutBody};
+use super::warnings::Warnings;
 use super::{Body, ClientAddress, Handler, from_http_body};
 use crate::common::flag::Flag;
 use crate::common::lock::lock;
@@ -31,18 +33,19 @@ use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, Time
 #[expect(clippy::exhaustive_structs, reason = "users set fields with the update syntax")]
 pub struct ServerConfig {
     /// Maximum number of open connections, without the reserve. A further connection replaces the
-    /// one that is idle for the longest time. If none is idle, it belongs to the
-    /// [reserve](Self::max_reserved_connections). Defaults to 256.
+    /// one that is idle for the longest time. If none has been idle for 2 seconds, it belongs to
+    /// the [reserve](Self::max_reserved_connections). Defaults to 608.
     ///
     /// Each long poll and each stream occupies a connection. Together with the connections to other
     /// servers, the default stays below the usual limit of 1,024 file descriptors.
     pub max_connections: usize,
     /// Maximum number of open connections from one address, without the reserve. A further
     /// connection replaces an idle one from this address, or belongs to the reserve. Defaults to
-    /// 100.
+    /// 512, which leaves 96 for other addresses.
     ///
     /// A load balancer or another proxy counts as one client, although it has the connections of
-    /// many. Behind a proxy, set this to `max_connections`.
+    /// many. Change both limits together: a flood from one address leaves only their difference
+    /// to other clients.
     pub max_connections_per_client: usize,
     /// Maximum number of further connections, from any address, which waiting clients cannot
     /// occupy. Defaults to 64. Set at least twice the number of connections of other servers. With
@@ -55,7 +58,8 @@ pub struct ServerConfig {
     ///
     /// If the reserve is full, a new connection replaces one of the path that has the most, even
     /// during a request. Slow backups therefore do not affect probes. Connections of other servers
-    /// are replaced last.
+    /// are replaced last. A rejected client that is still sending when its connection is replaced
+    /// may see a reset instead of the response.
     pub max_reserved_connections: usize,
     /// The paths of probes and operators, which may use the
     /// [reserve](Self::max_reserved_connections). One that ends with `/` includes all paths that
@@ -79,8 +83,8 @@ pub struct ServerConfig {
 impl Default for ServerConfig {
     fn default() -> Self {
         Self {
-            max_connections: 256,
-            max_connections_per_client: 100,
+            max_connections: 608,
+            max_connections_per_client: 512,
             max_reserved_connections: 64,
             reserved_paths: &RESERVED_PATHS,
             max_header_bytes: 128 << 10,
@@ -91,6 +95,13 @@ impl Default for ServerConfig {
 }
 
 /// An HTTP/1.1 server for a [`Handler`].
+///
+/// If the server rejects a request before the handler, because of its [limits](ServerConfig) or a
+/// malformed header, the response has the [outcome](super::OUTCOME_HEADER) `not-applied`. The
+/// server logs a warning, at most once in 10 seconds for each reason.
+///
+/// If a client disconnects, the future of the handler is dropped. Unread input, such as a large
+/// body or a pipelined request, can hide the disconnect.
 ///
 /// When the server is dropped, it stops listening immediately, and closes each connection after the
 /// current request.
@@ -104,6 +115,7 @@ struct SharedServer {
     handler: Arc<dyn Handler>,
     config: ServerConfig,
     state: Mutex<ServerState>,
+    warnings: Warnings,
     /// Set when the shutdown begins. The accepting task waits for it.
     closing: Flag,
     /// Set when the last task has ended. [`Server::shutdown`] waits for it.
@@ -158,6 +170,7 @@ impl Server {
             accepted: 0,
         });
         let shared = Arc::new(SharedServer {
+            warnings: Warnings::new(Arc::clone(&runtime)),
             runtime,
             handler,
             config,
@@ -275,9 +288,10 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
                 // Let the tasks of the connections run before accepting more. Only then is the new
                 // connection read, and an old one closed if `admit` has evicted it to make room.
                 yield_now().await;
+                shared.wait_for_opening().await;
             }
             Some(Err(error)) => {
-                tracing::debug!(%error, "accepting a connection failed");
+                shared.warnings.accept_failed(&error);
                 // An immediate retry would probably fail too.
                 let pause = shared.runtime.timer(shared.runtime.now() + ACCEPT_PAUSE);
                 pause.await;
@@ -288,16 +302,29 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
 }
 
 impl SharedServer {
+    /// Waits briefly if the next connection could replace one that has only just been accepted.
+    async fn wait_for_opening(&self) {
+        let opening = lock(&self.state).connections.next_opening();
+        if let Some(opening) = opening
+            && opening > self.runtime.now()
+        {
+            self.runtime.timer(opening).await;
+        }
+    }
+
     /// Spawns a task for a new connection, or rejects the connection if there is no room.
     fn admit(self: &Arc<Self>, handshake: Handshake, from: &str) {
         let client_host = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
 
         let Some((number, admitted)) = self.register_connection(client_host, &clock) else {
+            self.warnings.refused(from, NO_ROOM);
+
             // Respond with status 429 if the stream is usable at once. If its handshake, such as
             // TLS, would have to wait, close it without a response.
-            if let Some(Ok(stream)) = handshake.now_or_never() {
-                reject_with_429(stream, from);
+            if let Some(Ok(mut stream)) = handshake.now_or_never() {
+                refusal::send_too_many_connections(&mut stream);
+                refusal::discard_and_drop(stream);
             }
             return;
         };
@@ -310,7 +337,7 @@ impl SharedServer {
         self.runtime.spawn(Box::pin(async move {
             // Move the whole guard into the task, not only the field that is used.
             let guard: RunningTask = guard;
-            match guard.shared.shake_hands(handshake, number).await {
+            match guard.shared.shake_hands(handshake, &accepted).await {
                 Ok(stream) => guard.shared.serve(stream, accepted).await,
                 Err(error) => tracing::debug!(%error, "the handshake of a connection failed"),
             }
@@ -339,13 +366,21 @@ impl SharedServer {
     }
 
     /// Waits for the handshake of the sockets, at most as long as for a header.
-    async fn shake_hands(&self, mut handshake: Handshake, number: u64) -> io::Result<BoxStream> {
+    async fn shake_hands(
+        &self,
+        mut handshake: Handshake,
+        accepted: &Accepted,
+    ) -> io::Result<BoxStream> {
         let mut timer = None;
         poll_fn(|cx| {
             if let Poll::Ready(result) = handshake.as_mut().poll(cx) {
                 return Poll::Ready(result);
             }
-            if self.next_action(number, cx) != Action::Serve {
+            let action = self.next_action(accepted.number, cx);
+            if action == Action::Close {
+                self.warnings.refused(&accepted.from.0, NO_ROOM);
+            }
+            if action != Action::Serve {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
 
@@ -368,30 +403,32 @@ impl SharedServer {
         let needs_first_request = AtomicBool::new(is_reserved);
 
         let io = HyperIo::server(stream, self.stall_timeout(), clock.clone());
+        let io = OutcomeIo::new(io, clock.clone());
         let service = service_fn(|request| {
             needs_first_request.store(false, Ordering::Relaxed);
             let request = self.convert_request(request, &from, &has_unread_body);
-            self.begin(number, request).map(Ok::<_, std::convert::Infallible>)
+            self.begin(number, &from, request).map(Ok::<_, std::convert::Infallible>)
         });
         let mut connection = self.hyper_builder(clock).serve_connection(io, service);
 
         let mut first_request_timer =
             if is_reserved { Some(self.start_first_request_timer()) } else { None };
 
-        // Drive hyper, unless the connection was evicted (`Close`). When the server shuts down
+        // Drive hyper until the connection is evicted (`Close`). When the server shuts down
         // (`Finish`), let hyper complete the current request.
         let mut is_shutting_down = false;
         let ending = poll_fn(|cx| {
-            match self.next_action(number, cx) {
-                Action::Close => return Poll::Ready(Ending::Aborted),
-                Action::Finish if !is_shutting_down => {
-                    is_shutting_down = true;
-                    Pin::new(&mut connection).graceful_shutdown();
-                }
-                Action::Finish | Action::Serve => {}
+            let action = self.next_action(number, cx);
+            if action == Action::Finish && !is_shutting_down {
+                is_shutting_down = true;
+                Pin::new(&mut connection).graceful_shutdown();
             }
 
+            // Poll an evicted connection once more, to reject a request that has just arrived.
             let served = Pin::new(&mut connection).poll(cx);
+            if action == Action::Close && served.is_pending() {
+                return Poll::Ready(Ending::Aborted);
+            }
 
             // The first request cancels the timer. Until then, stay pending while both hyper and
             // the timer are, and abort the connection when the timer fires.
@@ -412,15 +449,17 @@ impl SharedServer {
         let mut stream = connection.into_parts().io.into_stream();
         match ending {
             Ending::Aborted if needs_first_request.load(Ordering::Relaxed) => {
-                let client_address = &from.0;
-                reject_with_429(stream, client_address)
+                self.warnings.refused(&from.0, NO_ROOM);
+                refusal::send_too_many_connections(&mut stream);
+                self.drain_input(stream, number).await;
             }
             Ending::Aborted => {
                 // Try once to close cleanly, without waiting for the client.
                 let _ = stream.close().now_or_never();
+                refusal::discard_and_drop(stream);
             }
             Ending::Finished(result) => {
-                self.close_finished(stream, number, result, &has_unread_body).await;
+                self.close_finished(stream, number, &from, result, &has_unread_body).await;
             }
         }
     }
@@ -438,10 +477,14 @@ impl SharedServer {
         &self,
         stream: BoxStream,
         number: u64,
+        from: &ClientAddress,
         result: hyper::Result<()>,
         has_unread_body: &AtomicBool,
     ) {
         let is_malformed = result.as_ref().is_err_and(hyper::Error::is_parse);
+        if is_malformed {
+            self.warnings.refused(&from.0, "its header is malformed or too large");
+        }
         if let Err(error) = result {
             tracing::debug!(%error, "a connection failed");
         }
@@ -494,19 +537,19 @@ impl SharedServer {
     fn begin(
         self: &Arc<Self>,
         number: u64,
+        from: &ClientAddress,
         request: http::Request<Body>,
     ) -> impl Future<Output = http::Response<Body>> + use<> {
         let purpose = self.purpose(&request);
         let admitted = self.register_request(number, purpose);
+        if admitted.is_none() {
+            self.warnings.refused(&from.0, NO_ROOM);
+        }
 
         let shared = Arc::clone(self);
         async move {
             let Some(Admitted { is_reserved, .. }) = admitted else {
-                tracing::debug!(
-                    path = request.uri().path(),
-                    "rejected a request: too many connections"
-                );
-                return too_many_connections();
+                return refusal::too_many_connections();
             };
             let mut response = shared.respond(request).await;
 
@@ -586,6 +629,7 @@ impl SharedServer {
             }
         })
         .await;
+        refusal::discard_and_drop(stream);
     }
 
     /// Calls the handler, and adds the date to its response.
@@ -625,23 +669,6 @@ impl SharedServer {
     }
 }
 
-/// Sends status 429 on a connection without a request, and closes it.
-fn reject_with_429(mut stream: BoxStream, from: &str) {
-    tracing::debug!(%from, "rejected a connection: too many connections");
-    let response = [TOO_MANY_CONNECTIONS_HEAD, TOO_MANY_CONNECTIONS].concat();
-    // Makes one attempt without blocking. The send buffer of a new connection has enough space.
-    let _ = stream.write(response.as_bytes()).now_or_never();
-    let _ = stream.close().now_or_never();
-}
-
-fn too_many_connections() -> http::Response<Body> {
-    let mut response = http::Response::new(Body::from(TOO_MANY_CONNECTIONS));
-    *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-    response.headers_mut().insert(CONNECTION, CLOSE);
-    response
-}
-
 /// Counts a task as running until it is dropped.
 struct RunningTask {
     shared: Arc<SharedServer>,
@@ -667,11 +694,8 @@ impl Drop for RunningTask {
     }
 }
 
-/// The response that Nomad sends to a client with too many connections.
-const TOO_MANY_CONNECTIONS: &str =
-    "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
-const TOO_MANY_CONNECTIONS_HEAD: &str =
-    "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n";
+const NO_ROOM: &str = "too many connections; if this load is normal, raise max_connections and \
+                       max_connections_per_client of the ServerConfig";
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 /// The default of [`ServerConfig::reserved_paths`]. Backups are slow, so they count separately.
 const RESERVED_PATHS: [&str; 14] = [

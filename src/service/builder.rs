@@ -10,6 +10,7 @@ use super::router::{Router, Routes};
 use crate::common::gate::Gate;
 use crate::handle::Raft;
 use crate::host::Host;
+use crate::http::warnings::Warnings;
 use crate::http::{Handler, Server, ServerConfig};
 use crate::operator::{ApiConfig, Authorizer, OperatorApi, TokenList};
 use crate::runtime::{BoxFuture, LONGEST, Net};
@@ -139,8 +140,8 @@ impl<H: Clone + Send + Sync + 'static> HttpServiceBuilder<H> {
         self
     }
 
-    /// Sets the limits of the HTTP server. By default, it accepts 100 connections from one address,
-    /// which may be too few behind a proxy.
+    /// Sets the limits of the HTTP server. By default, it accepts 512 connections from one address,
+    /// such as a load balancer.
     pub fn server_config(mut self, config: ServerConfig) -> Self {
         self.settings.server_config = config;
         self
@@ -244,6 +245,7 @@ impl Settings {
             rejects_cross_site: self.rejects_cross_site,
             // Counts the requests to the application that may change something.
             writes: Gate::default(),
+            warnings: Warnings::new(raft.shared_runtime()),
         });
 
         let runtime = raft.shared_runtime();

@@ -9,7 +9,8 @@ use http::{Method, StatusCode, Version};
 use super::response::{HttpError, HttpResult, Request, Response};
 use crate::common::gate::{Gate, Pass};
 use crate::http::outcome::without_sniffing;
-use crate::http::{Body, Handler};
+use crate::http::warnings::Warnings;
+use crate::http::{Body, ClientAddress, Handler};
 use crate::operator::OperatorApi;
 use crate::operator::auth::{FORGED, is_forged};
 use crate::runtime::BoxFuture;
@@ -26,16 +27,14 @@ pub(super) struct Router {
     pub(super) rejects_cross_site: bool,
     /// Counts the requests to the application that may change something.
     pub(super) writes: Gate,
+    pub(super) warnings: Warnings,
 }
 
 impl Router {
     /// Returns an error during a shutdown. Otherwise, counts the request if it is a write.
     fn admit_unless_shutting_down(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
         let Some(pass) = self.writes.enter() else {
-            return Err(HttpError::refused(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "the server shuts down",
-            ));
+            return Err(self.refuse(request, StatusCode::SERVICE_UNAVAILABLE, SHUTS_DOWN));
         };
         let is_write = !request.method().is_safe();
         if is_write { Ok(Some(pass)) } else { Ok(None) }
@@ -54,9 +53,9 @@ impl Router {
         self.check_host_header(&request)?;
 
         // The readiness probe fails as soon as a shutdown begins. Until then, the operator handler
-        // below responds to it.
-        if path == "/ready" {
-            self.admit_unless_shutting_down(&request)?;
+        // below responds to it. This result of a probe is expected, and needs no warning.
+        if path == "/ready" && self.writes.enter().is_none() {
+            return Err(HttpError::refused(StatusCode::SERVICE_UNAVAILABLE, SHUTS_DOWN));
         }
 
         let is_api = self.has_operator_api && OperatorApi::handles_path(path);
@@ -74,10 +73,12 @@ impl Router {
     /// the unchanged request if it may proceed.
     fn reject_if_cross_site(&self, request: Request) -> Result<Request, HttpError> {
         let (head, body) = request.into_parts();
-        if self.rejects_cross_site && !head.method.is_safe() && is_forged(&head) {
-            return Err(HttpError::refused(StatusCode::FORBIDDEN, FORGED));
+        let is_rejected = self.rejects_cross_site && !head.method.is_safe() && is_forged(&head);
+        let request = Request::from_parts(head, body);
+        if is_rejected {
+            return Err(self.refuse(&request, StatusCode::FORBIDDEN, FORGED));
         }
-        Ok(Request::from_parts(head, body))
+        Ok(request)
     }
 
     /// Rejects an HTTP/1.1 request without the required header `Host`.
@@ -88,9 +89,20 @@ impl Router {
         let lacks_host =
             request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
         if lacks_host && self.rejects_cross_site {
-            return Err(HttpError::refused(StatusCode::BAD_REQUEST, "the header Host is missing"));
+            return Err(self.refuse(
+                request,
+                StatusCode::BAD_REQUEST,
+                "the header Host is missing",
+            ));
         }
         Ok(())
+    }
+
+    /// Logs that a request does not reach its handler, and returns the error for its client.
+    fn refuse(&self, request: &Request, status: StatusCode, reason: &'static str) -> HttpError {
+        let from = request.extensions().get::<ClientAddress>();
+        self.warnings.refused(from.map_or("unknown", |from| &from.0), reason);
+        HttpError::refused(status, reason)
     }
 
     /// Calls the routes of the application. If they do not handle a `HEAD` request, repeats it as
@@ -121,3 +133,5 @@ impl Handler for Router {
         self.route(request).await.unwrap_or_else(Response::from)
     }
 }
+
+const SHUTS_DOWN: &str = "the server shuts down";

@@ -9,3 +9,4 @@ mod operator;
 mod server;
 mod service;
 mod statuses;
+mod warnings;

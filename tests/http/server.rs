@@ -1,6 +1,8 @@
 //! Tests of the HTTP server in virtual time, and of the tower adapter.
 
 mod client;
+mod pools;
+mod refusals;
 mod remains;
 mod reserve;
 
@@ -61,6 +63,7 @@ struct Harness {
 }
 
 const ADDRESS: &str = "server:80";
+const NOT_APPLIED: &str = "\r\nkontiki-outcome: not-applied\r\n";
 
 fn with_server<F: Future<Output = ()> + Send + 'static>(
     config: ServerConfig,
@@ -324,7 +327,7 @@ fn new_connection_replaces_the_longest_idle_one() {
         let (mut first, mut second) = (harness.send(request).await, harness.send("").await);
         pause(&harness.client, 1_000).await;
         second.write_all(request.as_bytes()).await.unwrap();
-        pause(&harness.client, 1_000).await;
+        pause(&harness.client, 3_000).await;
         assert_eq!(status(&harness.request(&get("/")).await), "200");
         assert_eq!(status(&read_all(&mut first).await), "200", "the first connection was closed");
         second.write_all(get("/").as_bytes()).await.unwrap();
@@ -341,7 +344,8 @@ fn connections_per_client_are_limited() {
         pause(&harness.client, 10).await;
         let rejected = read_all(&mut harness.client.dial(ADDRESS).await.unwrap()).await;
         let head = "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\n\
-                    Connection: close\r\n\r\n";
+                    Connection: close\r\nContent-Length: 81\r\n\
+                    kontiki-outcome: not-applied\r\n\r\n";
         assert!(rejected.starts_with(head), "{rejected}");
         assert!(rejected.ends_with("please rate limit your calls\n"), "{rejected}");
         // Other clients are not affected, and closed connections make room for new ones.

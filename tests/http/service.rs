@@ -1,5 +1,6 @@
 //! The HTTP service of a node, in virtual time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all, pending};
@@ -284,3 +285,51 @@ fn service_of_a_host_covers_its_groups() {
 }
 
 const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn refusals_before_the_routes_cause_one_warning() {
+    let log = crate::warnings::during(|| {
+        in_sim(|sim| async move {
+            let (node, _service) = single(&sim).await;
+            let _strict = node.http_service("host-1:81").reject_cross_site().bind().await.unwrap();
+            for _ in 0..3 {
+                let response = exchange(&sim, 81, "POST /", "", "").await;
+                assert!(response.contains("kontiki-outcome: not-applied"), "{response}");
+            }
+        });
+    });
+    assert_eq!(log.matches("rejected an HTTP request").count(), 1, "{log}");
+}
+
+#[test]
+fn future_of_a_route_is_dropped_when_its_client_disconnects() {
+    in_sim(|sim| async move {
+        let (node, _service) = single(&sim).await;
+        let futures = Arc::new(());
+        let counter = Arc::downgrade(&futures);
+        let waiting = node.http_service("host-1:81").routes(move |_, request| {
+            let counted = counter.upgrade();
+            async move {
+                let _counted = counted;
+                if request.uri().path() == "/read" {
+                    read_json::<u64>(request).await?;
+                }
+                std::future::pending().await
+            }
+        });
+        let _waiting = waiting.bind().await.unwrap();
+
+        for (path, body) in [("/", ""), ("/read", "1"), ("/unread", "1")] {
+            let length = body.len();
+            let request = format!("PUT {path} HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}");
+            let mut stream = sim.process(0).dial("host-1:81").await.unwrap();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            pause(&sim, Duration::from_millis(100)).await;
+            assert_eq!(Arc::strong_count(&futures), 2, "{path}");
+
+            drop(stream);
+            pause(&sim, Duration::from_millis(100)).await;
+            assert_eq!(Arc::strong_count(&futures), 1, "{path}");
+        }
+    });
+}

@@ -33,7 +33,9 @@ pub(crate) fn run(address: &str) {
         server.join(address).await;
         let api =
             OperatorApi::new(server.raft.clone(), Arc::new(AllowAll::new()), ApiConfig::default());
-        let (api, config) = (Arc::new(api), ServerConfig::default());
+        let api = Arc::new(api);
+        // The scenarios allow 512 descriptors, which a single client may use by default.
+        let config = ServerConfig { max_connections_per_client: 100, ..ServerConfig::default() };
         let http = HttpServer::bind(net.clone(), net, "127.0.0.1:0", api, config).await;
         let http = http.expect("a port is free");
         println!("{} {}", server.address, http.local_address());
