@@ -13,6 +13,8 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::io::AsyncReadExt as _;
 
+#[cfg(feature = "http-server")]
+mod accept_batch;
 #[cfg(feature = "http-client")]
 mod client;
 #[cfg(feature = "http-server")]

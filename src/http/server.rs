@@ -17,6 +17,7 @@ use http::header::{CONNECTION, DATE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
+use super::accept_batch::AcceptBatch;
 use super::connections::{Admitted, Connections, Purpose};
 use super::io_adapter::HyperIo;
 use super::refusal::{self, OutcomeIo};
@@ -269,6 +270,7 @@ struct Accepted {
 /// listener has released its port by then.
 async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
     let shared = &guard.shared;
+    let mut batch = AcceptBatch::default();
     loop {
         // Wait for the next connection, or for the shutdown, which results in `None`.
         let accepted_or_shutdown = {
@@ -284,10 +286,13 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
 
         match accepted_or_shutdown {
             Some(Ok((stream, from))) => {
-                shared.admit(listener.handshake(stream), &from);
-                // Let the tasks of the connections run before accepting more. Only then is the new
-                // connection read, and an old one closed if `admit` has evicted it to make room.
-                yield_now().await;
+                let admitted = shared.admit(listener.handshake(stream), &from);
+                batch.add(admitted);
+                if batch.is_full() {
+                    // Let the new connections be read, and the evicted ones be closed.
+                    yield_now().await;
+                    batch = AcceptBatch::default();
+                }
                 shared.wait_for_opening().await;
             }
             Some(Err(error)) => {
@@ -313,7 +318,7 @@ impl SharedServer {
     }
 
     /// Spawns a task for a new connection, or rejects the connection if there is no room.
-    fn admit(self: &Arc<Self>, handshake: Handshake, from: &str) {
+    fn admit(self: &Arc<Self>, handshake: Handshake, from: &str) -> Option<Admitted> {
         let client_host = from.rsplit_once(':').map_or(from, |(host, _)| host).to_owned();
         let clock = RequestClock::new(Arc::clone(&self.runtime));
 
@@ -326,7 +331,7 @@ impl SharedServer {
                 refusal::send_too_many_connections(&mut stream);
                 refusal::discard_and_drop(stream);
             }
-            return;
+            return None;
         };
 
         // Dropping the guard undoes the registration above. Create it outside of the task, because
@@ -342,6 +347,7 @@ impl SharedServer {
                 Err(error) => tracing::debug!(%error, "the handshake of a connection failed"),
             }
         }));
+        Some(admitted)
     }
 
     /// Finds room for a new connection, which may evict another one, and counts its task as

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use futures::channel::oneshot;
 use futures::future::join_all;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::http::ServerConfig;
-use kontiki::runtime::{BoxStream, Net as _};
+use kontiki::runtime::{BoxStream, Net as _, Runtime as _};
 
 use super::{ADDRESS, Harness, NOT_APPLIED, get, pause, read_all, status, with_server};
 
@@ -149,5 +150,26 @@ fn request_that_arrives_during_an_eviction_gets_a_response() {
             drop((idle, new));
             pause(&harness.client, 100).await;
         }
+    });
+}
+
+/// On a busy server, each turn of the executor takes long.
+#[test]
+fn waiting_connections_are_accepted_in_few_turns_of_the_executor() {
+    with_server(ServerConfig::default(), |harness| async move {
+        harness.sim.pause(1);
+        let _waiting = join_all((0..100).map(|_| harness.send(""))).await;
+        pause(&harness.client, 100).await;
+        harness.sim.resume(1);
+
+        let sim = harness.sim.clone();
+        let (sender, accepted) = oneshot::channel();
+        harness.echo.process.spawn(Box::pin(async move {
+            for _ in 0..20 {
+                smol::future::yield_now().await;
+            }
+            sender.send(sim.descriptors(1)).unwrap();
+        }));
+        assert_eq!(accepted.await, Ok(100));
     });
 }
