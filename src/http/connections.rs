@@ -254,7 +254,8 @@ impl Connections {
 
 /// The time for which an ordinary connection must be idle before another one can replace it. The
 /// next request of a busy client may be on its way, and would end without a known outcome.
-const MIN_IDLE_TIME: Duration = Duration::from_secs(2);
+/// Under overload, clients and this server can both be several seconds late.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 /// The time for which a new connection keeps its place in the reserve. It must be short, because
 /// probes wait in the same queue of the listener as a flood of silent connections.
 const MIN_RESERVE_TIME: Duration = Duration::from_millis(10);
@@ -330,7 +331,7 @@ mod tests {
             connections.open(number, client, RequestClock::new(sim.process(1))).unwrap();
             connections.begin(number - rng.u64(..5), purposes[rng.usize(..4)]);
             connections.close(number - rng.u64(..20));
-            sim.run_for(Duration::from_millis(800));
+            sim.run_for(Duration::from_secs(4));
             assert!(connections.ordinary.len() <= 5 && connections.reserve.len() <= 4);
             assert!(connections.clients.values().all(|count| (1..=3).contains(count)));
         }

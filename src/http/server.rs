@@ -34,7 +34,7 @@ use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, Time
 #[expect(clippy::exhaustive_structs, reason = "users set fields with the update syntax")]
 pub struct ServerConfig {
     /// Maximum number of open connections, without the reserve. A further connection replaces the
-    /// one that is idle for the longest time. If none has been idle for 2 seconds, it belongs to
+    /// one that is idle for the longest time. If none has been idle for 10 seconds, it belongs to
     /// the [reserve](Self::max_reserved_connections). Defaults to 608.
     ///
     /// Each long poll and each stream occupies a connection. Together with the connections to other

@@ -327,7 +327,7 @@ fn new_connection_replaces_the_longest_idle_one() {
         let (mut first, mut second) = (harness.send(request).await, harness.send("").await);
         pause(&harness.client, 1_000).await;
         second.write_all(request.as_bytes()).await.unwrap();
-        pause(&harness.client, 3_000).await;
+        pause(&harness.client, 11_000).await;
         assert_eq!(status(&harness.request(&get("/")).await), "200");
         assert_eq!(status(&read_all(&mut first).await), "200", "the first connection was closed");
         second.write_all(get("/").as_bytes()).await.unwrap();

@@ -121,7 +121,7 @@ fn connection_that_was_just_in_use_is_not_replaced() {
     let config = ServerConfig { max_connections: 1, ..ServerConfig::default() };
     with_server(config, |harness| async move {
         let mut pooled = harness.send(PUT).await;
-        pause(&harness.client, 1_900).await;
+        pause(&harness.client, 9_900).await;
 
         assert_eq!(status(&harness.request(&get("/")).await), "429");
         pooled.write_all(get("/").as_bytes()).await.unwrap();
@@ -137,7 +137,7 @@ fn request_that_arrives_during_an_eviction_gets_a_response() {
         for _ in 0..10 {
             let mut idle = harness.send(PUT).await;
             next_response(&mut idle).await;
-            pause(&harness.client, 3_000).await;
+            pause(&harness.client, 11_000).await;
 
             harness.sim.pause(1);
             let new = harness.send("").await;

@@ -75,7 +75,7 @@ fn replaced_connections_are_closed() {
         let mut open = Vec::new();
         for _ in 0..20 {
             open.push(harness.send("GET / HTTP/1.1\r\n\r\n").await);
-            pause(&harness.client, 1_500).await;
+            pause(&harness.client, 6_000).await;
             assert!(harness.sim.descriptors(1) <= 2);
         }
         open[19].write_all(get("/").as_bytes()).await.unwrap();
