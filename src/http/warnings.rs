@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::common::lock::lock;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, is_out_of_files};
 
 /// Logs at most one warning for each reason in each [`WARNING_INTERVAL`].
 pub(crate) struct Warnings {
@@ -34,7 +34,7 @@ impl Warnings {
 
     /// Reports an error of the listener. Most errors concern one connection, and need no warning.
     pub(super) fn accept_failed(&self, error: &io::Error) {
-        if is_out_of_descriptors(error) && self.count(NO_DESCRIPTORS).is_some() {
+        if is_out_of_files(error) && self.count(NO_DESCRIPTORS).is_some() {
             tracing::warn!(%error, "{NO_DESCRIPTORS}");
         } else {
             tracing::debug!(%error, "accepting a connection failed");
@@ -56,12 +56,6 @@ impl Warnings {
     }
 }
 
-fn is_out_of_descriptors(error: &io::Error) -> bool {
-    error.raw_os_error().is_some_and(|code| OUT_OF_DESCRIPTORS.contains(&code))
-}
-
 const NO_DESCRIPTORS: &str = "cannot accept HTTP connections: no file descriptor is left; raise \
                               the limit of the process (LimitNOFILE, ulimit -n)";
-/// `EMFILE` and `ENFILE`, or on Windows `ERROR_TOO_MANY_OPEN_FILES` and `WSAEMFILE`.
-const OUT_OF_DESCRIPTORS: [i32; 2] = if cfg!(windows) { [4, 10_024] } else { [24, 23] };
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
