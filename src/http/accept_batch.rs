@@ -26,7 +26,7 @@ impl AcceptBatch {
     }
 }
 
-/// The usual length of the queue of a listener.
+/// Enough to empty the queue of a listener in a few turns.
 const MAX_ACCEPTED: usize = 128;
 /// Half of the default reserve, so that the connections of one batch do not replace each other. It
 /// also limits the evicted connections, which keep their descriptors until their tasks run.

@@ -13,7 +13,7 @@ use socket2::SockRef;
 use super::async_io::{detached, timer};
 use super::connect::{dial, lookup_host};
 use super::net::{Adapted, StreamAdapter};
-use super::socket::{set_max_unacknowledged, tune};
+use super::socket::{lengthen_queue, set_max_unacknowledged, tune};
 use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Timer};
 
 /// Runs nodes on async-std, with its global executor, timers, TCP sockets and thread pool.
@@ -59,7 +59,9 @@ impl Net for AsyncStd {
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(AsyncStdListener(TcpListener::bind(address).await?)))
+        let listener = TcpListener::bind(address).await?;
+        lengthen_queue(SockRef::from(&listener));
+        Ok(Box::new(AsyncStdListener(listener)))
     }
 
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {

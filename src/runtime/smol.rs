@@ -12,7 +12,7 @@ use super::async_io::{detached, timer};
 use super::connect::{dial, lookup_host};
 use super::net::Adapted;
 use super::smol_stream::SmolStream;
-use super::socket::{set_max_unacknowledged, tune};
+use super::socket::{lengthen_queue, set_max_unacknowledged, tune};
 use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Stream, Timer};
 
 /// Runs nodes on smol, with its timers, TCP sockets and thread pool.
@@ -68,7 +68,9 @@ impl Net for Smol {
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(SmolListener(TcpListener::bind(address).await?)))
+        let listener = TcpListener::bind(address).await?;
+        lengthen_queue(SockRef::from(&listener));
+        Ok(Box::new(SmolListener(listener)))
     }
 
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {

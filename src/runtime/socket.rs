@@ -15,6 +15,13 @@ pub(super) fn tune(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_keepalive(&keep_alive)
 }
 
+/// Lets more connections wait for a listener. With the usual 128, a pool of clients that connects
+/// at once makes the system drop further attempts, including those of probes.
+pub(super) fn lengthen_queue(listener: SockRef<'_>) {
+    // If the system keeps the first length, the listener still works.
+    let _ = listener.listen(ACCEPT_QUEUE);
+}
+
 /// Limits the time for which sent data may stay unacknowledged, on systems that support this.
 ///
 /// Linux also closes a connection after this time if the peer has a full buffer and does not read.
@@ -25,6 +32,9 @@ pub(super) fn set_max_unacknowledged(socket: SockRef<'_>, limit: Duration) {
     #[cfg(not(any(target_os = "android", target_os = "linux")))]
     let _ = (socket, limit);
 }
+
+/// The number of connections that may wait until they are accepted.
+const ACCEPT_QUEUE: i32 = 1_024;
 
 /// The idle time after which the system checks whether the peer is reachable.
 const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(15);
@@ -47,6 +57,19 @@ mod tests {
         let socket = SockRef::from(&stream);
         assert!(socket.tcp_nodelay().unwrap());
         assert!(socket.keepalive().unwrap());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn pool_can_connect_before_anything_is_accepted() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        lengthen_queue(SockRef::from(&listener));
+
+        // A connection keeps its place in the queue after its client has closed it.
+        let address = listener.local_addr().unwrap();
+        for _ in 0..300 {
+            TcpStream::connect_timeout(&address, Duration::from_secs(60)).unwrap();
+        }
     }
 
     /// Such a limit would also end a download whose reader pauses.

@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Sleep, sleep_until};
 
 use super::connect::{dial, lookup_host};
-use super::socket::tune;
+use super::socket::{lengthen_queue, tune};
 use super::tokio_stream::TokioStream;
 use super::{BoxFuture, BoxStream, Listener, Net, Runtime, Timer};
 
@@ -75,6 +75,7 @@ impl Net for Tokio {
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
         let listener = self.inside(TcpListener::bind(address)).await?;
+        lengthen_queue(SockRef::from(&listener));
         Ok(Box::new(TokioListener { runtime: self.clone(), listener }))
     }
 
