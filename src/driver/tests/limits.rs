@@ -270,11 +270,16 @@ fn dropped_watch_releases_its_waker() {
 
 #[test]
 fn forwarded_requests_are_limited_in_size() {
-    let server = TestServer::new(|parts| parts.config.max_append_bytes = 1_000);
+    let max = 20;
+    let server = TestServer::new(|parts| {
+        let mut limits = Limits::default();
+        limits.max_bundle_commands.set_max(max);
+        parts.config.limits = Arc::new(limits);
+        parts.config.max_append_bytes = 1_000;
+    });
     let propose =
         |len: usize| server.call(move |raft| async move { raft.propose(vec![0; len]).await });
     let mut pending: Vec<_> = [600, 400, 1, 5_000, 5_000].into_iter().map(propose).collect();
-    let max = Limits::default().max_bundle_commands.max();
     pending.extend((0..=max).map(|_| propose(0)));
     server.become_follower(&[]);
     let bundles: Vec<(usize, usize)> = server

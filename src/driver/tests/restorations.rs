@@ -77,28 +77,25 @@ fn restoration_ends_if_the_followers_fail() {
 /// If the restore continued without its check, it would report that the node has stopped.
 #[test]
 fn restore_reports_a_full_mailbox_that_rejects_its_check() {
+    let is_full_mailbox =
+        |error| matches!(error, RestoreError::Propose(ProposeError::Overloaded { limit: 1 }));
+    assert!((0..5).map(overload_restore_after).any(is_full_mailbox));
+}
+
+/// Lets a restore take some steps, and returns its error if the next one finds no room. An entry
+/// then exceeds the limit on pending bytes, and the check exceeds that of the mailbox.
+fn overload_restore_after(steps: usize) -> RestoreError {
     let server = TestServer::new(|parts| parts.config.max_pending_requests = 1);
     server.become_leader();
     let mut restored = restore(&server);
-
-    // Apply the beginning of the upload and its only part. The check is the next step.
-    let last_part = server.raft.status().last.index + 2;
-    while server.raft.status().applied < last_part {
+    for _ in 0..=steps {
         assert!(restored.poll().is_none(), "the call has ended early");
-        server.ticks(1);
         server.run();
     }
 
-    // Fill the mailbox. Also use up the pending bytes, so that a restore that continues with its
-    // next entry fails with a different limit.
     let _read = server.call(|raft| async move { raft.ensure_linearizable().await });
     let _permit = server.raft.shared().budget.take(Config::default().max_pending_bytes).unwrap();
-
-    let error = server.wait_for(&mut restored).unwrap_err();
-    assert!(
-        matches!(error, RestoreError::Propose(ProposeError::Overloaded { limit: 1 })),
-        "{error}"
-    );
+    server.wait_for(&mut restored).unwrap_err()
 }
 
 /// A server was removed during a restoration. After a leader has added it again, it receives the

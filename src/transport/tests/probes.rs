@@ -152,5 +152,8 @@ fn only_extensible_probes_accept_further_fields() {
         Probe::decode([&probe.encode()[..], &[0]].concat().into()).as_ref() == Some(probe)
     };
     let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
-    assert_eq!(Vec::from_iter(numbers), [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24]);
+    assert_eq!(
+        Vec::from_iter(numbers),
+        [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26]
+    );
 }
