@@ -115,7 +115,13 @@ impl Readiness {
         }
 
         let is_long = self.outage_ticks >= OUTAGE_TIMEOUTS * node.env.ticks.election as u64;
-        node.shared.load.set_leaderless(is_long && is_behind);
+
+        // Waiting calls can also keep a server that has a leader from reading its log.
+        let is_starved = node.shared.lacked_descriptors_within(node.env.config.request_timeout);
+        // The calls to a removed server do not wait, and their error must name the removal.
+        let is_removed = || node.shared.with_state(|state| state.removed.is_some());
+        let is_limited = (is_long && is_behind) || is_starved;
+        node.shared.load.set_leaderless(is_limited && !is_removed());
     }
 
     /// Remembers a fault until it has been gone for [`HOLD_TIMEOUTS`] election timeouts.

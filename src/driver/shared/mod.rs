@@ -401,7 +401,7 @@ impl SharedNode {
         *lock(&self.lacked_descriptors_at) = Some(self.runtime.now());
     }
 
-    /// Returns whether the transport currently fails for lack of file descriptors.
+    /// Returns whether the transport or the log currently fails for lack of file descriptors.
     pub(crate) fn lacks_descriptors(&self) -> bool {
         self.lacked_descriptors_within(DESCRIPTOR_REPORT_LIFETIME)
     }
@@ -412,6 +412,8 @@ impl SharedNode {
     }
 
     pub(super) fn warn_out_of_files(&self, error: &StorageError) {
+        self.note_lack_of_descriptors();
+
         let error = Chain(error);
         let text = "cannot read the log: too many open files; retrying";
         tracing::warn!(parent: &self.span, %error, "{text}");
