@@ -134,6 +134,20 @@ impl Sim {
 }
 
 impl SimProcess {
+    /// Occupies a descriptor until the result is dropped, as the connection of a client does. Only
+    /// the simulator uses it. Not part of the API.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process has no free descriptor.
+    #[doc(hidden)]
+    pub fn open_descriptor(&self) -> io::Result<impl Send + use<>> {
+        let mut state = self.sim.lock();
+        state.check_descriptors(self.id)?;
+        state.resources.open_connection(self.id);
+        Ok(Descriptor { sim: self.sim.clone(), process: self.id })
+    }
+
     /// Simulates a computation that occupies one thread for `time`. If the process has only one
     /// thread, its other tasks wait.
     pub async fn compute(&self, time: Duration) {
@@ -150,5 +164,16 @@ impl SimProcess {
         if self.is_current(&state) && state.resources.threads.contains_key(&self.id) {
             state.resources.busy.entry(self.id).or_default().push(end);
         }
+    }
+}
+
+struct Descriptor {
+    sim: Sim,
+    process: u64,
+}
+
+impl Drop for Descriptor {
+    fn drop(&mut self) {
+        self.sim.lock().resources.close_connection(self.process);
     }
 }

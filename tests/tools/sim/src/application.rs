@@ -1,8 +1,10 @@
-//! Errors of the application, which all its servers share until a corrected release starts.
+//! Errors of the application, which all its servers share until a corrected release starts, and
+//! the speed of its state machine.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::io::AsyncReadExt as _;
@@ -81,6 +83,20 @@ impl Application {
 
     fn lock(&self) -> MutexGuard<'_, Errors> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The time that each state machine of a group needs for one command. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct ApplyTime(Arc<Mutex<Duration>>);
+
+impl ApplyTime {
+    pub(crate) fn set(&self, time: Duration) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = time;
+    }
+
+    pub(crate) fn get(&self) -> Duration {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -36,6 +36,30 @@ pub(crate) struct Pending {
     proposed_at: Duration,
 }
 
+/// How a call has ended for its client.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Outcome {
+    /// The client has stopped waiting.
+    Dropped,
+    /// The call had no effect, for another reason than overload.
+    Failed,
+    Overloaded,
+    Succeeded,
+    Unknown,
+}
+
+impl Outcome {
+    /// `result` is `None` if the call has not returned in time.
+    pub(crate) fn of_write(result: Option<&Result<Applied, ProposeError>>) -> Self {
+        match result {
+            Some(Ok(_) | Err(ProposeError::AlreadyApplied)) => Self::Succeeded,
+            Some(Err(ProposeError::Overloaded { .. })) => Self::Overloaded,
+            Some(Err(error)) if error.is_not_applied() => Self::Failed,
+            Some(Err(_)) | None => Self::Unknown,
+        }
+    }
+}
+
 pub(crate) struct Client {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) number: u64,
@@ -301,6 +325,11 @@ impl Client {
 
     /// Executes a linearizable read of a random key, and checks it. Returns whether it succeeded.
     pub(crate) async fn read(&mut self, raft: &Raft, registers: &Registers) -> bool {
+        self.try_read(raft, registers).await == Outcome::Succeeded
+    }
+
+    /// Like [`read`](Self::read), but tells overload from other failures.
+    pub(crate) async fn try_read(&mut self, raft: &Raft, registers: &Registers) -> Outcome {
         let key = self.key();
 
         // The read must reflect all commands that were committed before it began, and the newest
@@ -318,11 +347,11 @@ impl Client {
 
         let read_index = match result {
             Some(Ok(index)) => index,
-            Some(Err(ReadError::Overloaded { .. })) => return false,
+            Some(Err(ReadError::Overloaded { .. })) => return Outcome::Overloaded,
             // Count timeouts (`None`) and all errors except overload for the coverage report.
             Some(Err(_)) | None => {
                 checker.sometimes("a read failed");
-                return false;
+                return Outcome::Failed;
             }
         };
 
@@ -337,7 +366,7 @@ impl Client {
             let at = self.cluster.sim.elapsed();
             self.history().done(operation, Done { at, response: Response::Found { value }, index });
         }
-        true
+        Outcome::Succeeded
     }
 
     /// Returns a random write with a unique value.

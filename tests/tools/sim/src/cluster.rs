@@ -24,7 +24,7 @@ use kontiki_transport_memory::{Faults, Network};
 pub(crate) use self::databases::Volume;
 pub(crate) use self::images::{Image, MemoryStores};
 pub(crate) use self::parts::Stores;
-use crate::application::Application;
+use crate::application::{Application, ApplyTime};
 use crate::checker::Checker;
 use crate::database::Database;
 use crate::directory::{EACH_ID, address};
@@ -51,6 +51,7 @@ pub(crate) struct Cluster {
     pub(crate) log_files: Arc<LogFiles>,
     /// The errors of the application.
     pub(crate) application: Application,
+    pub(crate) apply_time: ApplyTime,
     pub(crate) history: Mutex<History>,
     /// The state machine and the commands of an application. Replaces those of the simulator.
     pub(crate) workload: Option<Arc<dyn Workload>>,
@@ -193,6 +194,7 @@ impl Cluster {
             links: Arc::new(Links::new(&options, sim.clone(), checker.clone())),
             checker,
             application: Application::default(),
+            apply_time: ApplyTime::default(),
             log_files: Arc::default(),
             history: Mutex::default(),
             workload: None,

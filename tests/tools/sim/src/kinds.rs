@@ -23,6 +23,8 @@ pub enum Kind {
     Membership,
     /// Lost, duplicated and late messages.
     Message,
+    /// Slow state machines, and clients in an open loop that retry after a spike or an outage.
+    Overload,
     /// Network partitions.
     Partition,
     /// Paused processes.
@@ -43,7 +45,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds of faults.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Application,
         Self::AimedCrash,
         Self::BitFlip,
@@ -52,6 +54,7 @@ impl Kind {
         Self::DiskFailure,
         Self::Membership,
         Self::Message,
+        Self::Overload,
         Self::Partition,
         Self::Pause,
         Self::Restart,

@@ -109,6 +109,8 @@ fn draw_options(seed: u64, workload: &dyn Workload, has_companion: bool) -> Opti
     options.waiting_bytes = Options::default().waiting_bytes;
     // Multi-group runs support only the simulator's own state machine.
     options.groups = 0;
+    // An overload tests only the library, and needs many commands.
+    options.switch_off(&[Kind::Overload]);
 
     // Databases and companions both need the newer data formats, which `batches` enables.
     if workload.database().is_some() {

@@ -58,6 +58,7 @@ mod machine;
 mod numbering;
 mod operator;
 mod options;
+mod overload;
 mod own_id;
 mod pairs;
 mod plan;
@@ -94,6 +95,7 @@ pub use self::{
     features::{Combination, Feature},
     half_broken::{Defect, HalfBroken},
     options::{DiskKind, Kind, NetworkKind, Options},
+    overload::{Overload, Trigger},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},
     run::{run, run_traced, run_with_events, run_with_histories},

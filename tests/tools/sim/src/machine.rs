@@ -17,7 +17,7 @@ use kontiki::{
 };
 
 pub(crate) use self::registers::{Registers, Values, Write, previous_value};
-use crate::application::{Application, StateDecoder, UNREADABLE, check_readable};
+use crate::application::{Application, ApplyTime, StateDecoder, UNREADABLE, check_readable};
 use crate::checker::{Checker, Invariant, hash};
 use crate::database::Database;
 use crate::features::companions::{WatchedCompanion, open_envelope};
@@ -107,6 +107,7 @@ pub(crate) struct Watch {
     pub(crate) id: OwnId,
     /// `None` if the application has no errors in this run.
     pub(crate) application: Option<Application>,
+    pub(crate) apply_time: ApplyTime,
     /// The version of the commands that the server supports.
     pub(crate) release: u32,
     pub(crate) checker: Checker,
@@ -125,6 +126,17 @@ impl Watch {
         self.checker.busy(self.id.get(), Some(situation));
         if self.snapshot_ms > 0 {
             self.process.compute(Duration::from_millis(self.snapshot_ms)).await;
+        }
+    }
+
+    /// Simulates a state machine that waits for a slow database in each command.
+    async fn wait_for_commands(&self, commands: &[Command]) {
+        let time = self.apply_time.get();
+        if time.is_zero() {
+            return;
+        }
+        for _ in commands {
+            self.process.timer(self.process.now() + time).await;
         }
     }
 
@@ -160,6 +172,7 @@ impl WatchedMachine {
         method: Method,
     ) -> Result<Vec<Bytes>, BoxError> {
         self.watch.wait_while_hanging().await;
+        self.watch.wait_for_commands(&commands).await;
         self.check_database_owner();
 
         // If the application is to fail at a command, only the earlier ones are applied.

@@ -348,6 +348,23 @@ impl Options {
         self.tick_ms * self.election_ticks
     }
 
+    pub(crate) fn request_timeout(&self) -> Duration {
+        5 * self.election_timeout()
+    }
+
+    /// Returns `false` if low limits let a server drop the responses for late callers, or late
+    /// requests.
+    pub(crate) fn keeps_responses(&self) -> bool {
+        let lossy = ["max_recent_responses", "max_requests_out_of_order"];
+        self.waiting_bytes >= Self::default().waiting_bytes
+            && !lossy.iter().any(|name| self.limits.contains_key(*name))
+    }
+
+    /// Returns `false` if a server loses some messages because its queue is short.
+    pub(crate) fn keeps_messages(&self) -> bool {
+        self.inbound_messages >= Self::default().inbound_messages
+    }
+
     /// Returns whether followers keep up with the clients while there is no fault.
     pub(crate) fn is_fast(&self) -> bool {
         let has_limits = !self.limits.is_empty() || self.inbound_messages < 100;
@@ -452,7 +469,7 @@ impl Options {
         config.tick = Duration::from_millis(self.tick_ms);
         config.heartbeat_interval = config.tick * heartbeat_ticks;
         config.election_timeout = self.election_timeout();
-        config.request_timeout = 5 * self.election_timeout();
+        config.request_timeout = self.request_timeout();
         config.check_witness_every = witness::TIMEOUTS_PER_CHECK * self.election_timeout();
 
         if self.compare_states {

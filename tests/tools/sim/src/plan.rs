@@ -12,6 +12,7 @@ use crate::features::plugins;
 use crate::features::witness::WitnessFault;
 use crate::half_broken::{self, HalfBroken};
 use crate::options::{DiskKind, Kind, NetworkKind, Options};
+use crate::overload::{self, Overload};
 use crate::random::{Stream, one_in, pick, stream};
 use crate::releases::NEWEST_RELEASE;
 
@@ -275,6 +276,11 @@ pub enum Fault {
     Witness { server: u64, fault: WitnessFault, for_ms: u64 },
     /// Ends all other faults, and leaves this one on while an operator acts.
     HalfBroken(HalfBroken),
+    /// Ends all other faults, and overloads the cluster or one group, which must then recover.
+    Overload(Overload),
+    /// Ends all other faults, and loses the leader's response to a command with a session of its
+    /// own, or with `exactly_once`. The command must succeed.
+    LostResponse { has_own_session: bool },
     /// Tells these servers that another one is gone. For `cut_ms`, it also separates them from all
     /// others, as a firewall that refuses connections does.
     FalseEvidence { about: Target, servers: Vec<u64>, cut_ms: u64 },
@@ -288,6 +294,8 @@ impl Plan {
         faults.extend(draw_rare_disk_faults(options));
         faults.extend(draw_lasting_outages(options));
         faults.extend(half_broken::draw(options));
+        faults.extend(overload::draw(options));
+        faults.extend(draw_lost_response(options));
         faults.extend(evidence::draw(options));
         faults.extend(draw_image(options));
         for plugin in plugins(options) {
@@ -302,9 +310,10 @@ impl Plan {
 /// Draws one or two faults for each interval of `fault_every_ms`, at random times.
 fn draw_faults(options: &Options) -> Vec<Timed> {
     let mut rng = stream(options.seed, Stream::Plan);
-    // Message faults occur at a rate throughout the run, so they are not scheduled.
-    let kinds: Vec<Kind> =
-        options.kinds.iter().copied().filter(|kind| *kind != Kind::Message).collect();
+    // Message faults occur at a rate throughout the run, so they are not scheduled. An overload
+    // is drawn separately.
+    let is_scheduled = |kind: &Kind| !matches!(kind, Kind::Message | Kind::Overload);
+    let kinds: Vec<Kind> = options.kinds.iter().copied().filter(is_scheduled).collect();
     if kinds.is_empty() {
         return Vec::new();
     }
@@ -340,6 +349,16 @@ fn draw_image(options: &Options) -> Option<Timed> {
 
     let has_image = options.has(Kind::Wipe) && rng.bool();
     has_image.then_some(Timed { at_ms, fault })
+}
+
+/// Draws a lost response for half of the runs with sessions and message faults.
+fn draw_lost_response(options: &Options) -> Option<Timed> {
+    let mut rng = stream(options.seed, Stream::LostResponses);
+    let at_ms = rng.u64(..options.faults_ms.max(1));
+    let fault = Fault::LostResponse { has_own_session: rng.bool() };
+
+    let is_lost = options.sessions.is_some() && options.has(Kind::Message) && rng.bool();
+    is_lost.then_some(Timed { at_ms, fault })
 }
 
 /// Draws the moments from which one server stays off.
@@ -408,8 +427,10 @@ fn draw(kind: Kind, options: &Options, rng: &mut Rng) -> Fault {
         Kind::Crash => crash(rng, server, down_ms),
         Kind::DiskFailure => disk_failure(options, rng, server, fault_ms, down_ms),
         Kind::Membership => membership(options, rng, server),
-        // Plans leave out `Message`, because the network injects these faults at random.
-        Kind::Message | Kind::Partition => partition(options, rng, server, fault_ms),
+        // Plans leave out `Message` and `Overload` here.
+        Kind::Message | Kind::Overload | Kind::Partition => {
+            partition(options, rng, server, fault_ms)
+        }
         Kind::Pause => {
             let target = if rng.bool() { Target::Leader } else { Target::Server(server) };
             Fault::Pause { target, ms: 10 + rng.u64(..2 * fault_ms) }

@@ -54,6 +54,9 @@ pub(crate) enum Stream {
     Evidence = 61,
     FastElections = 62,
     Drains = 63,
+    OverloadOptions = 64,
+    OverloadFaults = 65,
+    LostResponses = 66,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

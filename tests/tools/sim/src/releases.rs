@@ -48,13 +48,17 @@ impl Checker {
 
 /// Returns whether a message is a probe about health, which 0.1.3 does not know.
 pub(crate) fn is_health_probe(message: &Message) -> bool {
+    is_probe_of(&HEALTH_PROBES, message)
+}
+
+fn is_probe_of(kinds: &RangeInclusive<u8>, message: &Message) -> bool {
     let kind = message.probe_payload().and_then(|payload| payload.first());
-    kind.is_some_and(|kind| HEALTH_PROBES.contains(kind))
+    kind.is_some_and(|kind| kinds.contains(kind))
 }
 
 /// Returns what 0.1.3 sends or understands of this message; see `docs/formats.md`.
 pub(crate) fn as_old_release(message: Message) -> Option<Message> {
-    if is_health_probe(&message) {
+    if is_health_probe(&message) || is_probe_of(&REQUEST_PROBES, &message) {
         return None;
     }
 
@@ -73,6 +77,8 @@ pub(crate) fn as_old_release(message: Message) -> Option<Message> {
 const NEEDS_SHIFT: u32 = 56;
 /// The kinds of the probes about health.
 const HEALTH_PROBES: RangeInclusive<u8> = 19..=23;
+/// The kinds of the probes with which a follower learns whether its leader still has a request.
+const REQUEST_PROBES: RangeInclusive<u8> = 25..=26;
 /// The kind of the probe that reports the last applied entry.
 const APPLIED_RESPONSE: u8 = 3;
 /// The last byte of that probe, if its sender knows the probes about health.

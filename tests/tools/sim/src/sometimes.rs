@@ -126,7 +126,10 @@ impl Cause {
             Self::Comparisons => options.compare_states = false,
             Self::Databases => options.database = false,
             Self::Deadlines => options.lease_every = 0,
-            Self::Descriptors => options.spare_descriptors = 0,
+            Self::Descriptors => {
+                options.spare_descriptors = 0;
+                options.switch_off(&[Overload]);
+            }
             Self::Files => options.disk = DiskKind::Objects,
             Self::Http => options.http = false,
             Self::Kinds(kinds) => options.switch_off(kinds),
@@ -179,8 +182,8 @@ use Cause::{
     Leases, Load, Number, Others, Priorities, Queues, Sessions, SlowLinks, Snapshots,
 };
 use Kind::{
-    AimedCrash, Application, BitFlip, Clock, Crash, DiskFailure, Membership, Message, Partition,
-    Pause, Restart, Restore, SlowDisk, Transfer, Upgrade, Wipe,
+    AimedCrash, Application, BitFlip, Clock, Crash, DiskFailure, Membership, Message, Overload,
+    Partition, Pause, Restart, Restore, SlowDisk, Transfer, Upgrade, Wipe,
 };
 
 /// The faults of the kind `Partition` include a crash at a message.
@@ -207,7 +210,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 168] = [
+const SOMETIMES: [Sometimes; 172] = [
     entry("a command without an envelope followed an envelope", Companions),
     entry("a query got a response", Companions),
     entry("a state machine waited for a query", Companions),
@@ -237,6 +240,7 @@ const SOMETIMES: [Sometimes; 168] = [
     entry("a call was applied in part", Load),
     entry("a call was dropped", Load),
     entry("a change without a reachable majority was rejected", CHANGE),
+    entry("a client in an open loop met an overloaded server", Kinds(&[Overload])),
     entry("a clock ran fast or slow", Kinds(&[Clock])),
     entry("a cluster had an even number of voters", Number),
     entry("a cluster had one voter", Number),
@@ -332,6 +336,7 @@ const SOMETIMES: [Sometimes; 168] = [
     entry("a snapshot transfer failed", Others),
     entry("a snapshot was sent", Others),
     entry("a snapshot was taken", Snapshots),
+    entry("a spike exceeded the capacity", Kinds(&[Overload])),
     entry("a stalled disk was detected", Kinds(&[SlowDisk])),
     entry("a state machine was restored from a snapshot", Others),
     entry("a survivor formed a new cluster", Load),
@@ -352,6 +357,7 @@ const SOMETIMES: [Sometimes; 168] = [
     entry("an unacknowledged write survived", PROCESS_ENDS),
     entry("an unreadable state was reported", Kinds(&[Application])),
     entry("autopilot removed a server", Kinds(&[Membership])),
+    entry("clients in an open loop met an outage", Kinds(&[Overload])),
     entry("damage at the end looked like a torn write", Kinds(&[BitFlip])),
     entry("scrubbing healed a disk", Kinds(&[BitFlip])),
     entry("delayed messages arrived at once", Kinds(&[Partition])),
@@ -362,6 +368,7 @@ const SOMETIMES: [Sometimes; 168] = [
     entry("messages were lost or duplicated", Kinds(&[Message])),
     entry("more than one entry was replaced", AnyFault),
     entry("old disk images stopped a server", Load),
+    entry("only the response to a command was lost", Kinds(&[Message])),
     entry("servers reached only their neighbours", Kinds(&[Partition])),
     entry("states were compared", Comparisons),
     entry("the active version has risen", Kinds(&[Upgrade])),

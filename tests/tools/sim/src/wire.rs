@@ -56,6 +56,8 @@ struct State {
     clogs: BTreeMap<(u64, u64), Duration>,
     mutes: BTreeSet<(u64, MessageKind)>,
     disturbances: Vec<Disturbance>,
+    /// The node that does not get the next response to its commands.
+    loses_response: Option<NodeId>,
     /// How often all links were healed.
     heal_count: u64,
     bandwidth: Bandwidth,
@@ -88,6 +90,7 @@ impl Links {
             clogs: BTreeMap::new(),
             mutes: BTreeSet::new(),
             disturbances: Vec::new(),
+            loses_response: None,
             heal_count: 0,
             bandwidth: Bandwidth::new(options),
             earlier: VecDeque::new(),
@@ -126,6 +129,7 @@ impl Links {
         state.clogs.clear();
         state.mutes.clear();
         state.disturbances.clear();
+        state.loses_response = None;
         state.heal_count += 1;
     }
 
@@ -201,6 +205,15 @@ impl Links {
 
     pub(crate) fn disturb_message(&self, disturbance: Disturbance) {
         self.lock().disturbances.push(disturbance);
+    }
+
+    pub(crate) fn lose_next_response(&self, to: NodeId) {
+        self.lock().loses_response = Some(to);
+    }
+
+    /// Returns whether this response to commands is to be lost.
+    fn take_response_loss(&self, response: &Message) -> bool {
+        self.lock().loses_response.take_if(|id| response.to() == Some(*id)).is_some()
     }
 
     /// Counts a message. Returns what is planned for it.
@@ -497,6 +510,10 @@ impl WatchedTransport {
         // not learn of a loss, so it gets `Ok`.
         if message.summary().is_some_and(|summary| self.links.is_muted(from, summary.kind)) {
             self.checker.sometimes("messages of one kind were lost");
+            return Ok(());
+        }
+        if request == Some(Request::NotOverloaded) && self.links.take_response_loss(&message) {
+            self.checker.sometimes("only the response to a command was lost");
             return Ok(());
         }
         // An unknown address gets the number 0, which no server has.

@@ -126,7 +126,8 @@ pub enum Invariant {
     /// The reported results of membership changes and leadership transfers are correct.
     ReportedResults = 25,
     /// The outcome of a request is known if no server has failed. Only checked in runs whose only
-    /// faults are changes of members and leaders.
+    /// faults are changes of members and leaders, during a spike, and if the response to a command
+    /// of a session is lost.
     OutcomeKnown = 26,
     /// Every call ends shortly after its deadline, even if a component hangs.
     CallsEnd = 27,
@@ -178,12 +179,16 @@ pub enum Invariant {
     /// The cluster commits commands while one server stays off, if the others have a quorum or
     /// `may_stop` has just succeeded, also during a replacement. It also does so while a minority
     /// is half broken or all disks are slow, and after a stop or a removal that was permitted then.
+    /// Reads succeed during a spike of commands.
     Available = 46,
     /// All servers apply a command with the same method, and no envelope precedes the change that
     /// activates envelopes. A response belongs to its query, and comes from the member named.
     EnvelopesAgree = 47,
     /// A server that cannot serve requests, while the others can, is not ready.
     Readiness = 48,
+    /// After a spike or an outage, the cluster serves promptly again if the new load is below its
+    /// capacity, although the clients continue and retry.
+    Recovers = 49,
 }
 
 /// A violation of an invariant.

@@ -199,6 +199,12 @@ impl Checker {
         });
     }
 
+    /// Returns whether a server has begun to install a snapshot since this time.
+    pub(crate) fn has_installed_since(&self, id: NodeId, since: Duration) -> bool {
+        let state = self.lock();
+        state.reports.installed.get(&id).is_some_and(|snapshots| snapshots.last_began >= since)
+    }
+
     /// Records that a server has a fault, also in a run that has no other ones. The outcomes of
     /// requests may be unknown from now on.
     pub(crate) fn fault_began(&self) {
@@ -215,23 +221,18 @@ impl Request {
 
 impl Reports {
     pub(super) fn new(options: &Options) -> Self {
-        let is_harmless = |kind: &Kind| matches!(kind, Kind::Membership | Kind::Transfer);
+        let is_harmless =
+            |kind: &Kind| matches!(kind, Kind::Membership | Kind::Overload | Kind::Transfer);
         let lossless = [options.loss_ppm, options.misdelivery_ppm, options.flips_ppm] == [0; 3];
         // A server that applies commands slowly may miss the deadline of a request.
         let fast = options.read_us <= 2_000 && options.snapshot_ms <= 100;
-        // With low limits, a server drops the responses for late callers, or late requests.
-        let lossy = ["max_recent_responses", "max_requests_out_of_order"];
-        let keeps_responses = options.waiting_bytes >= Options::default().waiting_bytes
-            && !lossy.iter().any(|name| options.limits.contains_key(*name));
-        // A server with a short message queue loses some messages.
-        let keeps_messages = options.inbound_messages >= Options::default().inbound_messages;
         // With one entry in each append, a follower falls behind while the clients are busy.
         let followers_keep_up = options.bytes_per_second == 0 && options.append_bytes > 1;
 
         let is_undisturbed = lossless
             && fast
-            && keeps_responses
-            && keeps_messages
+            && options.keeps_responses()
+            && options.keeps_messages()
             && followers_keep_up
             && !options.witness
             && options.kinds.iter().all(is_harmless);

@@ -99,6 +99,7 @@ impl Cluster {
         let watch = Watch {
             id: id.clone(),
             application: injects_errors.then(|| self.application.clone()),
+            apply_time: self.apply_time.clone(),
             release: self.release(n),
             checker: self.checker.clone(),
             process: Arc::clone(process),

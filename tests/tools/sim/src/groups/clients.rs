@@ -42,6 +42,9 @@ impl Cluster {
     async fn visit(&self, group: &Group, rng: &mut Rng) {
         let mut client = group.cluster.new_client();
         for _ in 0..rng.u32(1..=10) {
+            if group.cluster.holds_clients.load(Ordering::Relaxed) {
+                return;
+            }
             self.request(group, &mut client, rng.u64(self.options.servers())).await;
             client.pause(rng.u64(..=2 * self.options.think_ms)).await;
         }

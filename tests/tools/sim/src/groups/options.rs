@@ -12,10 +12,12 @@ impl Options {
     #[must_use]
     pub fn for_groups(seed: u64) -> Self {
         let mut rng = stream(!seed, Stream::Groups);
-        let kinds = Kind::ALL.into_iter().filter(|_| rng.bool()).collect();
+        let kinds =
+            Kind::ALL.into_iter().filter(|&kind| kind != Kind::Overload && rng.bool()).collect();
         let mut options = Self::of_hosts(seed, kinds);
         options.spares = u64::from(options.has(Kind::Membership));
         options.draw_features(&Feature::OF_STATE);
+        options.draw_overload();
         options
     }
 

@@ -82,6 +82,7 @@ impl Options {
         options.unit_commands = pick(&mut stream(seed, Stream::Units), &[0, 3, 20]);
 
         options.draw_features(features);
+        options.draw_overload();
         options
     }
 
@@ -267,7 +268,7 @@ impl Options {
     /// Selects one or two kinds of faults, which occur ten times as often as usual, and frequent
     /// snapshots.
     fn make_faults_frequent(&mut self, rng: &mut Rng) {
-        let not_alone = [Kind::Application, Kind::Message];
+        let not_alone = [Kind::Application, Kind::Message, Kind::Overload];
         let kinds: Vec<Kind> =
             Kind::ALL.into_iter().filter(|kind| !not_alone.contains(kind)).collect();
         let selected = [pick(rng, &kinds), pick(rng, &kinds)];
@@ -303,7 +304,8 @@ pub(crate) fn draw_limits(rng: &mut Rng) -> BTreeMap<String, usize> {
 
 /// Enables each kind of fault in half of the runs, except those that later steps decide.
 fn draw_fault_kinds(rng: &mut Rng) -> BTreeSet<Kind> {
-    let drawn_later = [Kind::Application, Kind::Membership, Kind::Restore, Kind::Upgrade];
+    let drawn_later =
+        [Kind::Application, Kind::Membership, Kind::Overload, Kind::Restore, Kind::Upgrade];
     let mut kinds = BTreeSet::new();
     for kind in Kind::ALL {
         if !drawn_later.contains(&kind) && rng.bool() {

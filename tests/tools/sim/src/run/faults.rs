@@ -128,6 +128,8 @@ impl Run {
             Fault::FailForGood { .. }
             | Fault::HalfBroken(_)
             | Fault::LoseHost { .. }
+            | Fault::LostResponse { .. }
+            | Fault::Overload(_)
             | Fault::RestoreImage { .. }
             | Fault::StayOff { .. } => self.without_other_faults(|run| run.exclusive_fault(&fault)),
             Fault::Upgrade { server, release } => self.install_release(server, release),
@@ -157,6 +159,12 @@ impl Run {
             Fault::FailForGood { server } => self.fail_for_good(server),
             Fault::HalfBroken(fault) => self.half_break(fault),
             Fault::LoseHost { server } => self.lose_host(server),
+            Fault::LostResponse { has_own_session } => {
+                self.with_healthy_group(|run, group| run.lose_response(group, has_own_session));
+            }
+            Fault::Overload(fault) => {
+                self.with_healthy_group(|run, group| run.overload(group, fault));
+            }
             Fault::RestoreImage { server } => self.restore_image(server),
             Fault::StayOff { target, replaces } => self.stay_off(target, replaces),
             _ => {}

@@ -33,15 +33,21 @@ impl Run {
 
     /// Returns `false` if the cluster has a further fault, or a limit that "Guarantees" admits.
     fn can_be_whole(&self) -> bool {
-        let cluster = &self.cluster;
-        let options = &self.cluster.options;
         // An old release tests neither its disk nor its links.
-        let has_old = options.servers().any(|n| options.is_old(cluster.release(n)));
-        !self.has_loss() && !has_old && !options.has_small_groups
+        !self.has_loss() && !self.has_old_release() && !self.cluster.options.has_small_groups
+    }
+
+    pub(super) fn has_old_release(&self) -> bool {
+        let options = &self.cluster.options;
+        options.servers().any(|n| options.is_old(self.cluster.release(n)))
+    }
+
+    fn is_whole(&self) -> bool {
+        self.is_all_ready() && self.can_be_whole()
     }
 
     /// Returns whether all members, all groups and the witness are ready.
-    fn is_whole(&self) -> bool {
+    pub(super) fn is_all_ready(&self) -> bool {
         let is_ready = |cluster: &Cluster| {
             cluster.has_settled_members()
                 && cluster.statuses().all(|status| status.health() == Health::Ready)
@@ -50,7 +56,6 @@ impl Run {
         is_ready(&self.cluster)
             && self.cluster.current_groups().iter().all(|group| is_ready(&group.cluster))
             && (!has_witness || self.cluster.ready_pair().is_some())
-            && self.can_be_whole()
     }
 
     /// Injects a lasting gray failure, and lets an operator try to stop or remove a server. The

@@ -2,8 +2,11 @@
 //! continue.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{Action, Run};
+use crate::cluster::Cluster;
 
 impl Run {
     /// Runs `steps` while the plan continues, and lets the faults last that much longer. Does
@@ -18,6 +21,31 @@ impl Run {
         steps(self);
         self.end_ms += self.now_ms() - began;
         self.is_in_scenario = false;
+    }
+
+    /// Runs `steps` with the cluster or one of its groups, as soon as all servers are healthy. The
+    /// operators and the usual clients of this group pause, because `steps` has its own.
+    pub(super) fn with_healthy_group(&mut self, steps: impl FnOnce(&mut Self, Arc<Cluster>)) {
+        let cluster = Arc::clone(&self.cluster);
+        cluster.holds_changes.store(true, Ordering::Relaxed);
+        cluster.holds_clients.store(true, Ordering::Relaxed);
+
+        let is_healthy = |run: &Self| {
+            let are_groups_placed = cluster.options.groups == 0 || cluster.agreed_groups().is_ok();
+            run.is_all_ready() && !run.has_loss() && cluster.agrees() && are_groups_placed
+        };
+        if !self.has_loss()
+            && self.until(20 * cluster.options.election_timeout(), is_healthy)
+            && !self.is_over()
+            && let Some(group) = cluster.any_group()
+        {
+            group.holds_clients.store(true, Ordering::Relaxed);
+            steps(self, Arc::clone(&group));
+            group.holds_clients.store(false, Ordering::Relaxed);
+        }
+
+        cluster.holds_clients.store(false, Ordering::Relaxed);
+        cluster.holds_changes.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn is_in_scenario(&self) -> bool {

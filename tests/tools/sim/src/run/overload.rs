@@ -1,0 +1,143 @@
+//! Checks that an overload ends when its cause ends, although the clients continue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Run;
+use crate::checker::Invariant;
+use crate::cluster::Cluster;
+use crate::overload::{OpenLoop, Overload, Tally, Trigger};
+
+impl Run {
+    /// Makes the state machines of `group` slow, and overloads it with clients in an open loop.
+    pub(super) fn overload(&mut self, group: Arc<Cluster>, fault: Overload) {
+        let election_timeout = group.options.election_timeout();
+        group.checker.fault_began();
+        group.apply_time.set(election_timeout / fault.capacity.max(1));
+        self.set_max_descriptors(|_| usize::MAX);
+
+        // Links, disks or limits of this run may permit less than the state machines. The cluster
+        // must therefore first show that it can serve twice the normal load.
+        let clients = OpenLoop::start(Arc::clone(&group), fault, 2 * normal_writes(fault));
+        if self.observe_clients(&clients).is_normal() {
+            match fault.trigger {
+                Trigger::Outage => self.check_outage(&clients),
+                Trigger::Spike(times) => self.check_spike(&clients, times),
+            }
+        }
+
+        clients.stop();
+        group.apply_time.set(Duration::ZERO);
+        self.set_max_descriptors(|_| group.options.max_descriptors().unwrap_or(usize::MAX));
+    }
+
+    /// Offers a multiple of the capacity. Commands may be rejected, but their outcomes must be
+    /// known, and reads must continue.
+    fn check_spike(&mut self, clients: &OpenLoop, times: u32) {
+        let OpenLoop { group, fault, .. } = clients;
+        group.checker.sometimes("a spike exceeded the capacity");
+        clients.set_writes(times * fault.capacity);
+        self.run_for(Duration::from_millis(fault.ms));
+        clients.set_writes(normal_writes(*fault));
+
+        let mut tallies = vec![clients.take_tally()];
+        tallies.extend(self.check_recovery(clients, Duration::ZERO));
+
+        let unknown: u32 = tallies.iter().map(|tally| tally.unknown).sum();
+        if unknown > 0 && group.options.keeps_responses() && group.options.keeps_messages() {
+            let what = format!("{unknown} outcomes are unknown");
+            report(clients, Invariant::OutcomeKnown, &what);
+        }
+        let failed_reads: u32 = tallies.iter().map(|tally| tally.failed_reads).sum();
+        if failed_reads > 0 {
+            report(clients, Invariant::Available, &format!("{failed_reads} reads have failed"));
+        }
+    }
+
+    /// Cuts all links under the normal load. The servers have descriptors for the calls that may
+    /// wait without a leader, but not for all requests of a request timeout.
+    fn check_outage(&mut self, clients: &OpenLoop) {
+        let cluster = Arc::clone(&self.cluster);
+        let options = &cluster.options;
+        let max_calls = cluster.limits.max_leaderless_calls.max();
+        let peer_connections = 2 * options.servers().count();
+        self.set_max_descriptors(|n| {
+            cluster.sim.open_files(n) + peer_connections + max_calls + SPARE_DESCRIPTORS
+        });
+
+        cluster.checker.fault_began();
+        cluster.checker.sometimes("clients in an open loop met an outage");
+        clients.set_writes(normal_writes(clients.fault));
+        for from in options.servers() {
+            for to in options.servers().filter(|&to| to != from) {
+                cluster.cut(from, to);
+            }
+        }
+        let duration = Duration::from_millis(clients.fault.ms);
+        self.run_for(duration);
+        let waiting = options.servers().map(|n| clients.waiting_calls(n)).max().unwrap_or(0);
+
+        cluster.sim.heal();
+        cluster.links.heal();
+        clients.take_tally();
+        self.check_recovery(clients, options.max_connection_time());
+
+        // All calls of the first six election timeouts may wait until their deadline.
+        let is_long = duration > 7 * options.election_timeout() + options.request_timeout();
+        if is_long && waiting > max_calls {
+            let what = format!("{waiting} calls waited without a leader, the limit is {max_calls}");
+            report(clients, Invariant::Bounded, &what);
+        }
+    }
+
+    /// Checks that the service becomes normal again. Returns the results up to then.
+    fn check_recovery(&mut self, clients: &OpenLoop, reconnecting: Duration) -> Vec<Tally> {
+        let options = &clients.group.options;
+        // Until the clients from the time of the fault have used up their retries, the load may
+        // still exceed the capacity.
+        let retrying = (clients.fault.retries + 1) * options.request_timeout();
+        let settling = 4 * options.request_timeout();
+        let restoring = Duration::from_millis(4 * options.snapshot_ms);
+        let within = reconnecting + retrying + settling + restoring;
+        let deadline = self.cluster.sim.elapsed() + within;
+
+        let mut tallies = Vec::new();
+        while !self.is_over() && !tallies.last().is_some_and(Tally::is_normal) {
+            if self.cluster.sim.elapsed() >= deadline {
+                let what = format!("no recovery within {within:?}: {:?}", tallies.last());
+                report(clients, Invariant::Recovers, &what);
+                break;
+            }
+            tallies.push(self.observe_clients(clients));
+        }
+        tallies
+    }
+
+    /// Returns the results of the next request timeout, in which each pending call must end.
+    fn observe_clients(&mut self, clients: &OpenLoop) -> Tally {
+        self.run_for(self.cluster.options.request_timeout());
+        let tally = clients.take_tally();
+        self.cluster.checker.note(|| format!("clients in an open loop: {tally:?}"));
+        tally
+    }
+
+    fn set_max_descriptors(&self, max_of: impl Fn(u64) -> usize) {
+        for n in self.cluster.options.servers() {
+            self.cluster.sim.set_max_descriptors(n, max_of(n));
+        }
+    }
+}
+
+/// Returns the new commands in an election timeout. If all of them are retried five times, they
+/// exceed the capacity.
+fn normal_writes(fault: Overload) -> u32 {
+    fault.capacity / 4
+}
+
+fn report(clients: &OpenLoop, invariant: Invariant, what: &str) {
+    let OpenLoop { group, fault, .. } = clients;
+    group.checker.violated(invariant, format!("{what}, after {fault:?}\n{}", group.describe()));
+}
+
+/// The descriptors for snapshots, new segments, unknown hosts, and calls that end promptly.
+const SPARE_DESCRIPTORS: usize = 12;
