@@ -525,7 +525,9 @@ impl Cluster {
     fn http_time_limit<T, E>(&self, response: &Result<T, E>) -> Option<Duration> {
         // A server without free descriptors accepts no connection, and a flipped bit can make it
         // wait for the rest of a request.
-        if self.options.spare_descriptors > 0 || self.options.flips_ppm > 0 {
+        let may_lack_descriptors =
+            self.options.spare_descriptors > 0 || self.sim.descriptors_exhausted() > 0;
+        if may_lack_descriptors || self.options.flips_ppm > 0 {
             return None;
         }
 

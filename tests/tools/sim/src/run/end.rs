@@ -456,6 +456,8 @@ impl Run {
         let up = self.cluster.numbers(|state| state == State::Up);
         let Some(raft) = up.first().and_then(|&n| self.cluster.raft(n)) else { return };
 
+        let leaderless_calls = &self.cluster.limits.max_leaderless_calls;
+        let rejected_before = leaderless_calls.reached();
         let mut reads: Vec<_> =
             (0..max_pending + 9).map(|_| Box::pin(raft.ensure_linearizable())).collect();
         let mut cx = Context::from_waker(Waker::noop());
@@ -466,7 +468,9 @@ impl Run {
             }
         }
 
-        if pending > max_pending {
+        // A server without a leader has rejected further reads, but delays their errors a little.
+        pending -= leaderless_calls.reached() - rejected_before;
+        if pending > max_pending as u64 {
             let what = format!("{pending} reads are pending, the limit is {max_pending}");
             self.violated(Invariant::Bounded, &what);
         }
