@@ -360,6 +360,11 @@ impl Options {
             && !lossy.iter().any(|name| self.limits.contains_key(*name))
     }
 
+    /// Returns whether a few simultaneous reads can reach `max_pending_requests`.
+    pub(crate) fn has_low_request_limit(&self) -> bool {
+        self.waiting_requests < Self::default().waiting_requests
+    }
+
     /// Returns `false` if a server loses some messages because its queue is short.
     pub(crate) fn keeps_messages(&self) -> bool {
         self.inbound_messages >= Self::default().inbound_messages

@@ -182,6 +182,12 @@ impl OpenLoop {
     /// Counts the outcome of an attempt at server `n`.
     fn count(&self, n: u64, operation: Operation, outcome: Outcome, began: Duration) {
         let group = &self.group;
+        // A low limit rejects some reads by chance, also in a healthy cluster.
+        let is_rejected_read = operation == Operation::Read && outcome == Outcome::Overloaded;
+        if is_rejected_read && group.options.has_low_request_limit() {
+            return;
+        }
+
         let is_prompt = group.sim.elapsed() - began <= group.options.election_timeout();
         // A snapshot replaces commands without their responses, and delays reads.
         let is_excused = group.checker.has_installed_since(group.id(n), began);

@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
-use crate::options::Options;
 use crate::overload::{OpenLoop, Overload, Tally, Trigger};
 
 impl Run {
@@ -51,9 +50,8 @@ impl Run {
         }
 
         // If the leader's own reads reach a low `max_pending_requests`, those of followers fail.
-        let has_room = group.options.waiting_requests >= Options::default().waiting_requests;
         let failed_reads: u32 = tallies.iter().map(|tally| tally.failed_reads).sum();
-        if failed_reads > 0 && has_room {
+        if failed_reads > 0 && !group.options.has_low_request_limit() {
             report(clients, Invariant::Available, &format!("{failed_reads} reads have failed"));
         }
     }
