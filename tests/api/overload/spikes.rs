@@ -66,7 +66,8 @@ fn impatient_clients_that_retry_do_not_sustain_an_overload() {
     for patience in [700, 1_000, 2_000] {
         run(|cluster| async move {
             let servers = Servers::start(cluster).await;
-            let clients = Clients { cost: 25 * MS, patience: patience * MS, attempts: 6, ..CLIENTS };
+            let clients =
+                Clients { cost: 25 * MS, patience: patience * MS, attempts: 6, ..CLIENTS };
             let spike = servers.offer(clients, 20).await.now();
             assert!(spike.successes() >= 600, "{patience} ms: {spike:?}");
 
@@ -120,7 +121,9 @@ fn slightly_slower_server_keeps_up_with_a_long_overload() {
                     assert_eq!(servers.rafts[slower].status().health(), Health::Ready);
                 }
             };
-            let (spike, ()) = join(servers.offer(Clients { cost: 30 * MS, load: 2.0, ..CLIENTS }, 120), watch).await;
+            let (spike, ()) =
+                join(servers.offer(Clients { cost: 30 * MS, load: 2.0, ..CLIENTS }, 120), watch)
+                    .await;
 
             let tally = spike.now();
             assert!(tally.other_errors.is_empty() && tally.successes() > 3_400, "{tally:?}");
