@@ -232,8 +232,7 @@ const PERFORMANCE: &[Command] = &[
         "bench",
         "Compares throughput and latency with other libraries, or draws the charts.",
         Options(
-            "[ROUNDS [SECONDS]] [--row TEXT] [--tmpfs DIR] | charts | outage-chart | large-state \
-             | overload",
+            "[ROUNDS [SECONDS]] [--row TEXT] … | charts | outage-chart | large-state | overload",
             steps::bench,
         ),
     ),

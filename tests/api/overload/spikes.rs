@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join;
-use kontiki::{Change, Health, LogTime};
+use kontiki::{Change, LogTime};
 
 use super::{CLIENTS, Clients, MS, SECOND, Servers, run};
 use crate::harness::id;
@@ -118,7 +118,7 @@ fn slightly_slower_server_keeps_up_with_a_long_overload() {
             let watch = async {
                 for _ in 0..120 {
                     servers.cluster.pause(1_000).await;
-                    assert_eq!(servers.rafts[slower].status().health(), Health::Ready);
+                    assert_eq!(servers.rafts[slower].status().health(), kontiki::Health::Ready);
                 }
             };
             let (spike, ()) =
