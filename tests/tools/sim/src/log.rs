@@ -154,6 +154,9 @@ impl LogStore for WatchedLog {
         }
         self.checker.write_begun(self.id.get(), &batch);
         self.checker.start_write_timer(self.id.get());
+        if let Some(state) = &batch.hard_state {
+            self.checker.term_written(state.term());
+        }
         let moments = moments_after(&batch);
         let requests_sync = batch.sync;
 

@@ -109,6 +109,14 @@ impl Checker {
         state.leadership.contacts.remove(&(to, peer));
     }
 
+    /// Records that a server writes a term. A candidate can crash before it requests any vote. Its
+    /// term then deposes the leader much later, after its restart.
+    pub(crate) fn term_written(&self, term: u64) {
+        let mut state = self.lock();
+        let now = state.sim.elapsed();
+        state.leadership.campaigns.entry(term).or_insert(now);
+    }
+
     /// Begins to measure the duration of a write to the log of server `id`.
     pub(crate) fn start_write_timer(&self, id: NodeId) {
         self.lock().begin_timed_write(id);
