@@ -90,7 +90,8 @@ async fn lose_response(cluster: &Cluster) {
 fn command_with_a_lost_response_is_repeated_only_in_a_session() {
     run(|cluster| async move {
         let servers = Servers::start(cluster).await;
-        let (cluster, follower) = (&servers.cluster, &servers.rafts[1]);
+        let cluster = &servers.cluster;
+        let follower = &servers.rafts[1];
         let mut session = follower.session().await.unwrap();
         servers.burst(1, 1, MS).await;
         cluster.delay_messages(20);
