@@ -10,9 +10,9 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 
 use super::detached::Detached;
+use super::own_session::{FirstResult, Numbered, OwnSession};
 use super::results::only;
 use super::send::TimeLimit;
-use super::sessions::{FirstResult, Numbered, OwnSession};
 use crate::common::oneshot::Receiver;
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
@@ -51,7 +51,7 @@ impl Raft {
         command: Bytes,
     ) -> ExactlyOnce<'_> {
         let Some(numbered) = session.try_number(self.deadline()) else {
-            // The session is locked or not registered yet. Only the retries can wait for it.
+            // The session is not registered yet. Only the retries can wait for it.
             let stage = Stage::Retries(self.retries(kind, command, None));
             return ExactlyOnce { raft: self, kind, stage };
         };

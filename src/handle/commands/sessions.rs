@@ -1,17 +1,14 @@
 //! Commands that are applied once, although they are retried.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::lock::Mutex;
 
 use super::atomic_batch::BatchAttempt;
+use super::own_session::{FirstResult, OwnSession, Registered};
 use super::results::{Results, count_applied, only};
 use crate::common::id::SessionId;
-use crate::common::lock::lock;
 use crate::driver::{InternalEntry, Presence};
 use crate::error::NoLeader;
 use crate::handle::Raft;
@@ -39,7 +36,7 @@ impl Raft {
     }
 
     /// Registers a session for a call that has passed [`admit`](Self::admit).
-    async fn register_admitted(&self) -> Result<SessionId, ProposeError> {
+    pub(super) async fn register_admitted(&self) -> Result<SessionId, ProposeError> {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());
         let entry = InternalEntry::RegisterSession { session, limits: self.handle.session_limits };
@@ -148,10 +145,19 @@ impl Raft {
                 return results;
             }
 
-            // No command was applied after the expiry, so a new session can repeat the rest.
-            // `forget` needs a deadline, because it waits while another call registers a session.
+            own_session.forget(session.id);
             results.truncate(applied_count);
-            self.until(deadline, own_session.forget(session.id)).await;
+
+            // No command was applied after the expiry, so a new session can repeat the rest. But
+            // the numbers that an overload refuses also end a session, and then a command that has
+            // used up much of its time would only risk an unknown outcome.
+            let load = &self.shared().load;
+            let is_late = deadline < self.runtime().now() + self.handle.request_timeout / 2;
+            if is_late && load.refuses_commands() {
+                let limit = load.max_batch_commands();
+                results.resize(commands.len(), Err(ProposeError::Overloaded { limit }));
+                return results;
+            }
         }
     }
 
@@ -331,102 +337,5 @@ impl Outcome {
             Self::Expired => Err(ProposeError::SessionExpired),
             Self::Response(response) => Ok(response),
         }
-    }
-}
-
-/// The session of a node, which is registered before its first command.
-#[derive(Debug, Default)]
-pub(in crate::handle) struct OwnSession(Mutex<Option<Arc<Registered>>>);
-
-#[derive(Debug)]
-struct Registered {
-    id: SessionId,
-    /// The number of the next command, unless there is an unused one.
-    next: AtomicU64,
-    /// The numbers of commands without effect. They are used again, because the session ends about
-    /// 65,000 commands after a number that is never applied.
-    unused: std::sync::Mutex<BTreeSet<u64>>,
-}
-
-impl Registered {
-    /// Returns the numbers of the next commands in ascending order. If the session does not accept
-    /// a number because it is too high, it accepts no later one either.
-    fn take_numbers(&self, count: usize) -> Vec<u64> {
-        let mut numbers = Vec::with_capacity(count);
-        let mut unused = lock(&self.unused);
-        while numbers.len() < count
-            && let Some(number) = unused.pop_first()
-        {
-            numbers.push(number);
-        }
-
-        let missing = (count - numbers.len()) as u64;
-        let first_new = self.next.fetch_add(missing, Ordering::Relaxed);
-        numbers.extend(first_new..first_new + missing);
-        numbers
-    }
-
-    /// Lets later commands use the numbers of commands that had no effect.
-    fn release_numbers(&self, numbers: &[u64]) {
-        lock(&self.unused).extend(numbers);
-    }
-
-    /// Encodes each command together with its id in this session.
-    fn encode(&self, numbers: &[u64], commands: &[Bytes]) -> Vec<Bytes> {
-        let ids = numbers.iter().map(|&number| CommandId { session: self.id, number });
-        ids.zip(commands).map(|(id, command)| encode_command(id, command)).collect()
-    }
-}
-
-/// A command that has a number in the session of its node.
-pub(super) struct Numbered {
-    session: Arc<Registered>,
-    number: u64,
-    pub(super) deadline: Instant,
-}
-
-impl Numbered {
-    pub(super) fn id(&self) -> CommandId {
-        CommandId { session: self.session.id, number: self.number }
-    }
-}
-
-/// The result of the first attempt of a single command; see `first_attempt.rs`.
-pub(super) struct FirstResult {
-    pub(super) numbered: Numbered,
-    pub(super) result: Result<Applied, ProposeError>,
-}
-
-impl OwnSession {
-    /// Numbers the next command, if that is possible without waiting for the session.
-    pub(super) fn try_number(&self, deadline: Instant) -> Option<Numbered> {
-        let session = self.0.try_lock()?.clone()?;
-        let unused = lock(&session.unused).pop_first();
-        let number = match unused {
-            Some(number) => number,
-            None => session.next.fetch_add(1, Ordering::Relaxed),
-        };
-        Some(Numbered { session, number, deadline })
-    }
-
-    async fn get_or_register(&self, raft: &Raft) -> Result<Arc<Registered>, ProposeError> {
-        let mut session = self.0.lock().await;
-        if let Some(session) = &*session {
-            return Ok(Arc::clone(session));
-        }
-
-        let id = raft.register_admitted().await?;
-        let registered = Arc::new(Registered {
-            id,
-            next: AtomicU64::new(1),
-            unused: std::sync::Mutex::default(),
-        });
-        *session = Some(Arc::clone(&registered));
-        Ok(registered)
-    }
-
-    /// Forgets an expired session, so that the next command registers another one.
-    async fn forget(&self, id: SessionId) {
-        self.0.lock().await.take_if(|session| session.id == id);
     }
 }
