@@ -76,7 +76,7 @@ impl Driver {
         reads.expire(node);
         for request in node.requests.expire(node.now) {
             match request {
-                RequestKind::ReadIndex(round) => reads.abandon(round),
+                RequestKind::ReadIndex(round) => reads.handle_timeout(round),
                 request => request.respond(Err(Rejection::Unknown)),
             }
         }

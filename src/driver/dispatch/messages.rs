@@ -192,16 +192,22 @@ impl Driver {
             return;
         }
 
-        self.complete_request(response);
+        self.complete_request(from, response);
     }
 
     /// Ends the pending request to which `response` belongs, and passes on its result.
-    fn complete_request(&mut self, response: Response) {
+    fn complete_request(&mut self, from: NodeId, response: Response) {
         let Self { node, commands, forming, reads, .. } = self;
         let Response { id, result } = response;
 
         // The request may have ended already, for example with a timeout.
-        let Some(request) = node.requests.take(id.number) else { return };
+        let Some(request) = node.requests.take(id.number) else {
+            if node.core.leader() == Some(from.to_raft()) {
+                reads.handle_late_response(node);
+            }
+            return;
+        };
+
         match request {
             RequestKind::Call(_) => request.respond(result),
             // A response to `Discover` or `Join` may let this server enter a cluster. Its first

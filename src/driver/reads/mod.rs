@@ -5,9 +5,11 @@
 
 use std::time::Instant;
 
+mod leader_load;
 mod lease;
 mod rounds;
 
+use self::leader_load::LeaderLoad;
 use self::lease::{Lease, LeaseState};
 use self::rounds::ReadRounds;
 use super::context::NodeContext;
@@ -28,6 +30,7 @@ use crate::transport::{Rejection, Reply, RequestBody};
 pub(super) struct Reads {
     rounds: ReadRounds<Pending>,
     lease: Lease,
+    leader_load: LeaderLoad,
     /// The oldest round that was in progress at the last tick.
     oldest_round: Option<u64>,
     /// The number of ticks for which that round has been the oldest.
@@ -47,6 +50,7 @@ impl Reads {
         Self {
             rounds: ReadRounds::new(),
             lease: Lease::default(),
+            leader_load: LeaderLoad::default(),
             oldest_round: None,
             oldest_round_ticks: 0,
         }
@@ -115,8 +119,7 @@ impl Reads {
         node.complete_all(remote_reads.map(|read| read.fail(NoLeader::default())));
 
         let Some(round) = self.rounds.begin(max_read_rounds(node)) else { return };
-        // Retry after an election timeout, because a replaced leader may have lost the request.
-        let deadline = node.now + node.env.config.election_timeout;
+        let deadline = node.now + self.leader_load.patience(node);
         let kind = RequestKind::ReadIndex(round);
         if node.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
             self.rounds.abandon(round);
@@ -151,12 +154,13 @@ impl Reads {
         round: u64,
         result: Result<Reply, Rejection>,
     ) -> Result<(), Removed> {
+        self.leader_load.handle_response(&result);
         if let Ok(Reply::ReadAt { index }) = result {
             self.rounds.confirm(round, index);
             return Ok(());
         }
 
-        self.abandon(round);
+        self.rounds.abandon(round);
         match result {
             Err(Rejection::Removed(removed)) => return Err(removed),
             Err(Rejection::Unknown) => {}
@@ -166,14 +170,21 @@ impl Reads {
         Ok(())
     }
 
-    /// Lets the next round confirm the responses of one that has failed.
-    pub(super) fn abandon(&mut self, round: u64) {
+    /// Lets the next round confirm the reads of one to which the leader has not responded in time.
+    pub(super) fn handle_timeout(&mut self, round: u64) {
+        self.leader_load.handle_timeout();
         self.rounds.abandon(round);
+    }
+
+    /// Handles a response of the leader to a request that has ended already.
+    pub(super) fn handle_late_response(&mut self, node: &NodeContext) {
+        self.leader_load.handle_late_response(node);
     }
 
     /// Handles a leader change. The pending rounds may never end, and this server cannot confirm
     /// its own decisions any more.
     pub(super) fn handle_leader_change(&mut self, node: &mut NodeContext) {
+        self.leader_load = LeaderLoad::default();
         self.rounds.abandon_all();
         let decisions = self.take(|completion| !matches!(completion, Completion::Read(..)));
         node.complete_all(decisions.map(|decision| decision.fail(NoLeader::default())));
@@ -204,12 +215,15 @@ impl Reads {
         };
 
         for expired in self.rounds.take_if(has_expired) {
-            match expired.caller.completion {
+            match (expired.caller.completion, self.leader_load.limit()) {
                 // A leader has confirmed the read, but this server has not applied its index.
-                Completion::Read(responder, _) if expired.was_confirmed => {
+                (Completion::Read(responder, _), _) if expired.was_confirmed => {
                     node.respond(responder, Err(ReadError::TimedOut));
                 }
-                completion => node.complete(completion.fail(NoLeader::default())),
+                (Completion::Read(responder, _), Some(limit)) => {
+                    node.respond(responder, Err(ReadError::Overloaded { limit }));
+                }
+                (completion, _) => node.complete(completion.fail(NoLeader::default())),
             }
         }
     }
