@@ -8,7 +8,6 @@
 use super::Commands;
 use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
-use crate::transport::Rejection;
 use crate::transport::probe::ForwardingMessage;
 
 /// Asks the leader about the commands whose response is overdue. Call this at each tick.
@@ -40,9 +39,10 @@ impl Commands {
                 if process != node.env.incarnation {
                     return;
                 }
-                for request in node.requests.take_lost(from, last, first_queued) {
-                    request.respond(Err(Rejection::Unknown));
-                }
+
+                // Wait briefly for a response that this answer has overtaken.
+                let deadline = node.now + node.env.config.tick;
+                node.requests.handle_lost(from, last, first_queued, deadline);
             }
         }
     }

@@ -32,6 +32,8 @@ pub(crate) struct PendingRequests {
     max_command_bytes: usize,
     /// The sum of [`PendingRequest::counted_commands`].
     forwarded_commands: usize,
+    /// The leader has said which requests it has, so its silence only shows that a link is slow.
+    leader_reports_losses: bool,
     pub(crate) backoff: Backoff,
 }
 
@@ -59,6 +61,7 @@ impl PendingRequests {
             budget: Budget::new(max_command_bytes),
             max_command_bytes,
             forwarded_commands: 0,
+            leader_reports_losses: false,
             backoff: Backoff::default(),
         }
     }
@@ -111,22 +114,23 @@ impl PendingRequests {
             }
 
             // A leader of an old release never answers. Lost commands must not hold back new ones.
-            if *ticks > election_ticks {
+            if *ticks > election_ticks && !self.leader_reports_losses {
                 self.forwarded_commands -= mem::take(&mut request.counted_commands);
             }
         }
         last_overdue
     }
 
-    /// Handles the answer of `leader` about the requests up to `last`. Removes and returns those
-    /// without a response whose callers can repeat them. The others can only wait.
-    pub(crate) fn take_lost(
+    /// Handles the answer of `leader` about the requests up to `last`. Those without a response end
+    /// at `deadline` if their callers can repeat them. The others can only wait.
+    pub(crate) fn handle_lost(
         &mut self,
         leader: NodeId,
         last: u64,
         first_queued: u64,
-    ) -> Vec<RequestKind> {
-        let mut repeatable = Vec::new();
+        deadline: Instant,
+    ) {
+        self.leader_reports_losses = true;
         for (&number, request) in self.pending.range_mut(..=last) {
             let RequestKind::Propose { bundle, permit } = &mut request.kind else { continue };
             if request.to != Some(leader) {
@@ -136,14 +140,13 @@ impl PendingRequests {
             if number >= first_queued {
                 request.silent_ticks = Some(0);
             } else if is_repeatable(bundle) {
-                repeatable.push(number);
+                request.deadline = request.deadline.min(deadline);
             } else {
                 request.silent_ticks = None;
                 permit.release();
                 self.forwarded_commands -= mem::take(&mut request.counted_commands);
             }
         }
-        repeatable.into_iter().filter_map(|number| self.take(number)).collect()
     }
 
     /// Returns whether commands may be forwarded to the leader.
@@ -200,6 +203,7 @@ impl PendingRequests {
             request.deadline = request.deadline.min(deadline);
         }
         self.reset_budget();
+        self.leader_reports_losses = false;
         self.backoff = Backoff::default();
     }
 
