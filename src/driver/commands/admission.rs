@@ -7,10 +7,12 @@
 //! While the state machine applies one *job*, each server passes on its share of the next one. This
 //! is its *window*. The state machine never idles, and a command spends at most two jobs in the
 //! log. The leader also limits the whole backlog, because its followers may be faster, or may run
-//! a release without windows.
+//! a release without windows. `slow_start.rs` adds a limit for other bottlenecks.
 
 use std::time::{Duration, Instant};
 
+use super::queue::Queue;
+use super::slow_start::SlowStart;
 use super::speed::{Latency, Speed};
 use crate::driver::context::NodeContext;
 use crate::driver::messages::CommandWork;
@@ -22,6 +24,7 @@ pub(super) struct Admission {
     job: Option<Job>,
     /// The number of commands of all servers in the last job.
     last_job_commands: usize,
+    last_job_ended: Option<Instant>,
     /// The number of own commands that may be on their way to the next job.
     window: usize,
     /// The number of unapplied commands above which nothing is admitted.
@@ -41,14 +44,6 @@ struct Job {
     own_commands: usize,
 }
 
-/// Limits the unapplied own commands to a multiple of their recent number, like TCP's slow start.
-/// The commands of a sudden burst may be far slower than those that were measured.
-struct SlowStart {
-    max_commands: usize,
-    /// The limit returns to [`BURST_COMMANDS`] unless it is needed again before this time.
-    valid_until: Instant,
-}
-
 impl Admission {
     pub(super) fn new(now: Instant) -> Self {
         Self {
@@ -57,22 +52,24 @@ impl Admission {
             time_until_applied: Latency::default(),
             job: None,
             last_job_commands: 0,
+            last_job_ended: None,
             window: usize::MAX,
             max_backlog: usize::MAX,
-            slow_start: SlowStart { max_commands: UNMEASURED_COMMANDS, valid_until: now },
+            slow_start: SlowStart::new(now),
             paced_until: None,
         }
     }
 
     /// Returns how many commands of its callers this server may pass on now. `on_their_way` counts
     /// those that it has passed on, and that are not part of a job yet.
-    pub(super) fn room(&self, node: &NodeContext, on_their_way: usize) -> usize {
+    pub(super) fn room(&self, node: &NodeContext, queue: &Queue, on_their_way: usize) -> usize {
         let is_job_overdue = self.job.is_some_and(|job| job.overdue_at <= node.now);
         if is_job_overdue || self.is_closed(node) {
             return 0;
         }
 
-        let max_on_their_way = self.slow_start.limit(node.now).saturating_sub(self.own_in_job());
+        let max_unapplied = self.slow_start.limit(node, queue.first_command_bytes());
+        let max_on_their_way = max_unapplied.saturating_sub(self.own_in_job());
         max_on_their_way.min(self.window).saturating_sub(on_their_way)
     }
 
@@ -115,43 +112,28 @@ impl Admission {
         target: Duration,
     ) {
         let own_commands = self.job.take().map_or(0, |job| job.own_commands);
+        self.slow_start.record_applied(node.now, own_commands, MAX_LATENCY_JOBS * target);
         if work.count == 0 {
             return;
         }
 
-        let servers = server_count(node);
-        self.speed.record(work, servers, target);
+        self.speed.record(work, server_count(node), target);
         self.last_job_commands = work.count;
-        self.slow_start.record(node, own_commands + on_their_way);
+        self.last_job_ended = Some(node.now);
+        self.slow_start.record_concurrency(node, own_commands + on_their_way);
 
         let job_commands = self.next_job_size(node, work, target);
         node.shared.load.set_max_batch_commands(job_commands);
-        self.max_backlog = self.speed.commands_in(max_backlog_time(node));
-
-        // A server keeps its part of the last job, and gets at least an equal share. If all servers
-        // are busy, their parts soon become equal.
-        let last_part = job_commands.saturating_mul(own_commands.min(work.count)) / work.count;
-        self.window = last_part.max(job_commands.div_ceil(servers));
-
-        // A server that lags has fewer and longer jobs than the others, so it needs a larger window
-        // for a similar share. It stays below an equal one, or no job would ever become shorter.
-        let fair_part = work.count.min(self.max_backlog) / servers;
-        if own_commands < fair_part * 7 / 8 {
-            self.window = self.window.max(fair_part * 3 / 4);
-        }
-
-        // A follower has a higher limit, so that its commands still reach the leader's queue, where
-        // the servers take turns.
-        if !node.core.is_leader() {
-            self.max_backlog = self.max_backlog.saturating_add(job_commands.max(servers));
-        }
+        self.window = self.next_window(node, job_commands, own_commands);
+        self.max_backlog = self.next_max_backlog(node, job_commands);
     }
 
-    pub(super) fn tick(&mut self, node: &NodeContext) {
+    pub(super) fn tick(&mut self, node: &NodeContext, on_their_way: usize) {
         let tick = node.env.config.tick;
         let last = node.core.last().index;
         self.commit_time.tick(tick, node.core.commit(), last);
         self.time_until_applied.tick(tick, node.core.applied().index, last);
+        self.slow_start.tick(tick, self.own_in_job() + on_their_way);
 
         // No two machines are equally fast, so the lag of the slower one would grow for as long as
         // an overload lasts. The leader therefore slows down a little. A much slower member falls
@@ -163,21 +145,27 @@ impl Admission {
         }
     }
 
-    /// Returns the time that a waiting command needs before its deadline: that of `jobs` jobs, and
-    /// a reserve for its commit.
-    pub(super) fn margin(&self, node: &NodeContext, jobs: u32) -> Duration {
+    /// Returns the time that a waiting command needs before its deadline: that of some jobs, and a
+    /// reserve for its commit.
+    pub(super) fn margin(&self, node: &NodeContext, loses_commands: bool) -> Duration {
         let running = self.job.map_or(0, |job| unapplied_up_to(node, job.last));
         let waiting = backlog(node).saturating_sub(running);
         let job_commands = self.last_job_commands.max(running).max(waiting);
 
-        // An entry normally waits for two jobs. If it waits longer, the log is the bottleneck.
-        let job_time =
-            self.speed.time_for(job_commands).max(self.time_until_applied.estimate() / 2);
+        // A command normally waits for two jobs. If it waits longer, the log or a link is the
+        // bottleneck. That delay counts fully, because it grows faster than it can be measured.
+        let apply_time = self.speed.time_for(job_commands);
+        let delay = self.slow_start.latency().saturating_sub(apply_time);
+        let job_time = apply_time.max(delay).max(self.time_until_applied.estimate() / 2);
         let timeout = node.env.config.request_timeout;
+
+        // If commands are being lost anyway, there is no reason to risk an unknown outcome.
+        let jobs = if loses_commands { 5 } else { 3 };
         let margin = job_time.min(timeout) * jobs + timeout / RESERVE_PART;
 
         // A command that is slower than its timeout must still get into the log.
-        margin.min(timeout / 2)
+        let is_log_slow = delay > 2 * apply_time;
+        margin.min(if is_log_slow { timeout * 3 / 4 } else { timeout / 2 })
     }
 
     /// Returns the time that the state machine needs for the committed commands. One command of
@@ -187,9 +175,18 @@ impl Admission {
         if commands > server_count(node) { self.speed.time_for(commands) } else { Duration::ZERO }
     }
 
+    pub(super) fn time_for(&self, commands: usize) -> Duration {
+        self.speed.time_for(commands)
+    }
+
+    /// Returns whether commands are still being applied, however few.
+    pub(super) fn has_recent_job(&self, node: &NodeContext) -> bool {
+        self.last_job_ended.is_some_and(|ended| node.now < ended + max_job_time(node))
+    }
+
     /// Returns the limit for the error of a refused command.
-    pub(super) fn limit(&self, now: Instant) -> usize {
-        self.window.min(self.slow_start.limit(now))
+    pub(super) fn limit(&self, node: &NodeContext, queue: &Queue) -> usize {
+        self.window.min(self.slow_start.limit(node, queue.first_command_bytes()))
     }
 
     /// Returns how many commands the jobs after `last` should have.
@@ -204,6 +201,32 @@ impl Admission {
         self.speed.commands_in(job_time).max(min_commands)
     }
 
+    /// Returns this server's share of `job_commands`. It had `own_commands` in the last job.
+    fn next_window(&self, node: &NodeContext, job_commands: usize, own_commands: usize) -> usize {
+        // A server keeps its part of the last job, and gets at least an equal share. If all servers
+        // are busy, their parts soon become equal.
+        let servers = server_count(node);
+        let last_job = self.last_job_commands;
+        let last_part = job_commands.saturating_mul(own_commands.min(last_job)) / last_job;
+        let window = last_part.max(job_commands.div_ceil(servers));
+
+        // A server that lags has fewer and longer jobs than the others, so it needs a larger window
+        // for a similar share. It stays below an equal one, or no job would ever become shorter.
+        let fair_part = last_job.min(self.speed.commands_in(max_backlog_time(node))) / servers;
+        if own_commands < fair_part * 7 / 8 { window.max(fair_part * 3 / 4) } else { window }
+    }
+
+    fn next_max_backlog(&self, node: &NodeContext, job_commands: usize) -> usize {
+        let leader_backlog = self.speed.commands_in(max_backlog_time(node));
+        if node.core.is_leader() {
+            return leader_backlog;
+        }
+
+        // A follower has a higher limit, so that its commands still reach the leader's queue, where
+        // the servers take turns.
+        leader_backlog.saturating_add(job_commands.max(server_count(node)))
+    }
+
     fn has_straggler(&self, NodeContext { core, env, .. }: &NodeContext) -> bool {
         let Some(slowest) = core.health().least_applied() else { return false };
         let behind = core.commands_between(slowest, core.applied().index);
@@ -211,24 +234,6 @@ impl Admission {
 
         // An equally fast member seems to lag by its current job, and by the age of its report.
         lag > env.config.request_timeout / MAX_JOB_PART + env.config.election_timeout / 2
-    }
-}
-
-impl SlowStart {
-    /// Records that the state machine has been measured while `unapplied` own commands existed.
-    fn record(&mut self, node: &NodeContext, unapplied: usize) {
-        let max_commands = (GROWTH * unapplied).max(BURST_COMMANDS);
-        if max_commands >= self.max_commands || self.valid_until <= node.now {
-            *self = Self { max_commands, valid_until: node.now + node.env.config.request_timeout };
-        }
-    }
-
-    fn limit(&self, now: Instant) -> usize {
-        if now < self.valid_until {
-            self.max_commands
-        } else {
-            self.max_commands.min(BURST_COMMANDS)
-        }
     }
 }
 
@@ -258,12 +263,8 @@ fn max_backlog_time(node: &NodeContext) -> Duration {
 const MAX_JOB_PART: u32 = 8;
 /// A waiting command needs this part of the request timeout in addition to the time of its jobs.
 pub(super) const RESERVE_PART: u32 = 20;
-/// The own commands that a server admits before it has applied any command.
-const UNMEASURED_COMMANDS: usize = 64;
-/// The own commands with which a burst begins.
-const BURST_COMMANDS: usize = 128;
-/// The factor by which a burst grows with each job.
-const GROWTH: usize = 4;
+/// Whatever the bottleneck, an admitted command should take no longer than this many jobs.
+const MAX_LATENCY_JOBS: u32 = 4;
 /// A leader that waits for a slower member lets its own state machine idle for this part of the
 /// time that it works.
 const PAUSE_PART: u32 = 4;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::admission::RESERVE_PART;
 use super::overload::JobResult;
-use super::{Commands, lost_responses, reached_limit};
+use super::{Commands, leader_overload_limit, lost_responses};
 use crate::core::ApplyJob;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::{AppliedEntries, ProposeCaller};
@@ -14,7 +14,7 @@ impl Commands {
     /// Refuses the commands that should no longer wait, and returns how many of the next ones may
     /// be passed on now.
     pub(super) fn admit(&mut self, node: &NodeContext) -> usize {
-        let room = self.admission.room(node, self.on_their_way(node));
+        let room = self.room(node);
         if !self.overload.may_refuse(node) {
             return room;
         }
@@ -38,10 +38,8 @@ impl Commands {
     /// Records whether commands stay in the queue for lack of room. Call this in each turn, after
     /// the others were passed on.
     pub(in crate::driver) fn note_held(&mut self, node: &NodeContext) {
-        let is_held = self.own.queue.has_commands()
-            && node.core.leader().is_some()
-            && self.lacks_space_since.is_none()
-            && self.lacks_room(node);
+        let is_held =
+            self.own.queue.has_commands() && node.core.leader().is_some() && self.lacks_room(node);
         self.overload.set_held(is_held, node.now);
     }
 
@@ -52,7 +50,7 @@ impl Commands {
 
     pub(in crate::driver) fn tick(&mut self, node: &mut NodeContext) {
         lost_responses::ask_leader(node);
-        self.admission.tick(node);
+        self.admission.tick(node, self.on_their_way(node));
         self.overload.tick(node, self.admission.committed_work(node));
     }
 
@@ -80,8 +78,11 @@ impl Commands {
         self.overload.job_finished(node, JobResult { served, departed, time: work.time });
         self.admission.job_finished(node, work, self.on_their_way(node), target);
 
+        // The commands of an expired session empty the queue without being applied.
+        let has_skipped_commands = served > work.count;
         let is_log_applied = node.core.applied() == node.core.last();
-        if is_log_applied && self.own.is_empty() && !node.requests.has_commands() {
+        let has_own_commands = !self.own.is_empty() || node.requests.has_commands();
+        if is_log_applied && !has_own_commands && !has_skipped_commands {
             self.overload.drained();
         }
 
@@ -96,29 +97,44 @@ impl Commands {
 
     /// Returns the time before its deadline at which a waiting command is refused.
     pub(super) fn margin(&self, node: &NodeContext) -> Duration {
-        self.admission.margin(node, self.overload.margin_jobs())
+        self.admission.margin(node, self.overload.loses_commands())
+    }
+
+    fn room(&self, node: &NodeContext) -> usize {
+        self.admission.room(node, &self.own.queue, self.on_their_way(node))
     }
 
     fn lacks_room(&self, node: &NodeContext) -> bool {
-        let is_log_at_limit = node.core.is_leader() && reached_limit(node).is_some();
-        is_log_at_limit || self.admission.room(node, self.on_their_way(node)) == 0
+        // A full disk is no overload, but a compaction that cannot keep up is one.
+        if self.lacks_space_since.is_some() {
+            return self.admission.has_recent_job(node);
+        }
+        leader_overload_limit(node).is_some() || self.room(node) == 0
     }
 
     /// Refuses commands from the front of the queue, until one is still worth applying.
     fn refuse_first_commands(&mut self, node: &NodeContext) {
-        let error = ProposeError::Overloaded { limit: self.admission.limit(node.now) };
+        let error = ProposeError::Overloaded { limit: self.admission.limit(node, &self.own.queue) };
         let margin = self.margin(node);
         let max_wait = self.overload.max_wait(node);
 
+        let mut has_late_command = false;
         while let Some(caller) = self.own.queue.first_caller() {
             if is_unwanted(caller) {
                 self.overload.command_lost(node);
             } else if is_late(node, caller, margin) || is_shed(node, caller, max_wait) {
                 self.overload.command_late(node);
+                has_late_command = true;
             } else {
-                return;
+                break;
             }
             self.own.queue.reject_first(&error);
+        }
+
+        // If the remaining commands cannot all be in time, there is no doubt about the overload.
+        let queued_work = self.admission.time_for(self.own.queue.command_count());
+        if has_late_command && queued_work > node.env.config.request_timeout {
+            self.overload.begin_shedding();
         }
     }
 

@@ -21,6 +21,7 @@ mod lost_responses;
 mod overload;
 mod own;
 mod queue;
+mod slow_start;
 mod speed;
 
 use self::admission::Admission;
@@ -399,7 +400,8 @@ impl Commands {
     ) {
         self.reject_if_disk_stays_full(node, may_regain_space);
 
-        let admission_limit = self.overload.is_held().then(|| self.admission.limit(node.now));
+        let admission_limit =
+            self.overload.is_held().then(|| self.admission.limit(node, &self.own.queue));
         let overload_limit = leader_overload_limit(node).or(admission_limit);
         self.expire_forwarded(node, overload_limit);
         self.expire_own(node, overload_limit);

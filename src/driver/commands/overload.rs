@@ -65,10 +65,9 @@ impl Overload {
         self.is_shedding().then(|| self.job_target(node) / 2)
     }
 
-    /// Returns for how many jobs a waiting command must have time. It needs two. If commands are
-    /// being lost anyway, there is no reason to risk an unknown outcome.
-    pub(super) fn margin_jobs(&self) -> u32 {
-        if self.lossy_jobs == 0 { 3 } else { 5 }
+    /// Returns whether commands were lost since this server last kept up.
+    pub(super) fn loses_commands(&self) -> bool {
+        self.lossy_jobs > 0
     }
 
     /// Returns how long a job of the state machine should take.
@@ -104,7 +103,10 @@ impl Overload {
         let min_time = self.job_target(node) * 3 / 4;
         self.sample_ends = Some(node.now + min_time);
         let sample = std::mem::take(&mut self.sample);
-        let was_wasted = 2 * sample.departed > sample.served && sample.time >= min_time / 2;
+
+        // If a link is the bottleneck, commands are held although the state machine idles.
+        let was_busy = sample.time >= min_time / 2 || self.may_refuse(node);
+        let was_wasted = was_busy && 2 * sample.departed > sample.served;
         let has_late_command = std::mem::take(&mut self.has_late_command);
         if has_late_command || was_wasted {
             self.lossy_jobs = self.lossy_jobs.saturating_add(1);
@@ -117,6 +119,10 @@ impl Overload {
                 self.impatient_until = Some(node.now + duration);
             }
         }
+    }
+
+    pub(super) fn begin_shedding(&mut self) {
+        self.lossy_jobs = self.lossy_jobs.max(LOSSY_JOBS);
     }
 
     /// Ends the shedding, because no work is left. The next burst may wait again.

@@ -100,6 +100,11 @@ impl Queue {
         self.commands.front().map(|(_, caller)| caller)
     }
 
+    /// Returns the size of the command that is admitted next, or 0.
+    pub(super) fn first_command_bytes(&self) -> usize {
+        self.commands.front().map_or(0, |(command, _)| command.len())
+    }
+
     /// Returns the callers of the first commands, as far as these could share a proposal.
     pub(super) fn next_callers(&self) -> impl Iterator<Item = &ProposeCaller> {
         let kind = self.first_caller().map(|first| first.kind);
@@ -154,6 +159,10 @@ impl Queue {
 
     pub(super) fn is_empty(&self) -> bool {
         self.commands.is_empty() && self.internal.is_empty()
+    }
+
+    pub(super) fn command_count(&self) -> usize {
+        self.commands.len()
     }
 
     pub(super) fn has_commands(&self) -> bool {

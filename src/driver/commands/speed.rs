@@ -71,9 +71,11 @@ impl Latency {
         *self = Self { position: last, waited: Duration::ZERO, last_two };
     }
 
-    /// Returns the shorter of the last two times, because one of them may include an outage.
+    /// Returns the shorter of two consecutive times, because one of them may include an outage. The
+    /// unfinished one counts if it confirms a rise.
     pub(super) fn estimate(&self) -> Duration {
-        self.last_two[0].min(self.last_two[1])
+        let [earlier, last] = self.last_two;
+        last.min(earlier.max(self.waited))
     }
 }
 

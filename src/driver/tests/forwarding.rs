@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::server::{Call, TICK, TestServer, respond};
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
-use crate::results::operations::{Applied, ProposeError};
+use crate::results::operations::{Applied, ProposeError, ReadError};
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Response};
 
 /// Returns server 1, which follows server 2 and has `count` commands of 1 MiB to forward.
@@ -68,7 +68,8 @@ fn rejecting_leader_receives_single_probes(rejection: &Rejection) {
     for _ in 0..100 {
         for request in server.requests() {
             accepted += 1;
-            respond(&server, &request, appended(100 + accepted));
+            // A position that is applied already makes room for the next command.
+            respond(&server, &request, appended(1));
         }
         tick(&server);
     }
@@ -85,6 +86,19 @@ fn caller_learns_that_the_leader_is_overloaded() {
         tick(&server);
     }
     assert_eq!(calls[0].poll(), Some(Err(ProposeError::Overloaded { limit: 7 })));
+}
+
+#[test]
+fn reader_learns_that_the_leader_is_overloaded() {
+    let (server, _) = follower_with_commands(0);
+    let mut read = server.call(|raft| async move { raft.ensure_linearizable().await });
+    for _ in 0..302 {
+        tick(&server);
+        for request in server.requests() {
+            respond(&server, &request, Err(Rejection::Overloaded { limit: 7 }));
+        }
+    }
+    assert!(matches!(read.poll(), Some(Err(ReadError::Overloaded { limit: 7 }))));
 }
 
 #[test]

@@ -279,7 +279,7 @@ fn forwarded_requests_are_limited_in_size() {
     });
     let propose =
         |len: usize| server.call(move |raft| async move { raft.propose(vec![0; len]).await });
-    let mut pending: Vec<_> = [600, 400, 1, 5_000, 5_000].into_iter().map(propose).collect();
+    let mut pending: Vec<_> = [5_000, 600, 400, 1].into_iter().map(propose).collect();
     pending.extend((0..=max).map(|_| propose(0)));
     server.become_follower(&[]);
     let bundles: Vec<(usize, usize)> = server
@@ -290,7 +290,7 @@ fn forwarded_requests_are_limited_in_size() {
             (commands.len(), commands.iter().map(Bytes::len).sum())
         })
         .collect();
-    assert_eq!(bundles, [(2, 1_000), (1, 1), (1, 5_000), (1, 5_000), (max, 0), (1, 0)]);
+    assert_eq!(bundles, [(1, 5_000), (2, 1_000), (max, 1), (2, 0)]);
 }
 
 /// If the transport drops an append, the follower rejects all later ones.

@@ -21,6 +21,8 @@ use crate::network::TestNetwork;
 
 mod bursts;
 mod outages;
+#[cfg(feature = "slow-tests")]
+mod slow_links;
 mod spikes;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
@@ -123,6 +125,8 @@ struct Servers {
 #[derive(Clone, Copy)]
 struct Clients {
     cost: Duration,
+    /// If this is not 0, commands have this size, and their `cost` is that of the network.
+    bytes: usize,
     /// The offered load, relative to the capacity.
     load: f64,
     /// The indexes of the servers that receive the commands in turns.
@@ -134,11 +138,18 @@ struct Clients {
 
 const CLIENTS: Clients = Clients {
     cost: Duration::from_millis(10),
+    bytes: 0,
     load: 3.0,
     servers: &[0, 1, 2],
     patience: Duration::from_secs(60),
     attempts: 1,
 };
+
+impl Clients {
+    fn command(&self) -> Bytes {
+        if self.bytes == 0 { command(self.cost) } else { vec![b'0'; self.bytes].into() }
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 struct Tally {
@@ -231,7 +242,7 @@ impl Servers {
         self.cluster.spawn(async move {
             for _ in 0..clients.attempts {
                 let began = runtime.now();
-                let call = Box::pin(raft.propose(command(clients.cost)));
+                let call = Box::pin(raft.propose(clients.command()));
                 let outcome = select(call, runtime.timer(began + clients.patience)).await;
 
                 let mut tally = results.0.lock().unwrap();

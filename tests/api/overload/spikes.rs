@@ -50,6 +50,13 @@ fn overload_ends_with_its_cause_at_any_server_and_speed() {
     }
 }
 
+/// With `exactly_once`, the first refused command ends the session of those far behind it.
+#[cfg(feature = "slow-tests")]
+#[test]
+fn queue_may_be_longer_than_the_memory_of_a_session() {
+    survives_spike(Clients { cost: MS / 5, servers: &[0], ..CLIENTS });
+}
+
 #[test]
 fn servers_get_equal_shares_however_much_they_offer() {
     run(|cluster| async move {

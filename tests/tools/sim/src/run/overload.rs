@@ -49,12 +49,9 @@ impl Run {
             report(clients, Invariant::OutcomeKnown, &what);
         }
 
-        // If the leader's own reads reach a low `max_pending_requests`, those of followers fail. So
-        // do those of followers that must take turns at the leader's slow disk to get the log.
-        let options = &group.options;
-        let rations_log = options.limits.contains_key("max_fetches") && options.read_us > 0;
+        // If the leader's own reads reach a low `max_pending_requests`, those of followers fail.
         let failed_reads: u32 = tallies.iter().map(|tally| tally.failed_reads).sum();
-        if failed_reads > 0 && !options.has_low_request_limit() && !rations_log {
+        if failed_reads > 0 && !group.options.has_low_request_limit() {
             report(clients, Invariant::Available, &format!("{failed_reads} reads have failed"));
         }
     }
