@@ -6,11 +6,16 @@ use std::time::Duration;
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
+use crate::options::Options;
 use crate::overload::{OpenLoop, Overload, Tally, Trigger};
 
 impl Run {
     /// Makes the state machines of `group` slow, and overloads it with clients in an open loop.
     pub(super) fn overload(&mut self, group: Arc<Cluster>, fault: Overload) {
+        if catch_up_capacity(&group.options) < u64::from(fault.capacity) {
+            return;
+        }
+
         let election_timeout = group.options.election_timeout();
         group.checker.fault_began();
         group.apply_time.set(election_timeout / fault.capacity.max(1));
@@ -136,6 +141,16 @@ fn normal_writes(fault: Overload) -> u32 {
     fault.capacity / 4
 }
 
+/// Returns how many commands a lagging follower gets in an election timeout. The leader reads each
+/// append from its disk, so tiny appends and slow reads can make this less than the normal load.
+fn catch_up_capacity(options: &Options) -> u64 {
+    let command_bytes = (options.command_bytes as u64).max(MIN_COMMAND_BYTES);
+    let per_append = (options.append_bytes / command_bytes).max(1);
+    let reads = 1_000 * options.election_ms() / options.read_us.max(1);
+    let sharing_followers = if options.limits.contains_key("max_fetches") { 2 } else { 1 };
+    per_append.saturating_mul(reads) / sharing_followers
+}
+
 fn report(clients: &OpenLoop, invariant: Invariant, what: &str) {
     let OpenLoop { group, fault, .. } = clients;
     group.checker.violated(invariant, format!("{what}, after {fault:?}\n{}", group.describe()));
@@ -143,3 +158,5 @@ fn report(clients: &OpenLoop, invariant: Invariant, what: &str) {
 
 /// The descriptors for snapshots, new segments, unknown hosts, and calls that end promptly.
 const SPARE_DESCRIPTORS: usize = 12;
+/// The size of a command without padding, in its entry.
+const MIN_COMMAND_BYTES: u64 = 64;
