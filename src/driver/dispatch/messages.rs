@@ -203,7 +203,7 @@ impl Driver {
         // The request may have ended already, for example with a timeout.
         let Some(request) = node.requests.take(id.number) else {
             if node.core.leader() == Some(from.to_raft()) {
-                reads.handle_late_response(node);
+                reads.handle_late_response();
             }
             return;
         };

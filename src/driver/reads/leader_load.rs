@@ -10,12 +10,29 @@ pub(super) struct LeaderLoad {
     /// The limit with which the leader has rejected the last request.
     limit: Option<usize>,
     has_timed_out: bool,
-    /// Until when responses are expected to wait behind the commands in a full link.
-    slow_until: Option<Instant>,
+    /// Whether responses wait behind the commands in a full link.
+    is_slow: bool,
+    /// The round whose duration is being measured, and its start.
+    sample: Option<(u64, Instant)>,
 }
 
 impl LeaderLoad {
-    pub(super) fn handle_response(&mut self, result: &Result<Reply, Rejection>) {
+    pub(super) fn round_started(&mut self, round: u64, now: Instant) {
+        self.sample.get_or_insert((round, now));
+    }
+
+    pub(super) fn handle_response(
+        &mut self,
+        node: &NodeContext,
+        round: u64,
+        result: &Result<Reply, Rejection>,
+    ) {
+        if let Some((_, began)) = self.sample.take_if(|(sampled, _)| *sampled <= round)
+            && node.now < began + node.env.config.election_timeout / 2
+        {
+            self.is_slow = false;
+        }
+
         self.has_timed_out = false;
         self.limit = match result {
             Err(Rejection::Overloaded { limit }) => Some(*limit),
@@ -29,9 +46,9 @@ impl LeaderLoad {
     }
 
     /// Handles a response after its deadline, which shows that requests are slow, and not lost.
-    pub(super) fn handle_late_response(&mut self, node: &NodeContext) {
+    pub(super) fn handle_late_response(&mut self) {
         if self.has_timed_out {
-            self.slow_until = Some(node.now + SLOW_TIMEOUTS * node.env.config.request_timeout);
+            self.is_slow = true;
         }
     }
 
@@ -39,7 +56,7 @@ impl LeaderLoad {
     /// leader may have lost the request.
     pub(super) fn patience(&self, node: &NodeContext) -> Duration {
         let config = &node.env.config;
-        if self.slow_until.is_some_and(|until| node.now < until) {
+        if self.is_slow {
             config.election_timeout.max(config.request_timeout * 2 / 3)
         } else {
             config.election_timeout
@@ -50,6 +67,3 @@ impl LeaderLoad {
         self.limit
     }
 }
-
-/// The request timeouts after which a follower expects quick responses again.
-const SLOW_TIMEOUTS: u32 = 2;

@@ -119,6 +119,7 @@ impl Reads {
         node.complete_all(remote_reads.map(|read| read.fail(NoLeader::default())));
 
         let Some(round) = self.rounds.begin(max_read_rounds(node)) else { return };
+        self.leader_load.round_started(round, node.now);
         let deadline = node.now + self.leader_load.patience(node);
         let kind = RequestKind::ReadIndex(round);
         if node.send_request(&leader, RequestBody::ReadIndex, kind, deadline).is_err() {
@@ -154,7 +155,7 @@ impl Reads {
         round: u64,
         result: Result<Reply, Rejection>,
     ) -> Result<(), Removed> {
-        self.leader_load.handle_response(&result);
+        self.leader_load.handle_response(node, round, &result);
         if let Ok(Reply::ReadAt { index }) = result {
             self.rounds.confirm(round, index);
             return Ok(());
@@ -177,8 +178,8 @@ impl Reads {
     }
 
     /// Handles a response of the leader to a request that has ended already.
-    pub(super) fn handle_late_response(&mut self, node: &NodeContext) {
-        self.leader_load.handle_late_response(node);
+    pub(super) fn handle_late_response(&mut self) {
+        self.leader_load.handle_late_response();
     }
 
     /// Handles a leader change. The pending rounds may never end, and this server cannot confirm
