@@ -12,7 +12,7 @@ use crate::overload::{OpenLoop, Overload, Tally, Trigger};
 impl Run {
     /// Makes the state machines of `group` slow, and overloads it with clients in an open loop.
     pub(super) fn overload(&mut self, group: Arc<Cluster>, fault: Overload) {
-        if catch_up_capacity(&group.options) < u64::from(fault.capacity) {
+        if catch_up_capacity(&group.options) <= u64::from(normal_writes(fault)) {
             return;
         }
 
@@ -47,6 +47,11 @@ impl Run {
 
         let mut tallies = vec![clients.take_tally()];
         tallies.extend(self.check_recovery(clients, Duration::ZERO));
+
+        // The spike itself exceeds what a lagging follower can get.
+        if catch_up_capacity(&group.options) < u64::from(fault.capacity) {
+            return;
+        }
 
         let unknown: u32 = tallies.iter().map(|tally| tally.unknown).sum();
         if unknown > 0 && group.options.keeps_responses() && group.options.keeps_messages() {
