@@ -133,7 +133,9 @@ impl Admission {
         let last = node.core.last().index;
         self.commit_time.tick(tick, node.core.commit(), last);
         self.time_until_applied.tick(tick, node.core.applied().index, last);
-        self.slow_start.tick(tick, self.own_in_job() + on_their_way);
+
+        let idle_time = if self.job.is_none() { tick } else { Duration::ZERO };
+        self.slow_start.tick(idle_time, self.own_in_job() + on_their_way);
 
         // No two machines are equally fast, so the lag of the slower one would grow for as long as
         // an overload lasts. The leader therefore slows down a little. A much slower member falls
@@ -155,8 +157,8 @@ impl Admission {
         // A command normally waits for two jobs. If it waits longer, the log or a link is the
         // bottleneck. That delay counts fully, because it grows faster than it can be measured.
         let apply_time = self.speed.time_for(job_commands);
-        let delay = self.slow_start.latency().saturating_sub(apply_time);
-        let job_time = apply_time.max(delay).max(self.time_until_applied.estimate() / 2);
+        let delay = self.slow_start.delay();
+        let job_time = apply_time.saturating_add(delay).max(self.time_until_applied.estimate() / 2);
         let timeout = node.env.config.request_timeout;
 
         // If commands are being lost anyway, there is no reason to risk an unknown outcome.

@@ -131,11 +131,18 @@ impl Commands {
             self.own.queue.reject_first(&error);
         }
 
-        // If the remaining commands cannot all be in time, there is no doubt about the overload.
-        let queued_work = self.admission.time_for(self.own.queue.command_count());
-        if has_late_command && queued_work > node.env.config.request_timeout {
+        if has_late_command && self.is_queue_hopeless(node) {
             self.overload.begin_shedding();
         }
+    }
+
+    /// Returns whether commands still arrive, although more than a timeout of work is waiting.
+    fn is_queue_hopeless(&self, node: &NodeContext) -> bool {
+        let timeout = node.env.config.request_timeout;
+        let recently = self.overload.job_target(node) / 8;
+        let newest = self.own.queue.last_caller();
+        let still_grows = newest.is_some_and(|caller| !is_late(node, caller, timeout - recently));
+        still_grows && self.admission.time_for(self.own.queue.command_count()) > timeout
     }
 
     /// Returns the number of commands that this server has passed on, and does not apply yet.

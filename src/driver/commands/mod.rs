@@ -383,7 +383,9 @@ impl Commands {
 
         // Leave at least a quarter of the time for the response, and for applying the commands.
         let time_left = deadline.saturating_duration_since(node.now);
-        let margin = self.margin(node).clamp(time_left / 4, time_left);
+        // A follower repeats a request that expires with more than half of its timeout left.
+        let margin = self.margin(node).min(node.env.config.request_timeout / 2);
+        let margin = margin.clamp(time_left / 4, time_left);
         let expires_at = deadline - margin;
         let request = ForwardedRequest { id, kind, commands, expires_at };
         let limit = node.env.config.limits.max_forwarded_bytes.max();

@@ -100,6 +100,10 @@ impl Queue {
         self.commands.front().map(|(_, caller)| caller)
     }
 
+    pub(super) fn last_caller(&self) -> Option<&ProposeCaller> {
+        self.commands.back().map(|(_, caller)| caller)
+    }
+
     /// Returns the size of the command that is admitted next, or 0.
     pub(super) fn first_command_bytes(&self) -> usize {
         self.commands.front().map_or(0, |(command, _)| command.len())

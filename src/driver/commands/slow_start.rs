@@ -20,7 +20,7 @@ pub(super) struct SlowStart {
     /// The most commands that were recently applied in the time of one period.
     per_period: usize,
     total_applied: u64,
-    latency: Latency,
+    delay: Latency,
 }
 
 impl SlowStart {
@@ -32,7 +32,7 @@ impl SlowStart {
             period_ends: now,
             per_period: 0,
             total_applied: 0,
-            latency: Latency::default(),
+            delay: Latency::default(),
         }
     }
 
@@ -49,8 +49,15 @@ impl SlowStart {
     /// them takes at most that time (Little's law).
     pub(super) fn record_applied(&mut self, now: Instant, commands: usize, period: Duration) {
         if self.period_ends <= now {
-            self.periods.rotate_right(1);
-            self.periods[0] = 0;
+            // Periods without any job have passed, too.
+            let mut ended = self.period_ends;
+            for _ in 0..self.periods.len() {
+                if ended <= now {
+                    self.periods.rotate_right(1);
+                    self.periods[0] = 0;
+                }
+                ended += period;
+            }
             self.period_ends = now + period;
         }
         self.periods[0] += commands;
@@ -58,13 +65,14 @@ impl SlowStart {
 
         // Commands that have travelled for several periods may all arrive in the same one.
         let most = self.periods.into_iter().max().unwrap_or(0);
-        let travel_time = self.latency().max(period);
+        let travel_time = self.delay().max(period);
         let per_period = most as u128 * period.as_nanos() / travel_time.as_nanos().max(1);
         self.per_period = usize::try_from(per_period).unwrap_or(most);
     }
 
-    pub(super) fn tick(&mut self, tick: Duration, unapplied: usize) {
-        self.latency.tick(tick, self.total_applied, self.total_applied + unapplied as u64);
+    /// Counts a tick, of which the state machine has spent `idle_time` without work.
+    pub(super) fn tick(&mut self, idle_time: Duration, unapplied: usize) {
+        self.delay.tick(idle_time, self.total_applied, self.total_applied + unapplied as u64);
     }
 
     /// Returns how many own commands may be unapplied, if the next one has this size.
@@ -78,9 +86,9 @@ impl SlowStart {
         self.max_commands.min(burst + proven)
     }
 
-    /// Returns the time from the admission of an own command until it is applied.
-    pub(super) fn latency(&self) -> Duration {
-        self.latency.estimate()
+    /// Returns how long an admitted command waits for anything but the state machine.
+    pub(super) fn delay(&self) -> Duration {
+        self.delay.estimate()
     }
 }
 

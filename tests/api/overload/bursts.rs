@@ -194,3 +194,18 @@ fn slow_commits_are_no_overload() {
         assert!(!servers.rafts[0].status().is_overloaded);
     });
 }
+
+#[test]
+fn two_slow_commands_are_not_mistaken_for_a_slow_link() {
+    run(|cluster| async move {
+        let servers = Servers::start(cluster).await;
+        servers.burst(0, 10, MS).await;
+
+        let later = async |ms, count, cost| {
+            servers.cluster.pause(ms).await;
+            servers.burst(0, count, cost).await.failures()
+        };
+        let calls = [later(0, 1, 2_200 * MS), later(100, 1, 2_200 * MS), later(110, 300, MS)];
+        assert_eq!(join_all(calls).await, [0; 3]);
+    });
+}
