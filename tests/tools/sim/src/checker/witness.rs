@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki::{Member, Membership, NodeId};
+use kontiki::{LogId, Member, Membership, NodeId};
 
 use super::{Checker, Invariant, State};
 use crate::features::witness::Record;
@@ -50,7 +50,8 @@ impl Checker {
             let is_writer = record.server == id.raft_id();
             let stored_term = disk.term;
 
-            let is_electable = state.can_witness_elect(record, id, disk.last());
+            let last = LogId { term: disk.term_at(disk.last()).unwrap_or(0), index: disk.last() };
+            let is_electable = state.can_witness_elect(record, id, last);
             let is_safe = !is_electable || disk.holds(committed);
             state.check(Invariant::WitnessTruthful, is_safe, || {
                 format!("{record:?} permits server {id}, which lacks {committed}")
@@ -63,9 +64,9 @@ impl Checker {
 }
 
 impl State {
-    /// Returns whether voter `id`, whose log ends at `last_index`, could win an election with the
+    /// Returns whether voter `id`, whose log ends at `last`, could win an election with the
     /// vote of a witness that holds `record`.
-    fn can_witness_elect(&self, record: Record, id: NodeId, last_index: u64) -> bool {
+    fn can_witness_elect(&self, record: Record, id: NodeId, last: LogId) -> bool {
         let Some((&membership_index, members)) = self.memberships.last_key_value() else {
             return false;
         };
@@ -75,11 +76,12 @@ impl State {
         }
 
         // A new voter does not campaign before it has the entry that promotes it.
-        let may_campaign = last_index >= membership_index;
-        // A leader that leaves the cluster writes its last index into the record as `end`. The
-        // witness then elects no voter with a shorter log.
+        let may_campaign = last.index >= membership_index;
+        // A leader that leaves the cluster writes its last entry into the record as `end`. The
+        // witness then elects no voter whose log is less up to date.
         let has_writer_left = members.voters().all(|voter| voter.id.raft_id() != record.server);
-        let lacks_end = has_writer_left && last_index < record.end;
+        let lacks_end =
+            has_writer_left && last < LogId { term: record.end_term, index: record.end };
         may_campaign && !lacks_end
     }
 

@@ -50,6 +50,7 @@ pub(crate) struct Record {
     pub(crate) term: u64,
     /// The Raft id of the writer, or 0 in the final record of a retired witness.
     pub(crate) server: u64,
+    pub(crate) end_term: u64,
     pub(crate) end: u64,
     /// `true` while the writer commits alone. A closed record says that both voters are in sync.
     pub(crate) is_open: bool,
@@ -252,8 +253,9 @@ impl Record {
             |offset: usize| Some(u64::from_le_bytes(*content.get(offset..)?.first_chunk()?));
         let term = number(48)?;
         let server = number(56)?;
+        let end_term = number(64)?;
         let end = number(72)?;
-        Some(Self { term, server, end, is_open: *content.get(80)? == 1 })
+        Some(Self { term, server, end_term, end, is_open: *content.get(80)? == 1 })
     }
 }
 
