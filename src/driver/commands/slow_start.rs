@@ -63,9 +63,10 @@ impl SlowStart {
         self.periods[0] += commands;
         self.total_applied += commands as u64;
 
-        // Commands that have travelled for several periods may all arrive in the same one.
+        // Commands that have travelled for several periods may all arrive in the same one. The
+        // delay counts twice, because the commands of followers cross a full link twice.
         let most = self.periods.into_iter().max().unwrap_or(0);
-        let travel_time = self.delay().max(period);
+        let travel_time = (2 * self.delay()).max(period);
         let per_period = most as u128 * period.as_nanos() / travel_time.as_nanos().max(1);
         self.per_period = usize::try_from(per_period).unwrap_or(most);
     }
