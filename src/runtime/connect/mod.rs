@@ -29,6 +29,7 @@ use crate::common::lock::lock;
 ///
 /// If a lookup takes longer than 250 ms, and the last connection to this name has succeeded, the
 /// connector uses the same addresses again. The result of that lookup serves the next connection.
+/// If a lookup fails, the connector always uses the last known addresses.
 ///
 /// ```
 /// use std::future::ready;
@@ -51,7 +52,7 @@ pub struct Connector {
     net: Arc<dyn Net>,
     /// The preferred address of each name that has several.
     preferred: Mutex<BTreeMap<String, Preference>>,
-    /// The result of the last lookup of each name, unless a connection has failed since.
+    /// The result of the last successful lookup of each name.
     resolved: Mutex<BTreeMap<String, Resolved>>,
 }
 
@@ -65,10 +66,17 @@ struct Preference {
 #[derive(Default)]
 struct Resolved {
     addresses: Vec<String>,
+    /// The address of the last successful connection.
+    last_used: Option<String>,
+    /// A connection has failed. The server may have moved, so the next one waits for its lookup.
+    is_doubtful: bool,
+    has_failed_lookup: bool,
     /// A lookup that was too slow for its connection. The next connection polls it, because a task
     /// would keep the sockets of the [`Net`] open after the connector is dropped.
-    pending_lookup: Option<BoxFuture<'static, io::Result<Vec<String>>>>,
+    pending_lookup: Option<Lookup>,
 }
+
+type Lookup = BoxFuture<'static, io::Result<Vec<String>>>;
 
 /// A connection could not be opened.
 ///
@@ -139,11 +147,19 @@ impl Connector {
         F: Future<Output = io::Result<T>> + Send,
     {
         let connected = self.try_connect(address, limit, handshake).await;
-        if connected.is_err() {
-            // The server may have moved, so the next connection waits for its lookup.
-            lock(&self.resolved).remove(address);
+        if let Some(known) = lock(&self.resolved).get_mut(address) {
+            known.is_doubtful = connected.is_err();
+            if known.is_doubtful {
+                known.pending_lookup = None;
+            }
         }
         connected
+    }
+
+    /// Returns the resolved address of the last successful connection to `address`.
+    #[must_use]
+    pub fn last_used(&self, address: &str) -> Option<String> {
+        lock(&self.resolved).get(address)?.last_used.clone()
     }
 
     /// Resolves `address`, connects to the first resolved address that accepts, and performs the
@@ -189,6 +205,9 @@ impl Connector {
         match result {
             Ok(connection) => {
                 self.prefer(address, &resolved, position_of(winner, &resolved));
+                if let Some(known) = lock(&self.resolved).get_mut(address) {
+                    known.last_used = Some(winner.clone());
+                }
                 Ok(connection)
             }
             Err(source) => {
@@ -211,66 +230,83 @@ impl Connector {
     /// A joining server needs several short-lived connections at the same time. If each of them
     /// waited for a slow lookup, they might never all be open together.
     async fn resolve(&self, name: &str) -> io::Result<Vec<String>> {
-        let known = self.take_known(name);
-        let lookup = match known.pending_lookup {
-            Some(lookup) => lookup,
-            None => self.new_lookup(name),
-        };
+        let pending_lookup = self.take_pending_lookup(name);
+        let lookup = pending_lookup.unwrap_or_else(|| self.new_lookup(name));
 
-        let resolved = if known.addresses.is_empty() {
-            Resolved { addresses: lookup.await?, pending_lookup: None }
-        } else {
-            let timer = self.runtime.timer(self.runtime.now() + MAX_LOOKUP_DELAY);
-            match select(lookup, timer).await {
-                Either::Left((result, _)) => Resolved { addresses: result?, pending_lookup: None },
-                // The lookup is slow. Keep it for the next connection.
-                Either::Right(((), lookup)) => {
-                    Resolved { addresses: known.addresses, pending_lookup: Some(lookup) }
+        let trusted = lock(&self.resolved)
+            .get(name)
+            .filter(|known| !known.is_doubtful)
+            .map(|known| known.addresses.clone());
+        let Some(trusted) = trusted else { return self.handle_lookup(name, lookup.await) };
+
+        let timer = self.runtime.timer(self.runtime.now() + MAX_LOOKUP_DELAY);
+        match select(lookup, timer).await {
+            Either::Left((result, _)) => self.handle_lookup(name, result),
+            Either::Right(((), lookup)) => {
+                if let Some(known) = lock(&self.resolved).get_mut(name) {
+                    known.pending_lookup = Some(lookup);
                 }
+                Ok(trusted)
             }
-        };
-
-        let addresses = resolved.addresses.clone();
-        self.remember(name, resolved);
-        Ok(addresses)
-    }
-
-    /// Returns the last known addresses of a name, if any, and takes over its pending lookup.
-    fn take_known(&self, name: &str) -> Resolved {
-        let mut known = match lock(&self.resolved).get_mut(name) {
-            Some(cached) => Resolved {
-                addresses: cached.addresses.clone(),
-                pending_lookup: cached.pending_lookup.take(),
-            },
-            None => Resolved::default(),
-        };
-
-        // The result of a lookup that has completed in the meantime may be old by now. It only
-        // updates the known addresses, and another lookup follows.
-        if let Some(lookup) = &mut known.pending_lookup
-            && let Some(result) = lookup.now_or_never()
-        {
-            if let Ok(addresses) = result {
-                known.addresses = addresses;
-            }
-            known.pending_lookup = None;
         }
-        known
     }
 
-    fn new_lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
+    /// Takes over the lookup of an earlier connection, unless it has ended.
+    fn take_pending_lookup(&self, name: &str) -> Option<Lookup> {
+        let mut lookup = lock(&self.resolved).get_mut(name)?.pending_lookup.take()?;
+        let Some(result) = (&mut lookup).now_or_never() else { return Some(lookup) };
+
+        // The result may be old by now. It only updates the known addresses.
+        let _ = self.handle_lookup(name, result);
+        None
+    }
+
+    fn new_lookup(&self, name: &str) -> Lookup {
         let runtime = Arc::clone(&self.runtime);
         let net = Arc::clone(&self.net);
         let name = name.to_owned();
-        Box::pin(async move { within(&*runtime, LOOKUP_TIMEOUT, net.lookup(&name)).await })
+        Box::pin(async move {
+            let addresses = within(&*runtime, LOOKUP_TIMEOUT, net.lookup(&name)).await?;
+            if addresses.is_empty() { Err(no_address()) } else { Ok(addresses) }
+        })
     }
 
-    fn remember(&self, name: &str, resolved: Resolved) {
+    /// Remembers the result of a lookup, or replaces its failure by the last known addresses.
+    fn handle_lookup(
+        &self,
+        name: &str,
+        result: io::Result<Vec<String>>,
+    ) -> io::Result<Vec<String>> {
+        let error = match result {
+            Ok(addresses) => {
+                self.remember(name, addresses.clone());
+                return Ok(addresses);
+            }
+            Err(error) => error,
+        };
+
+        let mut cache = lock(&self.resolved);
+        let Some(known) = cache.get_mut(name) else { return Err(error) };
+        if !known.has_failed_lookup && known.last_used.is_some() {
+            tracing::warn!(%error, "the lookup of {name} failed; using its last known addresses");
+        }
+        known.has_failed_lookup = true;
+        Ok(known.addresses.clone())
+    }
+
+    fn remember(&self, name: &str, addresses: Vec<String>) {
         let mut cache = lock(&self.resolved);
         if cache.len() >= MAX_PREFERRED && !cache.contains_key(name) {
-            cache.pop_first();
+            // Names that have never worked must not displace those of the members.
+            cache.retain(|_, known| known.last_used.is_some());
+            if cache.len() >= MAX_PREFERRED {
+                cache.pop_first();
+            }
         }
-        cache.insert(name.to_owned(), resolved);
+
+        let known = cache.entry(name.to_owned()).or_default();
+        known.addresses = addresses;
+        known.has_failed_lookup = false;
     }
 
     fn preferred(&self, name: &str) -> Option<String> {
@@ -367,6 +403,10 @@ fn describe(requested: &str, used: &str) -> String {
     if used == requested { requested.to_owned() } else { format!("{requested} ({used})") }
 }
 
+fn no_address() -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, "the name has no address")
+}
+
 /// Orders the addresses of a name for the attempts to connect.
 ///
 /// Begins with the preferred address, or else the first one, and alternates between IPv6 and IPv4.
@@ -380,7 +420,7 @@ fn in_order(mut addresses: Vec<String>, preferred: Option<String>) -> io::Result
     }
 
     let Some(first) = addresses.first() else {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
+        return Err(no_address());
     };
     let is_ipv6 = |address: &str| address.starts_with('[');
     let begins_with_ipv6 = is_ipv6(first);
@@ -506,6 +546,8 @@ impl<'a> Race<'a> {
             .map(|(position, error)| format!("{}: {error}", self.addresses[*position]))
             .collect();
 
+        // A refusal says most about the server. Its other addresses may only lack a route.
+        self.failures.sort_by_key(|(_, error)| error.kind() == io::ErrorKind::ConnectionRefused);
         let (_, last) = self.failures.pop().expect("each attempt has failed");
         if reasons.len() == 1 { last } else { io::Error::new(last.kind(), reasons.join(", ")) }
     }

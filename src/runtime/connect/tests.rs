@@ -109,13 +109,44 @@ fn known_addresses_are_used_while_a_slow_lookup_refreshes_them() {
 }
 
 #[test]
-fn addresses_that_have_failed_are_not_used_again() {
+fn connection_after_a_failure_waits_for_its_lookup() {
     with_connector(|sim, connector| async move {
         sim.set_lookup_time(2 * LIMIT);
         sim.set_addresses("db", &["nowhere"]);
         assert!(connect(&connector, "db:1").await.is_err());
         sim.set_addresses("db", &["10.0.0.1"]);
         assert_eq!(duration(&sim, &connector, "db:1").await, 6_000);
+    });
+}
+
+#[test]
+fn last_addresses_replace_each_failed_lookup() {
+    with_connector(|sim, connector| async move {
+        serve(&sim.process(3), "new:1", b"y");
+        sim.set_addresses("db", &["10.0.0.1"]);
+        connect(&connector, "db:1").await.unwrap();
+
+        sim.fail_lookups(true);
+        sim.set_addresses("db", &["new"]);
+        sim.partition(1, 2);
+        assert!(matches!(connect(&connector, "db:1").await, Err(ConnectError::Connect { .. })));
+        sim.heal();
+        connect(&connector, "db:1").await.unwrap();
+        assert_eq!(connector.last_used("db:1").unwrap(), "10.0.0.1:1");
+        assert!(matches!(connect(&connector, "new:1").await, Err(ConnectError::Lookup { .. })));
+
+        sim.fail_lookups(false);
+        connect(&connector, "db:1").await.unwrap();
+        assert_eq!(connector.last_used("db:1").unwrap(), "new:1");
+    });
+}
+
+#[test]
+fn refusal_counts_although_another_address_is_lost() {
+    with_connector(|sim, connector| async move {
+        sim.lose_packets_to("[2001:db8::1]", true);
+        let error = connect(&connector, "db-1:2").await.err().unwrap();
+        assert_eq!(io::Error::from(error).kind(), io::ErrorKind::ConnectionRefused);
     });
 }
 

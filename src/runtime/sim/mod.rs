@@ -559,7 +559,7 @@ impl Net for SimProcess {
         if !time.is_zero() {
             self.timer(self.now() + time).await;
         }
-        Ok(addresses)
+        addresses
     }
 
     async fn connect(&self, address: &str) -> std::io::Result<BoxStream> {

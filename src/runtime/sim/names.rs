@@ -1,6 +1,7 @@
 //! Host names with several addresses, and lookups that take time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::iter::once;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,13 +15,17 @@ pub(super) struct HostNames {
     /// The addresses that receive no packets.
     lost: BTreeSet<String>,
     lookup_time: Duration,
+    lookups_fail: bool,
 }
 
 impl HostNames {
     /// Returns the duration of a lookup, and its result.
-    pub(super) fn lookup(&self, address: &str) -> (Duration, Vec<String>) {
+    pub(super) fn lookup(&self, address: &str) -> (Duration, io::Result<Vec<String>>) {
         if address.parse::<SocketAddr>().is_ok() {
-            return (Duration::ZERO, vec![address.to_owned()]);
+            return (Duration::ZERO, Ok(vec![address.to_owned()]));
+        }
+        if self.lookups_fail {
+            return (self.lookup_time, Err(io::Error::other("the name server has failed")));
         }
 
         let addresses = if let Some((host, port)) = address.rsplit_once(':')
@@ -30,7 +35,7 @@ impl HostNames {
         } else {
             vec![address.to_owned()]
         };
-        (self.lookup_time, addresses)
+        (self.lookup_time, Ok(addresses))
     }
 
     /// Returns `address`, and then the same port at each host that has this IP address. Listeners
@@ -75,6 +80,11 @@ impl Sim {
         } else {
             lost_ips.remove(ip);
         }
+    }
+
+    /// Lets all lookups of host names fail from now on, or work again.
+    pub fn fail_lookups(&self, fail: bool) {
+        self.lock().net.names.lookups_fail = fail;
     }
 
     /// Sets the duration of each lookup of a host name. Defaults to zero.

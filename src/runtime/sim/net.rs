@@ -21,6 +21,8 @@ use crate::runtime::{BoxStream, Listener, Runtime as _, Stream};
 pub(super) struct VirtualNetwork {
     pub(super) names: HostNames,
     listeners: BTreeMap<String, ListenQueue>,
+    /// The process that has last listened on each address.
+    owners: BTreeMap<String, u64>,
     /// Each connection has two pipes. Pipe `2n` carries the data of the dialing process, and pipe
     /// `2n + 1` the data of the other one.
     pipes: BTreeMap<u64, Pipe>,
@@ -251,7 +253,10 @@ fn connect_latency(process: &SimProcess, address: &str) -> Option<Duration> {
     let link = state.net.link(process.id, peer.unwrap_or(process.id));
     let latency = draw(&mut state.rng, &link.latency);
 
-    if let Some(peer) = peer
+    // A refusal cannot cross a partition either.
+    let owner =
+        || state.net.names.hosts(address).find_map(|host| state.net.owners.get(&host).copied());
+    if let Some(peer) = peer.or_else(owner)
         && (state.net.is_cut(process.id, peer) || state.net.is_cut(peer, process.id))
     {
         return None;
@@ -323,6 +328,7 @@ pub(super) fn listen(process: &SimProcess, address: &str) -> io::Result<Box<dyn 
     }
 
     let queue = ListenQueue { process: process.id, waiting: VecDeque::new(), waker: None };
+    state.net.owners.insert(address.clone(), process.id);
     state.net.listeners.insert(address.clone(), queue);
     let generation = process.generation;
     Ok(Box::new(SimListener { sim: process.sim.clone(), process: process.id, generation, address }))
