@@ -73,6 +73,10 @@ impl Net for AsyncStd {
         tune(SockRef::from(&stream))?;
         Ok(Box::new(Adapted(AsyncStdStream(stream))))
     }
+
+    fn connects_to_kernel(&self) -> bool {
+        true
+    }
 }
 
 struct AsyncStdListener(TcpListener);

@@ -56,6 +56,16 @@ pub trait Net: Debug + Send + Sync + 'static {
         let _ = address;
         Ok(stream)
     }
+
+    /// Returns whether the kernel of the peer completes [`connect`](Self::connect), even while its
+    /// process is frozen. That holds for TCP, and lets a transport notice a
+    /// [vanished machine](crate::guide::failover) early.
+    ///
+    /// The default implementation returns `false`. Sockets that forward `connect` should forward
+    /// this call, too.
+    fn connects_to_kernel(&self) -> bool {
+        false
+    }
 }
 
 /// Passes every call to the shared sockets.
@@ -79,6 +89,10 @@ impl<N: Net + ?Sized> Net for Arc<N> {
 
     async fn handshake(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
         (**self).handshake(address, stream).await
+    }
+
+    fn connects_to_kernel(&self) -> bool {
+        (**self).connects_to_kernel()
     }
 }
 

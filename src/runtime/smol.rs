@@ -82,6 +82,10 @@ impl Net for Smol {
         tune(SockRef::from(&stream))?;
         Ok(Box::new(Adapted(SmolStream::new(stream))))
     }
+
+    fn connects_to_kernel(&self) -> bool {
+        true
+    }
 }
 
 impl Stream for TcpStream {

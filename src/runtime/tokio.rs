@@ -88,6 +88,10 @@ impl Net for Tokio {
         tune(SockRef::from(&stream))?;
         Ok(Box::new(TokioStream(stream)))
     }
+
+    fn connects_to_kernel(&self) -> bool {
+        true
+    }
 }
 
 impl Tokio {

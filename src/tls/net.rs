@@ -87,6 +87,10 @@ impl Net for TlsNet {
         let stream = self.net.handshake(address, stream).await?;
         self.encrypt(address, stream).await
     }
+
+    fn connects_to_kernel(&self) -> bool {
+        self.net.connects_to_kernel()
+    }
 }
 
 struct TlsListener {

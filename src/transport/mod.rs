@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 
@@ -96,6 +97,21 @@ pub trait Transport: Send + Sync + 'static {
     /// to the peer afterwards is not an error.
     fn disconnect(&self, group: GroupId, peer: NodeId) {
         let _ = (group, peer);
+    }
+
+    /// Tests whether the machine of `peer` has vanished. A voter calls this when its leader has
+    /// missed a heartbeat, and drops the future when a message arrives. If the result is `true` for
+    /// a quorum, it [elects another leader](crate::guide::failover) at once.
+    ///
+    /// Return `true` only if several attempts get no response within `patience` and a few round
+    /// trips, although the system of a frozen process would respond. Local failures are no
+    /// evidence. Many groups may call this at the same time, and should share one test.
+    ///
+    /// The default implementation returns `false`, so that the election timeout applies. A wrapper
+    /// around a transport should forward the call.
+    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
+        let _ = (peer, patience);
+        false
     }
 
     /// Returns counters and the state of the connections, for metrics. The default implementation

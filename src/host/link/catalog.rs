@@ -1,6 +1,7 @@
 //! The transport of the catalog. It also receives the messages of all groups.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
 
@@ -46,6 +47,10 @@ impl Transport for CatalogTransport {
 
     fn disconnect(&self, group: GroupId, peer: NodeId) {
         self.link.transport.disconnect(group, peer);
+    }
+
+    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
+        self.link.transport.has_vanished(peer, patience).await
     }
 
     fn stats(&self) -> TransportStats {

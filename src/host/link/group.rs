@@ -1,6 +1,7 @@
 //! The transport of a replica.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 
@@ -95,6 +96,11 @@ impl Transport for GroupTransport {
         };
 
         replica.while_attached(sending).await.unwrap_or(Err(TransportError::Detached))
+    }
+
+    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
+        let Ok(Some(route)) = self.link.route(&peer.address) else { return false };
+        self.link.transport.has_vanished(&route.peer, patience).await
     }
 
     async fn detach(&self, _: GroupId) {

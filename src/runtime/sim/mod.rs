@@ -565,6 +565,10 @@ impl Net for SimProcess {
     async fn connect(&self, address: &str) -> std::io::Result<BoxStream> {
         net::connect(self, address).await
     }
+
+    fn connects_to_kernel(&self) -> bool {
+        true
+    }
 }
 
 /// The documentation of [`Sim::run_for`] states this number.

@@ -124,12 +124,15 @@ async fn receive_hello(
     let reading = async {
         let socket = handshake.await?;
         let mut stream = BufReader::with_capacity(READ_BYTES, Reporting::new(socket));
+        if ends_without_data(&mut stream).await? {
+            return Ok(None);
+        }
         let hello = Hello::read(&mut stream).await?;
-        Ok::<_, FrameError>((hello, stream))
+        Ok::<_, FrameError>(Some((hello, stream)))
     };
 
     match timeout(&shared.runtime, shared.config.handshake_timeout, reading).await {
-        Some(Ok(received)) => Some(received),
+        Some(Ok(received)) => received,
         Some(Err(error)) => {
             shared.reject(from, Rejection::BadHandshake);
             tracing::debug!(%from, %error, "rejected a connection: invalid handshake");
@@ -140,6 +143,16 @@ async fn receive_hello(
             tracing::debug!(%from, "rejected a connection: no handshake before the timeout");
             None
         }
+    }
+}
+
+/// Returns whether the peer has only tested that this server accepts connections, which is no
+/// rejection. TLS reports such a connection as an unexpected end.
+async fn ends_without_data(stream: &mut BufReader<Reporting>) -> io::Result<bool> {
+    match stream.fill_buf().await {
+        Ok(data) => Ok(data.is_empty()),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(true),
+        Err(error) => Err(error),
     }
 }
 
@@ -281,7 +294,7 @@ impl Session<'_> {
             // because this server may join that cluster while the connection is open.
             if deadlines.is_some() && self.has_named_own_cluster() {
                 deadlines = None;
-                self.register_known_peer();
+                self.register_known_peer(stream.get_mut());
             }
 
             let payload = match self.next_payload(&mut stream, deadlines).await {
@@ -315,7 +328,11 @@ impl Session<'_> {
     }
 
     /// Records that the peer has named the cluster of this server.
-    fn register_known_peer(&self) {
+    fn register_known_peer(&self, stream: &mut Reporting) {
+        let machine = self.shared.machines.get_or_add(self.hello.from);
+        machine.identify();
+        stream.machine = Some(machine);
+
         // Protect the connection from being closed to make room for others.
         self.slot.identify();
         // The peer is up, so end the backoff of this server's attempts to dial it.

@@ -18,6 +18,7 @@ use kontiki::{Chain, GroupId};
 use crate::handshake::{
     self, Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_MESSAGE, Purpose, VERSION,
 };
+use crate::machines::Machine;
 use crate::outbox::{Batch, Outbox};
 use crate::readiness::Readiness;
 use crate::redial::{Redial, Retry};
@@ -40,6 +41,7 @@ pub(crate) async fn run(
         outbox,
         group,
         idle,
+        machine: peer.id.map(|id| shared.machines.get_or_add(id)).unwrap_or_default(),
         round_trip: RoundTrip::default(),
         readiness: Readiness::default(),
     };
@@ -155,6 +157,7 @@ struct MessageSource<'a> {
     group: GroupId,
     /// Expires when the outbox may be idle. It is reset only then, not with each message.
     idle: Pin<Box<dyn Timer>>,
+    machine: Arc<Machine>,
     round_trip: RoundTrip,
     readiness: Readiness,
 }
@@ -284,7 +287,10 @@ impl MessageSource<'_> {
 
             match self.round_trip.receive(&into[..read], self.shared.runtime.now()) {
                 Ok(None) => {}
-                Ok(round_trip) => self.outbox.update_link(|link| link.round_trip = round_trip),
+                Ok(Some(round_trip)) => {
+                    self.machine.add_round_trip(round_trip);
+                    self.outbox.update_link(|link| link.round_trip = Some(round_trip));
+                }
                 Err(error) => return Poll::Ready(error),
             }
         }

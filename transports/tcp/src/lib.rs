@@ -26,6 +26,7 @@ mod frames;
 mod handshake;
 mod incoming;
 mod list;
+mod machines;
 mod message_stream;
 #[cfg(feature = "options")]
 mod options;
@@ -37,6 +38,7 @@ mod round_trip;
 mod signal;
 mod stats;
 mod tcp;
+mod vanished;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -55,6 +57,7 @@ use kontiki::transport::{
 use kontiki::{Chain, GroupId, NodeId};
 
 use self::incoming::Incoming;
+use self::machines::Machines;
 pub use self::message_stream::message_stream;
 #[cfg(feature = "options")]
 pub use self::options::ServerOptions;
@@ -102,7 +105,8 @@ pub struct TcpConfig {
     /// stores the snapshot. Defaults to 60 seconds.
     pub snapshot_ack_timeout: Duration,
     /// The time without messages after which a connection is closed. Defaults to 60 seconds. The
-    /// next message opens a new connection.
+    /// next message opens a new connection. Voters contact each other at least every 15 seconds, so
+    /// that an election needs no new connection.
     pub idle_timeout: Duration,
     /// The maximum number of servers to which a group is connected. Defaults to 64. It must be
     /// higher than the number of members. If it is reached, a message to another server closes the
@@ -176,12 +180,14 @@ pub struct TcpTransport {
 
 struct Shared {
     runtime: Arc<dyn Runtime>,
+    net: Arc<dyn Net>,
     connector: Connector,
     config: TcpConfig,
     address: String,
     state: Mutex<State>,
     closed: Signal,
     incoming: Incoming,
+    machines: Machines,
     stats: Mutex<Stats>,
 }
 
@@ -282,12 +288,14 @@ impl TcpTransport {
         let rng = fastrand::Rng::with_seed(runtime.random());
         let shared = Arc::new(Shared {
             address: listener.local_address()?,
-            connector: Connector::new(Arc::clone(&runtime), net),
+            connector: Connector::new(Arc::clone(&runtime), Arc::clone(&net)),
+            net,
             runtime,
             config,
             state: Mutex::new(State { groups: BTreeMap::new(), rng, warnings: BTreeMap::new() }),
             closed: Signal::default(),
             incoming: Incoming::default(),
+            machines: Machines::default(),
             stats: Mutex::default(),
         });
 
@@ -423,6 +431,13 @@ impl Transport for TcpTransport {
         group.close_outboxes(|to| to.id == Some(peer));
     }
 
+    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
+        match vanished::test(&self.shared, peer, patience.min(LONGEST)) {
+            Some(test) => test.await,
+            None => false,
+        }
+    }
+
     fn stats(&self) -> TransportStats {
         let state = lock(&self.shared.state);
         let outboxes = state.groups.values().flat_map(|group| &group.outboxes);
@@ -483,11 +498,13 @@ impl Shared {
     /// Frees file descriptors by closing connections that no member uses. Without this, unknown
     /// hosts could prevent members from connecting.
     fn make_room(&self) {
+        // Followers exchange no messages of the engine, but need their connections for an election.
+        let is_identified = |peer: &Peer| peer.id.is_some_and(|id| self.machines.is_identified(id));
         for group in lock(&self.state).groups.values_mut() {
             let least_needed = group
                 .outboxes
                 .iter()
-                .filter(|(_, outbox)| !outbox.usage().is_member)
+                .filter(|(to, outbox)| !outbox.usage().is_member && !is_identified(to))
                 .min_by_key(|(_, outbox)| outbox.usage())
                 .map(|(to, _)| to.clone());
             if let Some(least_needed) = least_needed {

@@ -13,6 +13,7 @@ use kontiki::runtime::{BoxStream, Runtime};
 use kontiki::transport::frame::frame;
 
 use crate::handshake::KIND_PROGRESS;
+use crate::machines::Machine;
 
 /// An incoming connection. Once started, it sends a frame if it reads data, and has written
 /// nothing for a while.
@@ -24,11 +25,13 @@ pub(crate) struct Reporting {
     reported_at: Option<Instant>,
     /// The rest of a frame. If it is empty, only the flush is missing.
     unsent: Option<Bytes>,
+    /// The machine of the peer, once it is identified.
+    pub(crate) machine: Option<Arc<Machine>>,
 }
 
 impl Reporting {
     pub(crate) fn new(stream: BoxStream) -> Self {
-        Self { stream, runtime: None, reported_at: None, unsent: None }
+        Self { stream, runtime: None, reported_at: None, unsent: None, machine: None }
     }
 
     pub(crate) fn start_reports(&mut self, runtime: Arc<dyn Runtime>) {
@@ -88,6 +91,11 @@ impl AsyncRead for Reporting {
         }
 
         let read = ready!(Pin::new(&mut this.stream).poll_read(cx, into))?;
+        if read > 0
+            && let Some(machine) = &this.machine
+        {
+            machine.count_read();
+        }
         this.queue_report_if_due();
         Poll::Ready(Ok(read))
     }
