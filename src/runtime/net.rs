@@ -62,7 +62,7 @@ pub trait Net: Debug + Send + Sync + 'static {
     /// [vanished machine](crate::guide::failover) early.
     ///
     /// The default implementation returns `false`. Sockets that forward `connect` should forward
-    /// this call, too.
+    /// this call, too, unless clients share the port: a kernel with a full queue is silent.
     fn connects_to_kernel(&self) -> bool {
         false
     }

@@ -99,19 +99,18 @@ pub trait Transport: Send + Sync + 'static {
         let _ = (group, peer);
     }
 
-    /// Tests whether the machine of `peer` has vanished. A voter calls this when its leader has
-    /// missed a heartbeat, and drops the future when a message arrives. If the result is `true` for
-    /// a quorum, it [elects another leader](crate::guide::failover) at once.
+    /// Tests whether the machine of `peer` still responds. A voter calls this while its leader
+    /// misses heartbeats, and drops the future when a message arrives. If a quorum finds that the
+    /// machine has vanished, it [elects another leader](crate::guide::failover) at once.
     ///
-    /// Return `true` only if several attempts get no response within `patience` and a few round
-    /// trips, although the system of a frozen process would respond. Local failures are no
-    /// evidence. Many groups may call this at the same time, and should share one test.
+    /// A test should take `patience` and a few round trips. Many groups may call this at the same
+    /// time, and should share one test.
     ///
-    /// The default implementation returns `false`, so that the election timeout applies. A wrapper
-    /// around a transport should forward the call.
-    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
+    /// The default implementation returns [`MachineState::Unknown`], so that the election timeout
+    /// applies. A wrapper around a transport should forward the call.
+    async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
         let _ = (peer, patience);
-        false
+        MachineState::Unknown
     }
 
     /// Returns counters and the state of the connections, for metrics. The default implementation
@@ -125,6 +124,18 @@ pub trait Transport: Send + Sync + 'static {
     /// When this method returns, no task of the group is running, the inbox has been dropped, and
     /// no more messages are delivered.
     async fn detach(&self, group: GroupId);
+}
+
+/// The result of [`Transport::test_machine`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum MachineState {
+    /// The machine has responded. Return this at most once while its process is frozen.
+    Responds,
+    /// No test was possible, or it has failed for a local reason.
+    Unknown,
+    /// Several attempts got no response, which the kernel of a frozen process would have sent.
+    Vanished,
 }
 
 /// Opens a transport for a node that is about to start.

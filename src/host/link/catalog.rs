@@ -11,8 +11,8 @@ use crate::common::lock::lock;
 use crate::error::Removed;
 use crate::runtime::ByteReader;
 use crate::transport::{
-    Admission, Inbox, Local, Message, MessageBody, Peer, StreamRejected, Transport, TransportError,
-    TransportStats,
+    Admission, Inbox, Local, MachineState, Message, MessageBody, Peer, StreamRejected, Transport,
+    TransportError, TransportStats,
 };
 
 /// The transport of the servers, as the node of the catalog sees it.
@@ -49,8 +49,8 @@ impl Transport for CatalogTransport {
         self.link.transport.disconnect(group, peer);
     }
 
-    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
-        self.link.transport.has_vanished(peer, patience).await
+    async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
+        self.link.transport.test_machine(peer, patience).await
     }
 
     fn stats(&self) -> TransportStats {

@@ -11,7 +11,9 @@ use crate::common::id::GroupId;
 use crate::common::lock::lock;
 use crate::common::oneshot;
 use crate::runtime::ByteReader;
-use crate::transport::{Inbox, Message, Peer, StreamRejected, Transport, TransportError};
+use crate::transport::{
+    Inbox, MachineState, Message, Peer, StreamRejected, Transport, TransportError,
+};
 
 /// Carries the messages of one replica. Its counters are part of those of the catalog's transport.
 ///
@@ -98,9 +100,9 @@ impl Transport for GroupTransport {
         replica.while_attached(sending).await.unwrap_or(Err(TransportError::Detached))
     }
 
-    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
-        let Ok(Some(route)) = self.link.route(&peer.address) else { return false };
-        self.link.transport.has_vanished(&route.peer, patience).await
+    async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
+        let Ok(Some(route)) = self.link.route(&peer.address) else { return MachineState::Unknown };
+        self.link.transport.test_machine(&route.peer, patience).await
     }
 
     async fn detach(&self, _: GroupId) {

@@ -27,7 +27,7 @@ use crate::common::lock::lock;
 /// ms. The first connection that succeeds is used, and for a minute, connections to this name begin
 /// with the same address.
 ///
-/// If a lookup takes longer than 250 ms, and the last connection to this name has succeeded, the
+/// If a lookup takes longer than 250 ms, and a connection to this name has succeeded, the
 /// connector uses the same addresses again. The result of that lookup serves the next connection.
 /// If a lookup fails, the connector always uses the last known addresses.
 ///
@@ -68,8 +68,6 @@ struct Resolved {
     addresses: Vec<String>,
     /// The address of the last successful connection.
     last_used: Option<String>,
-    /// A connection has failed. The server may have moved, so the next one waits for its lookup.
-    is_doubtful: bool,
     has_failed_lookup: bool,
     /// A lookup that was too slow for its connection. The next connection polls it, because a task
     /// would keep the sockets of the [`Net`] open after the connector is dropped.
@@ -146,33 +144,6 @@ impl Connector {
     where
         F: Future<Output = io::Result<T>> + Send,
     {
-        let connected = self.try_connect(address, limit, handshake).await;
-        if let Some(known) = lock(&self.resolved).get_mut(address) {
-            known.is_doubtful = connected.is_err();
-            if known.is_doubtful {
-                known.pending_lookup = None;
-            }
-        }
-        connected
-    }
-
-    /// Returns the resolved address of the last successful connection to `address`.
-    #[must_use]
-    pub fn last_used(&self, address: &str) -> Option<String> {
-        lock(&self.resolved).get(address)?.last_used.clone()
-    }
-
-    /// Resolves `address`, connects to the first resolved address that accepts, and performs the
-    /// handshakes. `timeout` applies to each attempt, and again to the handshakes.
-    async fn try_connect<T, F>(
-        &self,
-        address: &str,
-        timeout: Duration,
-        handshake: impl FnOnce(BoxStream) -> F + Send,
-    ) -> Result<T, ConnectError>
-    where
-        F: Future<Output = io::Result<T>> + Send,
-    {
         let runtime = &*self.runtime;
         let net = &*self.net;
 
@@ -183,7 +154,7 @@ impl Connector {
             in_order(resolved.clone(), self.preferred(address)).map_err(lookup_failed)?;
 
         // Race the candidates. If there are several, the error of the race names each of them.
-        let connected = Race::new(runtime, net, &candidates, timeout).run().await;
+        let connected = Race::new(runtime, net, &candidates, limit).run().await;
         let (winner_index, stream) = connected.map_err(|source| {
             let description = match candidates.as_slice() {
                 [only] => describe(address, only),
@@ -198,7 +169,7 @@ impl Connector {
             let stream = net.handshake(address, stream).await?;
             handshake(stream).await
         };
-        let result = within(runtime, timeout, handshakes).await;
+        let result = within(runtime, limit, handshakes).await;
 
         // The next connection tries the winner first. After a failed handshake, it begins with the
         // following address instead, so that each address gets its turn.
@@ -215,6 +186,12 @@ impl Connector {
                 Err(ConnectError::Handshake { address: describe(address, winner), source })
             }
         }
+    }
+
+    /// Returns the resolved address of the last successful connection to `address`.
+    #[must_use]
+    pub fn last_used(&self, address: &str) -> Option<String> {
+        lock(&self.resolved).get(address)?.last_used.clone()
     }
 
     /// Lets the next connections to `name` begin with the address after `failed`, so that each
@@ -235,7 +212,7 @@ impl Connector {
 
         let trusted = lock(&self.resolved)
             .get(name)
-            .filter(|known| !known.is_doubtful)
+            .filter(|known| known.last_used.is_some())
             .map(|known| known.addresses.clone());
         let Some(trusted) = trusted else { return self.handle_lookup(name, lookup.await) };
 

@@ -109,7 +109,7 @@ fn known_addresses_are_used_while_a_slow_lookup_refreshes_them() {
 }
 
 #[test]
-fn connection_after_a_failure_waits_for_its_lookup() {
+fn addresses_that_have_never_worked_do_not_replace_a_slow_lookup() {
     with_connector(|sim, connector| async move {
         sim.set_lookup_time(2 * LIMIT);
         sim.set_addresses("db", &["nowhere"]);

@@ -59,10 +59,6 @@ impl Net for GrpcNet {
         let socket = self.net.handshake(address, socket).await?;
         self.call(address, socket).await
     }
-
-    fn connects_to_kernel(&self) -> bool {
-        self.net.connects_to_kernel()
-    }
 }
 
 impl GrpcNet {

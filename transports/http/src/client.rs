@@ -95,10 +95,6 @@ impl Net for HttpNet {
         let stream = self.net.handshake(address, stream).await?;
         self.open(address, stream).await
     }
-
-    fn connects_to_kernel(&self) -> bool {
-        self.net.connects_to_kernel()
-    }
 }
 
 /// The handler of another server.

@@ -498,16 +498,16 @@ impl Session<'_> {
     }
 
     /// Receives a stream, with a time limit if the peer is unidentified.
-    async fn serve_stream(&self, stream: BufReader<Reporting>) {
+    async fn serve_stream(&self, mut stream: BufReader<Reporting>) {
         let Self { shared, from, .. } = *self;
-        let receiving = self.receive_stream(stream);
         if self.has_named_own_cluster() {
             self.slot.identify();
-            return receiving.await;
+            stream.get_mut().machine = shared.machines.get(self.hello.from);
+            return self.receive_stream(stream).await;
         }
 
         let limit = shared.config.unidentified_timeout;
-        if timeout(&shared.runtime, limit, receiving).await.is_none() {
+        if timeout(&shared.runtime, limit, self.receive_stream(stream)).await.is_none() {
             ConnectionEnd::Expired.report(shared, from);
         }
     }

@@ -3,12 +3,13 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::{Either, OptionFuture, select};
 use futures::io::{AsyncRead as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::{BoxStream, ByteReader, ConnectError, Timer};
 use kontiki::transport::frame::{frame, frame_head, read_frame};
@@ -78,6 +79,11 @@ impl Dialer<'_> {
             // Watch from before the attempt, so that a connection from the peer is not missed.
             let peer_dialed_in = self.source.outbox.watch_peer();
             let connecting = connect(self.shared, self.inbox, self.peer, Purpose::Messages);
+            let checking = self
+                .redial
+                .is_checking()
+                .then(|| report_refusal(self.shared, self.inbox, self.peer));
+            let connecting = beside(connecting, OptionFuture::from(checking));
             let Some(attempt) = self.source.outbox.while_open(connecting).await else { return };
 
             // Use the connection for as long as it works. The kind of failure determines the
@@ -285,6 +291,7 @@ impl MessageSource<'_> {
                 Err(error) => return Poll::Ready(error),
             };
 
+            self.machine.count_read();
             match self.round_trip.receive(&into[..read], self.shared.runtime.now()) {
                 Ok(None) => {}
                 Ok(Some(round_trip)) => {
@@ -295,6 +302,32 @@ impl MessageSource<'_> {
             }
         }
     }
+}
+
+/// Tests the last address of a peer that has closed its connection. The usual attempt may be
+/// waiting for a lookup, or for another address of the name.
+async fn report_refusal(shared: &Shared, inbox: &dyn Inbox, peer: &Peer) {
+    let (Some(id), Some(address)) = (peer.id, shared.connector.last_used(&peer.address)) else {
+        return;
+    };
+    if address == peer.address {
+        return;
+    }
+
+    shared.runtime.timer(shared.runtime.now() + MAX_CHECK_DELAY).await;
+    let result = shared.net.connect(&address).await;
+    if result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+        inbox.gone(id);
+    }
+}
+
+/// Returns the result of `main`, and runs `other` until then.
+async fn beside<T>(main: impl Future<Output = T>, other: impl Future) -> T {
+    let mut main = pin!(main);
+    if let Either::Left((result, _)) = select(main.as_mut(), pin!(other)).await {
+        return result;
+    }
+    main.await
 }
 
 /// Connects to a peer and performs the handshake. Returns the connection and its protocol version.
@@ -514,6 +547,8 @@ fn unreachable(reason: String) -> TransportError {
     TransportError::Unreachable { reason }
 }
 
+/// The time after which the check of a closed connection bypasses the lookup.
+const MAX_CHECK_DELAY: Duration = Duration::from_millis(10);
 /// The maximum number of buffers in one write.
 const MAX_SLICES: usize = 64;
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;

@@ -52,7 +52,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use kontiki::runtime::{ByteReader, Connector, Net, Runtime};
 use kontiki::transport::{
-    ConnectionCounters, Inbox, Message, Peer, Transport, TransportError, TransportStats,
+    ConnectionCounters, Inbox, MachineState, Message, Peer, Transport, TransportError,
+    TransportStats,
 };
 use kontiki::{Chain, GroupId, NodeId};
 
@@ -236,15 +237,16 @@ impl Group {
     fn add_outbox(
         &mut self,
         peer: &Peer,
-        config: &TcpConfig,
+        shared: &Shared,
         now: Instant,
     ) -> (Arc<Outbox>, Option<NodeId>) {
+        let config = &shared.config;
         let mut evicted = None;
         if self.outboxes.len() >= config.max_outgoing_connections {
             let least_needed = self
                 .outboxes
                 .iter()
-                .min_by_key(|(_, outbox)| outbox.usage())
+                .min_by_key(|(to, outbox)| (shared.is_member(to, outbox), outbox.usage()))
                 .map(|(to, _)| to.clone());
             if let Some(least_needed) = least_needed {
                 self.close_outboxes(|to| *to == least_needed);
@@ -387,7 +389,7 @@ impl Transport for TcpTransport {
         let (outbox, new_dialer) = match group.outboxes.get(peer) {
             Some(outbox) => (Arc::clone(outbox), None),
             None => {
-                let (outbox, evicted) = group.add_outbox(peer, config, now);
+                let (outbox, evicted) = group.add_outbox(peer, &self.shared, now);
                 // `enter` counts the dialer as a running task of the group.
                 let dialer = NewDialer { group_task: group.enter(), evicted, rng: rng.fork() };
                 (outbox, Some(dialer))
@@ -431,10 +433,10 @@ impl Transport for TcpTransport {
         group.close_outboxes(|to| to.id == Some(peer));
     }
 
-    async fn has_vanished(&self, peer: &Peer, patience: Duration) -> bool {
+    async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
         match vanished::test(&self.shared, peer, patience.min(LONGEST)) {
             Some(test) => test.await,
-            None => false,
+            None => MachineState::Unknown,
         }
     }
 
@@ -498,13 +500,11 @@ impl Shared {
     /// Frees file descriptors by closing connections that no member uses. Without this, unknown
     /// hosts could prevent members from connecting.
     fn make_room(&self) {
-        // Followers exchange no messages of the engine, but need their connections for an election.
-        let is_identified = |peer: &Peer| peer.id.is_some_and(|id| self.machines.is_identified(id));
         for group in lock(&self.state).groups.values_mut() {
             let least_needed = group
                 .outboxes
                 .iter()
-                .filter(|(to, outbox)| !outbox.usage().is_member && !is_identified(to))
+                .filter(|(to, outbox)| !self.is_member(to, outbox))
                 .min_by_key(|(_, outbox)| outbox.usage())
                 .map(|(to, _)| to.clone());
             if let Some(least_needed) = least_needed {
@@ -529,6 +529,11 @@ impl Shared {
         for outbox in &outboxes {
             outbox.peer_connected();
         }
+    }
+
+    /// Followers exchange no messages of the engine, but need their connections for an election.
+    fn is_member(&self, peer: &Peer, outbox: &Outbox) -> bool {
+        outbox.usage().is_member || peer.id.is_some_and(|id| self.machines.is_identified(id))
     }
 
     fn has_groups(&self) -> bool {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures::future::WeakShared;
 use kontiki::NodeId;
 use kontiki::runtime::BoxFuture;
+use kontiki::transport::MachineState;
 
 use crate::lock;
 
@@ -32,7 +33,7 @@ pub(crate) enum TestState {
     #[default]
     Idle,
     /// The test ends early if all its callers leave.
-    Running(WeakShared<BoxFuture<'static, bool>>),
+    Running(WeakShared<BoxFuture<'static, MachineState>>),
     /// The connection of the last test is still in the accept queue of the peer.
     Unaccepted,
     /// The last test has found no evidence, and its result holds until this time.

@@ -11,7 +11,7 @@ use futures::io::{AsyncWriteExt as _, copy, sink};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki::runtime::{BoxFuture, BoxStream};
-use kontiki::transport::Peer;
+use kontiki::transport::{MachineState, Peer};
 
 use crate::machines::{Machine, TestState};
 use crate::signal::timeout;
@@ -22,7 +22,7 @@ pub(crate) fn test(
     shared: &Arc<Shared>,
     peer: &Peer,
     patience: Duration,
-) -> Option<impl Future<Output = bool> + use<>> {
+) -> Option<impl Future<Output = MachineState> + use<>> {
     if !shared.net.connects_to_kernel() {
         return None;
     }
@@ -75,34 +75,34 @@ enum NoEvidence {
 type Attempts<'a> = FuturesUnordered<BoxFuture<'a, io::Result<BoxStream>>>;
 
 impl Test {
-    /// Returns whether the machine has vanished.
-    async fn run(self) -> bool {
+    async fn run(self) -> MachineState {
         let Err(reason) = self.make_attempts().await else {
             *lock(&self.machine.test) = TestState::Idle;
-            return true;
+            return MachineState::Vanished;
         };
 
         match reason {
             NoEvidence::Connected(stream) => {
                 self.record_duration();
                 self.wait_until_accepted(stream);
+                MachineState::Responds
             }
             NoEvidence::DataReceived | NoEvidence::LocalFailure => {
                 *lock(&self.machine.test) = TestState::Paused(self.began + self.patience);
+                MachineState::Unknown
             }
         }
-        false
     }
 
     async fn make_attempts(&self) -> Result<(), NoEvidence> {
-        let step = self.patience / (ATTEMPTS + 2);
+        let step = (self.patience + 2 * self.round_trip) / (ATTEMPTS + 2);
         let mut attempts = Attempts::new();
         for _ in 0..ATTEMPTS {
             attempts.push(self.shared.net.connect(&self.address));
             self.expect_silence(&mut attempts, step).await?;
         }
 
-        self.expect_silence(&mut attempts, step + ROUND_TRIPS * self.round_trip).await?;
+        self.expect_silence(&mut attempts, step + self.round_trip).await?;
         // A separate last step gives the runtime a turn to report what has arrived.
         self.expect_silence(&mut attempts, step).await
     }
@@ -131,6 +131,7 @@ impl Test {
     /// of a process that accepts nothing, and then its kernel would no longer respond either.
     fn wait_until_accepted(&self, mut stream: BoxStream) {
         *lock(&self.machine.test) = TestState::Unaccepted;
+        stream.set_max_unacknowledged(self.shared.config.stall_timeout);
 
         let machine = Arc::clone(&self.machine);
         let next_test = self.began + self.patience;
@@ -183,5 +184,3 @@ async fn first_response(attempts: &mut Attempts<'_>) -> NoEvidence {
 
 /// With 10 % packet loss in both directions, all attempts are lost in two of a million tests.
 const ATTEMPTS: u32 = 8;
-/// The last attempt may take this many of the longest recent round trips.
-const ROUND_TRIPS: u32 = 3;

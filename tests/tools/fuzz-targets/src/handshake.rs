@@ -225,6 +225,11 @@ impl Outcome {
     /// Returns the client and the purpose of its connection, or the reason to reject it. Returns
     /// `None` if the hello is invalid.
     fn read_hello(&mut self, rest: &mut Frames<'_>) -> Option<([u8; 16], u64, Result<u8, u8>)> {
+        // A connection without data only tests that the machine responds.
+        if rest.rest.is_empty() {
+            return None;
+        }
+
         self.bad += 1;
         rest.rest = rest.rest.strip_prefix(b"kontiki\n")?;
         let (kind, hello) = rest.next(256)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use kontiki::GroupId;
 use kontiki::runtime::sim::{Link, Sim};
-use kontiki::transport::Transport as _;
+use kontiki::transport::{MachineState, Transport as _};
 use kontiki_transport_tcp::TcpTransport;
 
 use crate::{FakeInbox, heartbeat_response, in_sim, pause, peer, two};
@@ -57,7 +57,7 @@ fn timeouts_failed_handshakes_and_own_closes_are_no_evidence() {
 const PATIENCE: Duration = Duration::from_millis(100);
 
 async fn has_vanished(transport: &TcpTransport) -> bool {
-    transport.has_vanished(&peer(2, "host-2:1"), PATIENCE).await
+    transport.test_machine(&peer(2, "host-2:1"), PATIENCE).await == MachineState::Vanished
 }
 
 #[test]
