@@ -118,17 +118,18 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// The minimum time for which a leader must be silent before an election. Default: 1 s.
     ///
-    /// Each server waits for a random time between this value and twice this value. Set it to at
-    /// least ten times the sum of a network round trip and a disk sync. Lower values detect
-    /// failures faster, but cause elections when the network or the disk is slow.
+    /// The voters then take turns, and later wait for a random time of up to twice this value. Set
+    /// it to at least ten times the sum of a network round trip and a disk sync. Lower values
+    /// detect failures faster, but cause elections when the network or the disk is slow.
     ///
     /// [`with_election_timeout`](Self::with_election_timeout) also adjusts the two intervals above.
     pub election_timeout: Duration,
     /// Whether the voters elect a leader before the election timeout, if a quorum has evidence that
-    /// the process of the old one has ended, or if all have restarted. Default: `true`.
+    /// the process or machine of the old one is gone, or if all have restarted. Default: `true`.
     ///
-    /// A proxy or a firewall that refuses connections looks like a crash, and can then cause an
-    /// election. The guide explains [when to switch this off](crate::guide::failover).
+    /// A proxy or a firewall that refuses connections can then cause an election, and so can a
+    /// short failure of the leader's link. The guide explains
+    /// [when to switch this off](crate::guide::failover).
     #[doc(alias("ForgetLeader", "failover"))]
     pub fast_elections: bool,
     /// The maximum duration of a request, such as a command or a linearizable read. Default: 10 s.

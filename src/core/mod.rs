@@ -216,6 +216,32 @@ impl Core {
         self.step(|engine| engine.handle_gone(peer));
     }
 
+    /// Records evidence that the machine of `peer` responds to nothing. It expires after half an
+    /// election timeout, unless it is repeated.
+    pub(crate) fn handle_vanished(&mut self, peer: RaftId) {
+        self.step(|engine| engine.handle_vanished(peer));
+    }
+
+    /// Drops the evidence of [`handle_vanished`](Self::handle_vanished).
+    pub(crate) fn withdraw_vanished(&mut self) {
+        self.engine.withdraw_vanished();
+    }
+
+    /// Gives the leader another election timeout, unless there is evidence against it.
+    pub(crate) fn restart_election_timer(&mut self) {
+        self.engine.restart_election_timer();
+    }
+
+    /// Lets the current silence of the leader last for the whole random timeout.
+    pub(crate) fn skip_turns(&mut self) {
+        self.engine.skip_turns();
+    }
+
+    /// Returns whether evidence can shorten the wait for an election.
+    pub(crate) fn may_elect_early(&self) -> bool {
+        self.engine.may_elect_early()
+    }
+
     /// Lets this restarted server campaign as soon as all voters lack a leader.
     pub(crate) fn handle_restart(&mut self) {
         self.step(Engine::handle_restart);

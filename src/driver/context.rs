@@ -48,6 +48,12 @@ impl NodeContext {
         let _ = self.core.handle_proposal(EntryKind::System, vec![entry.encode()]);
     }
 
+    /// Returns whether this server is a voter, and knows of no removal.
+    pub(super) fn is_voter(&self) -> bool {
+        let is_listed = self.core.membership().voters().any(|voter| voter.id == self.env.id);
+        is_listed && self.shared.check_member().is_ok()
+    }
+
     /// Returns whether the other servers can elect a leader without this server.
     pub(super) fn is_replaceable(&self) -> bool {
         self.core.is_replaceable(self.witness_vote)

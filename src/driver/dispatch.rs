@@ -271,7 +271,10 @@ impl Driver {
                     self.machine.queue.keep_until_restored(permit);
                 }
             }
-            Inbound::Unreachable(peer) => self.node.handle_unreachable(peer),
+            Inbound::Unreachable(peer) => {
+                self.node.handle_unreachable(peer);
+                self.leader_watch.handle_unreachable(&mut self.node, peer.to_raft());
+            }
         }
     }
 

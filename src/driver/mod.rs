@@ -33,6 +33,7 @@ mod forming;
 mod health;
 mod internal_entry;
 pub(crate) mod jobs;
+mod leader_watch;
 mod leadership;
 mod log;
 mod log_time;
@@ -68,6 +69,7 @@ use self::health::HealthExchange;
 #[cfg(feature = "backup")]
 pub(crate) use self::internal_entry::EFFECTIVE;
 pub(crate) use self::internal_entry::InternalEntry;
+use self::leader_watch::LeaderWatch;
 use self::leadership::Leadership;
 use self::log::writer::LogWriter;
 use self::log_time::LogClock;
@@ -111,6 +113,7 @@ struct Driver {
     directory: Directory,
     forming: Forming,
     health: HealthExchange,
+    leader_watch: LeaderWatch,
     leadership: Leadership,
     log: LogWriter,
     log_time: LogClock,
@@ -218,7 +221,9 @@ impl Driver {
         let has_messages = self.poll_inbound(cx);
         let has_ticked = self.poll_tick(cx);
         let has_calls = self.poll_calls(cx);
-        let has_new_work = has_messages || has_ticked || has_calls;
+        // A message of the leader cancels the test of its machine, so the test comes last.
+        let has_tested = self.leader_watch.poll(&mut self.node, cx);
+        let has_new_work = has_messages || has_ticked || has_calls || has_tested;
         if !has_finished_work && !has_new_work {
             return Poll::Pending;
         }

@@ -81,7 +81,7 @@ impl Engine {
     pub(crate) fn tick(&mut self) {
         self.promises.tick();
         self.tick_health();
-        self.expire_announcements();
+        self.expire_evidence();
         self.tick_flow_control();
         self.tick_witness();
         self.guarded(Self::tick_raft);
@@ -93,6 +93,8 @@ impl Engine {
 
     pub(crate) fn wake(&mut self, missed_ticks: usize) {
         if !self.is_leader() {
+            // No heartbeat was due during the sleep.
+            self.skip_turns();
             let elapsed = &mut self.raw.raft.election_elapsed;
             *elapsed = elapsed.saturating_add(missed_ticks).min(self.clock.election_ticks);
         }
@@ -142,6 +144,8 @@ impl Engine {
             return;
         }
 
+        // The first tick after a message is only a part of one, so this check precedes the tick.
+        self.notice_timeout(self.health.now());
         self.raw.tick();
         self.notice_lost_leader();
         self.resend_timeout_now();
@@ -249,7 +253,11 @@ impl Engine {
     /// Replaces the election timeout that the engine has drawn with the randomness of the operating
     /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
     fn set_seeded_election_timeout(&mut self) {
-        let ticks = self.clock.randomized_timeout(self.id(), self.raw.raft.term);
+        let mut ticks = self.clock.randomized_timeout(self.id(), self.raw.raft.term);
+        if self.awaits_turns() {
+            // Use only the second half of the range.
+            ticks = self.clock.election_ticks + ticks / 2;
+        }
         self.raw.raft.set_randomized_election_timeout(ticks);
     }
 

@@ -9,6 +9,9 @@
 //! Evidence may be wrong, so it only shortens the wait. The rules for votes, and the promises in
 //! `src/core/promises.rs`, stay as they are. Without a quorum, a voter does not even forget its
 //! leader, so one bad link has no visible effect.
+//!
+//! After a full election timeout, a voter has a vacancy, too, and needs no agreement. The first
+//! round therefore takes turns in the same way. Later rounds rely on random timeouts.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -26,6 +29,8 @@ pub(super) struct Failover {
     others: Vec<OtherVoter>,
     /// The last pre-vote that this voter has granted in a vacancy.
     supported: Option<Candidacy>,
+    /// Whether the leader is probably alive despite its silence, and gets the whole random timeout.
+    skips_turns: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -40,6 +45,10 @@ struct Vacancy {
     term: u64,
     /// The leader that is gone, or `None` after a start.
     leader: Option<RaftId>,
+    /// The end of the vacancy, if its only evidence is that the leader's machine does not respond.
+    expires_at: Option<Tick>,
+    /// The time at which the leader had been silent for an election timeout.
+    timed_out_at: Option<Tick>,
     /// The time at which the announcement is repeated, or `None` before the first one.
     next_announcement: Option<Tick>,
     /// From then on, this server relies on its timeout, until another voter announces a vacancy.
@@ -84,26 +93,49 @@ impl Failover {
 impl Engine {
     pub(crate) fn handle_gone(&mut self, peer: RaftId) {
         if self.leader() == Some(peer) && !self.is_leader() {
-            self.guarded(|engine| engine.begin_vacancy(Some(peer)));
+            self.guarded(|engine| engine.add_evidence(Some(peer), None));
         }
     }
 
+    pub(crate) fn handle_vanished(&mut self, peer: RaftId) {
+        if self.leader() == Some(peer) && !self.is_leader() {
+            let expires_at = self.health.now() + self.clock.election_ticks().div_ceil(2);
+            self.guarded(|engine| engine.add_evidence(Some(peer), Some(expires_at)));
+        }
+    }
+
+    pub(crate) fn withdraw_vanished(&mut self) {
+        self.failover.vacancy.take_if(|vacancy| vacancy.expires_at.is_some());
+    }
+
+    pub(crate) fn restart_election_timer(&mut self) {
+        if !self.is_leader() && !self.has_vacancy() {
+            self.raw.raft.election_elapsed = 0;
+        }
+    }
+
+    pub(crate) fn skip_turns(&mut self) {
+        self.failover.skips_turns = true;
+    }
+
     pub(crate) fn handle_restart(&mut self) {
-        self.guarded(|engine| engine.begin_vacancy(None));
+        self.guarded(|engine| engine.add_evidence(None, None));
     }
 
     /// Handles the announcement of another voter that it has no leader.
     pub(crate) fn handle_vacancy(&mut self, from: RaftId, announcement: Announcement) {
         let is_voter = self.raw.raft.prs().conf().voters().contains(from.0);
-        if !is_voter || self.is_leader() || !self.may_elect_early() {
+        if !is_voter || self.is_leader() || !self.may_take_turns() {
             return;
         }
 
         self.guarded(|engine| {
-            if engine.leader() == Some(from) && announcement.term == engine.raw.raft.term {
+            let is_from_leader =
+                engine.leader() == Some(from) && announcement.term == engine.raw.raft.term;
+            if is_from_leader && engine.may_elect_early() {
                 // The leader has restarted. Its further messages must not end the vacancy.
                 engine.raw.raft.leader_id = raft::INVALID_ID;
-                engine.begin_vacancy(Some(from));
+                engine.add_evidence(Some(from), None);
             }
             engine.record_announcement(from, announcement);
         });
@@ -111,9 +143,21 @@ impl Engine {
 
     /// Drops all evidence if `from` is the leader, which has just sent a message.
     pub(crate) fn refute_vacancy(&mut self, from: RaftId) {
-        if self.leader() == Some(from) {
-            self.failover.vacancy = None;
-            self.failover.others.clear();
+        if self.leader() != Some(from) {
+            return;
+        }
+
+        // Only a message that restarts the election timer undoes a timeout. A leader that has
+        // stepped down still sends others.
+        if self.has_timed_out() {
+            self.failover.vacancy.take_if(|vacancy| vacancy.timed_out_at.is_none());
+            return;
+        }
+
+        self.failover.vacancy = None;
+        self.failover.others.clear();
+        if self.raw.raft.election_elapsed == 0 {
+            self.failover.skips_turns = false;
         }
     }
 
@@ -121,9 +165,30 @@ impl Engine {
         self.failover.vacancy.is_some()
     }
 
-    pub(super) fn expire_announcements(&mut self) {
+    pub(super) fn expire_evidence(&mut self) {
         let now = self.health.now();
         self.failover.others.retain(|voter| now < voter.expires_at);
+        self.failover.vacancy.take_if(|vacancy| vacancy.expires_at.is_some_and(|end| end <= now));
+    }
+
+    /// Begins the first round of an election, if the leader has been silent for a full timeout.
+    /// This server may campaign from the tick `complete_at` on.
+    pub(super) fn notice_timeout(&mut self, complete_at: Tick) {
+        if !self.has_timed_out() || !self.takes_turns_after_timeout() {
+            return;
+        }
+
+        let give_up_at = complete_at + self.clock.election_ticks().div_ceil(2);
+        let new = self.new_vacancy(self.leader(), None);
+        let vacancy = self.failover.vacancy.get_or_insert(Vacancy { give_up_at, ..new });
+        vacancy.expires_at = None;
+        vacancy.timed_out_at.get_or_insert(complete_at);
+    }
+
+    /// Returns whether the random timeout must leave time for the turns of the first round.
+    pub(super) fn awaits_turns(&self) -> bool {
+        let vacancy = self.failover.vacancy.as_ref();
+        self.takes_turns_after_timeout() || vacancy.is_some_and(|own| self.is_first_round(own))
     }
 
     /// Passes a request for a vote or a pre-vote to the engine.
@@ -131,6 +196,9 @@ impl Engine {
     /// The engine normally ignores such requests for an election timeout after each message of its
     /// leader. If this server has evidence that the leader is gone (a vacancy), it responds anyway.
     pub(super) fn step_vote_request(&mut self, request: Message) -> raft::Result<()> {
+        // The candidate may be a tick ahead of this server, which must yield to it all the same.
+        self.notice_timeout(self.health.now() + 1);
+
         let term = self.raw.raft.term;
         let candidacy = Candidacy { candidate: RaftId(request.from), term: request.term };
 
@@ -163,7 +231,7 @@ impl Engine {
     #[cold]
     pub(super) fn fill_vacancy(&mut self) {
         let Some(mut vacancy) = self.failover.vacancy.take() else { return };
-        if vacancy.term != self.raw.raft.term || !self.may_elect_early() {
+        if vacancy.term != self.raw.raft.term || !self.may_take_turns() {
             // The vacancy is over. The announcements describe logs from before the next leader.
             self.failover.others.clear();
             return;
@@ -238,17 +306,30 @@ impl Engine {
         vacancy.next_announcement = Some(now + self.raw.raft.heartbeat_timeout() as u64);
     }
 
-    fn begin_vacancy(&mut self, leader: Option<RaftId>) {
-        if self.may_elect_early() && !self.has_vacancy() {
-            self.failover.vacancy = Some(Vacancy {
-                term: self.raw.raft.term,
-                leader,
-                next_announcement: None,
-                give_up_at: self.give_up_at(),
-                agreed_at: None,
-                next_campaign: None,
-                has_yielded: false,
-            });
+    /// Begins a vacancy, or renews one that would expire.
+    fn add_evidence(&mut self, leader: Option<RaftId>, expires_at: Option<Tick>) {
+        if !self.may_elect_early() {
+            return;
+        }
+
+        let new = self.new_vacancy(leader, expires_at);
+        let vacancy = self.failover.vacancy.get_or_insert(new);
+        if vacancy.expires_at.is_some() {
+            vacancy.expires_at = expires_at;
+        }
+    }
+
+    fn new_vacancy(&self, leader: Option<RaftId>, expires_at: Option<Tick>) -> Vacancy {
+        Vacancy {
+            term: self.raw.raft.term,
+            leader,
+            expires_at,
+            timed_out_at: None,
+            next_announcement: None,
+            give_up_at: self.give_up_at(),
+            agreed_at: None,
+            next_campaign: None,
+            has_yielded: false,
         }
     }
 
@@ -281,14 +362,15 @@ impl Engine {
     /// Enough voters must agree on that. They then take turns, the best candidate first, so that
     /// they do not split the votes. A voter that has yielded to another candidate skips its turn.
     fn campaign_in_turn(&mut self, vacancy: &mut Vacancy, now: Tick) {
-        if !self.is_vacancy_agreed(vacancy) {
+        // After its timeout, a voter needs no agreement. Older releases do not announce theirs.
+        if !self.is_first_round(vacancy) && !self.is_vacancy_agreed(vacancy) {
             vacancy.agreed_at = None;
             return;
         }
 
         let agreed_at = *vacancy.agreed_at.get_or_insert(now);
         let has_turn = agreed_at + self.ticks_until_turn(vacancy) <= now;
-        let is_due = vacancy.next_campaign.is_none_or(|due| due <= now);
+        let is_due = vacancy.next_campaign.or(vacancy.timed_out_at).is_none_or(|due| due <= now);
         if !has_turn || !is_due || vacancy.has_yielded {
             return;
         }
@@ -364,13 +446,31 @@ impl Engine {
         self.rank(self.id(), self.raw.raft.term, self.log().last_id())
     }
 
-    /// Returns whether elections before the timeout are permitted. They are not with a witness,
-    /// whose protocol relies on timeouts. The only voter also waits, so that a leader can stop it
-    /// if its disk is an old image.
-    fn may_elect_early(&self) -> bool {
-        self.failover.is_enabled
-            && self.history.current().witness().is_none()
-            && !self.is_only_voter()
+    /// Returns whether elections before the timeout are permitted.
+    pub(crate) fn may_elect_early(&self) -> bool {
+        self.failover.is_enabled && self.may_take_turns()
+    }
+
+    /// Returns `false` with a witness, whose protocol relies on random timeouts. The only voter
+    /// also waits, so that a leader can stop it if its disk is an old image.
+    fn may_take_turns(&self) -> bool {
+        self.history.current().witness().is_none() && !self.is_only_voter()
+    }
+
+    fn takes_turns_after_timeout(&self) -> bool {
+        let is_following = self.leader().is_some() && !self.is_leader();
+        is_following
+            && self.raw.raft.promotable()
+            && !self.failover.skips_turns
+            && self.may_take_turns()
+    }
+
+    fn has_timed_out(&self) -> bool {
+        self.raw.raft.election_elapsed as u64 >= self.clock.election_ticks()
+    }
+
+    fn is_first_round(&self, vacancy: &Vacancy) -> bool {
+        vacancy.timed_out_at.is_some_and(|at| self.health.now() < at + self.clock.election_ticks())
     }
 
     /// Returns the time in which the pre-vote of a working voter arrives.

@@ -221,3 +221,48 @@ fn last_start_causes_the_election_despite_earlier_pre_votes_and_unequal_terms() 
     cluster.settle();
     assert!(cluster.node(2).can_serve());
 }
+
+#[test]
+fn voters_take_turns_after_one_full_timeout() {
+    for (longest, fast_elections) in [(2, true), (3, false), (4, true), (5, false)] {
+        let mut cluster = cluster(5, &Config { fast_elections, ..Config::default() });
+        cluster.isolated = (2..=5).filter(|id| *id != longest).collect();
+        cluster.propose(1, "a");
+        cluster.isolated = [1].into();
+        cluster.tick(20);
+        assert!(cluster.candidates().is_empty());
+
+        cluster.tick(1);
+        assert_eq!(cluster.candidates(), [longest]);
+        assert!(cluster.node(longest).can_serve());
+    }
+}
+
+#[test]
+fn turn_does_not_wait_for_a_voter_that_announces_no_timeout() {
+    let mut cluster = cluster(3, &Config::default());
+    cluster.isolated.insert(1);
+    cluster.tick(20);
+
+    // Like a voter of 0.1.4, server 3 only responds until its random timeout expires.
+    for _ in 0..3 {
+        cluster.node(2).handle_tick();
+        cluster.settle();
+    }
+    assert!(cluster.node(2).can_serve());
+}
+
+#[test]
+fn evidence_of_a_vanished_machine_expires_unlike_a_refusal() {
+    let mut cluster = cluster(3, &Config::default());
+    cluster.isolated = [1, 2, 3].into();
+    cluster.node(3).handle_gone(RaftId(1));
+    for id in 2..=3 {
+        cluster.node(id).handle_vanished(RaftId(1));
+    }
+    cluster.tick(9);
+    assert!(cluster.node(2).has_vacancy());
+
+    cluster.tick(1);
+    assert!(!cluster.node(2).has_vacancy() && cluster.node(3).has_vacancy());
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::driver::Driver;
 use crate::driver::context::NodeContext;
 use crate::driver::forming::state::Forming;
+use crate::driver::leader_watch::LeaderWatch;
 use crate::driver::leadership::{Leadership, step_down_if_replaceable};
 use crate::driver::log_time::LogClock;
 use crate::driver::members::Members;
@@ -28,7 +29,7 @@ impl Driver {
         // below.
         #[rustfmt::skip]
         let Self {
-            node, snapshots,
+            node, leader_watch, snapshots,
             commands: _, directory: _, event_loop: _, forming: _, health: _, leadership: _, log: _,
             log_time: _, machine: _, members: _, reads: _, sleep: _, space: _, witness: _,
         } = self;
@@ -39,6 +40,7 @@ impl Driver {
         }
 
         node.core.handle_tick();
+        leader_watch.tick(node);
         // Followers usually learn the commit index with the next command. In case no command
         // follows, tell the core that they are waiting, so that it sends the index separately.
         node.core.note_awaited_commit();
@@ -180,6 +182,8 @@ impl Driver {
             event_loop: _, log_time: _,
             // The multi-group server watches the directory for its groups, which have no witness.
             directory: _, witness: _,
+            // The request to sleep is a message of the leader, which ends any test.
+            leader_watch: _,
         } = self;
 
         node.shared.check_member().is_err()
@@ -202,7 +206,7 @@ impl Driver {
     pub(crate) fn fail_all(&mut self, reason: &StopReason) {
         #[rustfmt::skip]
         let Self {
-            node, commands, forming, leadership, members, reads, snapshots,
+            node, commands, forming, leader_watch, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
             health: _, space: _,
@@ -220,6 +224,7 @@ impl Driver {
             request.respond(Err(Rejection::Unknown));
         }
         forming.fail_all();
+        *leader_watch = LeaderWatch::new(node.now);
     }
 
     /// Handles a change of the term or the leader.

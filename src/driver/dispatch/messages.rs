@@ -25,6 +25,7 @@ impl Driver {
                 return;
             }
             self.record_contact(from, &message.body);
+            self.leader_watch.handle_message(&self.node, from.to_raft());
         }
 
         match message.body {

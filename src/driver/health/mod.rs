@@ -5,7 +5,7 @@
 //! and keeps up with it (`readiness.rs`). Only ticks cause these probes, and they wake no node, so
 //! groups still sleep.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 mod readiness;
 
@@ -28,6 +28,8 @@ pub(super) struct HealthExchange {
     reported_to: Option<RaftId>,
     /// The tick at which the next report is due.
     next_report_at: Tick,
+    /// The tick at which the other voters get a report.
+    next_voter_report_at: Tick,
     /// Whether the log must run an fsync, unless it is about to do so anyway.
     must_test_disk: bool,
     /// The tick at which the last fsync has ended.
@@ -89,6 +91,7 @@ impl HealthExchange {
         self.report.lags = lags;
         self.update_report(node, disk);
         self.send_report(node);
+        self.keep_voters_connected(node);
 
         // Drop the tests that no member awaits anymore, and ask the members for the test results
         // that the core is missing.
@@ -259,7 +262,11 @@ impl HealthExchange {
         as_of: Tick,
     ) {
         node.core.observe().handle_report(from, report, release);
-        self.readiness.handle_report(from, report, as_of);
+
+        // Two followers that lag must not measure themselves against each other.
+        if node.core.is_leader() || node.core.leader().is_none_or(|leader| leader == from) {
+            self.readiness.handle_report(from, report, as_of);
+        }
     }
 
     /// Sends this follower's health report to the leader, twice per election timeout and after each
@@ -289,6 +296,28 @@ impl HealthExchange {
             node.core.observe().handle_attempt(leader);
         }
         self.request(node, leader, RequestedTests::default());
+    }
+
+    /// Exchanges reports with the other voters, so that an election needs no new connection. DNS or
+    /// file descriptors may be missing by then. Hosts do this once for all their groups.
+    fn keep_voters_connected(&mut self, node: &mut NodeContext) {
+        let Some(leader) = node.core.leader() else { return };
+        let now = node.core.now();
+        let is_due = self.next_voter_report_at <= now && node.env.host.is_none();
+        if !is_due || node.core.is_leader() || !node.is_voter() {
+            return;
+        }
+
+        let max_ticks = MAX_VOTER_REPORT_INTERVAL.as_nanos() / node.env.config.tick.as_nanos();
+        let ticks = VOTER_REPORT_TIMEOUTS * node.env.ticks.election as u64;
+        self.next_voter_report_at = now + ticks.min(u64::try_from(max_ticks).unwrap_or(ticks));
+
+        let voters = node.core.membership().voters().map(|voter| voter.id.to_raft());
+        let others: Vec<_> =
+            voters.filter(|&id| id != leader && id != node.core.raft_id()).collect();
+        for id in others {
+            self.request(node, id, RequestedTests::default());
+        }
     }
 
     /// Requests the reports of all members, and the tests that they have not passed yet.
@@ -421,3 +450,7 @@ fn tick_of_stamp(node: &NodeContext, stamp: u64) -> Option<Tick> {
 const TEST_EXPIRY_TIMEOUTS: u64 = 2;
 /// The election timeouts between two tests of a slow disk by a group. An idle group sleeps earlier.
 const GROUP_TEST_TIMEOUTS: u64 = 8;
+/// The election timeouts between two reports to the other voters.
+const VOTER_REPORT_TIMEOUTS: u64 = 5;
+/// Transports and proxies close a connection that is idle for much longer.
+const MAX_VOTER_REPORT_INTERVAL: Duration = Duration::from_secs(15);

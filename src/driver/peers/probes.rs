@@ -39,8 +39,7 @@ impl NodeContext {
         }
     }
 
-    /// Informs the other voters that a member shuts down, because one of them may lead later. Only
-    /// the leader is connected to all of them.
+    /// Informs the other voters that a member shuts down, because one of them may lead later.
     pub(crate) fn report_shutdown(&mut self, id: NodeId) {
         if !self.core.is_leader() {
             return;

@@ -24,6 +24,7 @@ use bytes::Bytes;
 pub(super) mod state;
 
 use super::Driver;
+use super::leader_watch::LeaderWatch;
 use super::messages::Inbound;
 use crate::common::id::{LogId, NodeId};
 use crate::common::tree::CollectTree as _;
@@ -213,6 +214,8 @@ impl Driver {
             self.node.core.compact_log();
         }
         self.free_memory();
+        // No heartbeat is due any more.
+        self.leader_watch = LeaderWatch::new(self.node.now);
 
         self.node.core.pause(END_PAUSE);
         self.event_loop.clock.stop(&*self.node.env.runtime, self.node.now, self.max_sleep());

@@ -22,8 +22,8 @@ use crate::driver::snapshots::restore::Restored;
 use crate::driver::witness::numbers::RecordNumbers;
 use crate::driver::{
     Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HealthExchange,
-    Leadership, LogClock, LogWriter, Machine, Members, NodeContext, Reads, RequestDeduplicator,
-    SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
+    LeaderWatch, Leadership, LogClock, LogWriter, Machine, Members, NodeContext, Reads,
+    RequestDeduplicator, SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
 };
 use crate::parts::Parts;
 use crate::results::operations::StartError;
@@ -204,6 +204,7 @@ fn new_driver(
             *now,
         ),
         health: HealthExchange::default(),
+        leader_watch: LeaderWatch::new(node.now),
         leadership: Leadership::default(),
         log,
         log_time: LogClock::default(),

@@ -10,6 +10,7 @@ use kontiki::{Builder, Config, GroupId, Node, ProposeError};
 use kontiki_transport_tcp::Tcp;
 
 mod proxy;
+mod vanished;
 
 use self::proxy::proxied;
 use crate::harness::Journal;
