@@ -78,3 +78,25 @@ pub(crate) fn draw(options: &Options) -> Vec<Timed> {
     }
     faults
 }
+
+/// Draws a vanishing machine for half of the runs with crashes and partitions. In half of these, it
+/// also had the name server.
+pub(crate) fn draw_machine_losses(options: &Options) -> Vec<Timed> {
+    let mut rng = stream(options.seed, Stream::MachineLosses);
+    if !options.has(Kind::Crash) || !options.has(Kind::Partition) || rng.bool() {
+        return Vec::new();
+    }
+
+    let at_ms = rng.u64(..options.faults_ms.max(1));
+    let down_ms = rng.u64(1..6 * options.election_ms());
+    let target = match rng.u8(..4) {
+        0 => Target::Server(rng.u64(options.servers())),
+        _ => Target::Leader,
+    };
+
+    let mut faults = vec![Timed { at_ms, fault: Fault::Vanish { target, down_ms } }];
+    if rng.bool() {
+        faults.push(Timed { at_ms, fault: Fault::LookupsFail { ms: 2 * down_ms } });
+    }
+    faults
+}

@@ -284,6 +284,10 @@ pub enum Fault {
     /// Tells these servers that another one is gone. For `cut_ms`, it also separates them from all
     /// others, as a firewall that refuses connections does.
     FalseEvidence { about: Target, servers: Vec<u64>, cut_ms: u64 },
+    /// Lets all lookups of host names fail.
+    LookupsFail { ms: u64 },
+    /// Switches a machine off, so that it neither closes nor refuses connections.
+    Vanish { target: Target, down_ms: u64 },
 }
 
 impl Plan {
@@ -297,6 +301,7 @@ impl Plan {
         faults.extend(overload::draw(options));
         faults.extend(draw_lost_response(options));
         faults.extend(evidence::draw(options));
+        faults.extend(evidence::draw_machine_losses(options));
         faults.extend(draw_image(options));
         for plugin in plugins(options) {
             faults.extend((plugin.draw_faults)(options));

@@ -57,6 +57,7 @@ pub(crate) enum Stream {
     OverloadOptions = 64,
     OverloadFaults = 65,
     LostResponses = 66,
+    MachineLosses = 67,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

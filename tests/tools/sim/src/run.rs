@@ -226,6 +226,7 @@ pub(crate) enum Action {
         cut: bool,
     },
     RestoreLinks(Vec<(u64, u64)>),
+    RestoreLookups,
     Resume(u64),
     ReturnFromCommand(Application, NodeId),
     Unmute(u64, MessageKind),

@@ -210,7 +210,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 172] = [
+const SOMETIMES: [Sometimes; 173] = [
     entry("a command without an envelope followed an envelope", Companions),
     entry("a query got a response", Companions),
     entry("a state machine waited for a query", Companions),
@@ -305,6 +305,7 @@ const SOMETIMES: [Sometimes; 172] = [
     entry("a server crashed repeatedly", Kinds(&[Crash])),
     entry("a server crashed while it restored a snapshot", Others),
     entry("a server crashed while it took a snapshot", Others),
+    entry("a machine vanished", Kinds(&[Crash, Partition])),
     entry("a server got false evidence", Kinds(&[Message, Partition])),
     entry("a server joined", CHANGE),
     entry("a server learned that autopilot had removed it", Kinds(&[Membership])),

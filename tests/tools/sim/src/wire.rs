@@ -13,7 +13,8 @@ use futures::{TryStreamExt as _, stream};
 use kontiki::runtime::sim::{Sim, SimProcess};
 use kontiki::runtime::{ByteReader, Runtime as _};
 use kontiki::transport::{
-    Admission, Inbox, Local, Message, Peer, RaftKind, StreamRejected, Transport, TransportError,
+    Admission, Inbox, Local, MachineState, Message, Peer, RaftKind, StreamRejected, Transport,
+    TransportError,
 };
 use kontiki::{ClusterId, GroupId, NodeId, Removed};
 
@@ -747,6 +748,20 @@ impl Transport for WatchedTransport {
 
     fn disconnect(&self, group: GroupId, peer: NodeId) {
         self.inner.disconnect(group, peer);
+    }
+
+    async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
+        if self.is_old_release {
+            return MachineState::Unknown;
+        }
+
+        let state = self.inner.test_machine(peer, patience).await;
+        if state == MachineState::Vanished
+            && let Some(id) = peer.id
+        {
+            self.checker.evidence_received(self.id.get(), id);
+        }
+        state
     }
 
     async fn detach(&self, group: GroupId) {

@@ -1,10 +1,14 @@
 //! The transport of a whole machine, below those of its groups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use kontiki::runtime::ByteReader;
-use kontiki::transport::{Inbox, Message, Peer, Transport, TransportError, TransportStats};
+use kontiki::runtime::sim::SimProcess;
+use kontiki::runtime::{ByteReader, Runtime as _};
+use kontiki::transport::{
+    Inbox, MachineState, Message, Peer, Transport, TransportError, TransportStats,
+};
 use kontiki::{GroupId, NodeId};
 
 use crate::wire::Links;
@@ -17,6 +21,8 @@ pub(super) struct MachineTransport {
     /// Whether it loses the messages of interrupted links. Only hosts without simulated connections
     /// need this.
     pub(super) is_lossy: bool,
+    /// The process of the machine, if the run has no simulated connections.
+    pub(super) without_sockets: Option<Arc<SimProcess>>,
 }
 
 impl MachineTransport {
@@ -60,6 +66,26 @@ impl Transport for MachineTransport {
         self.inner.disconnect(group, peer);
     }
 
+    async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
+        let Some(process) = &self.without_sockets else {
+            return self.inner.test_machine(peer, patience).await;
+        };
+        let Some(machine) = self.links.directory.machine_at(&peer.address) else {
+            return MachineState::Unknown;
+        };
+
+        // Imitate attempts to connect, which need both directions of the link.
+        for attempt in 0..ATTEMPTS {
+            if !self.links.is_cut(self.server, machine) && !self.links.is_cut(machine, self.server)
+            {
+                // Only a link that returns is reported, because the process may be paused.
+                return if attempt == 0 { MachineState::Unknown } else { MachineState::Responds };
+            }
+            process.timer(process.now() + patience / ATTEMPTS).await;
+        }
+        MachineState::Vanished
+    }
+
     fn stats(&self) -> TransportStats {
         self.inner.stats()
     }
@@ -68,3 +94,5 @@ impl Transport for MachineTransport {
         self.inner.detach(group).await;
     }
 }
+
+const ATTEMPTS: u32 = 4;

@@ -168,7 +168,8 @@ impl Cluster {
 
         let is_lossy = self.options.groups > 0 && self.network.is_some();
         let links = Arc::clone(&self.links);
-        Ok(Arc::new(MachineTransport { inner, links, server: n, is_lossy }))
+        let without_sockets = self.network.is_some().then(|| Arc::clone(process));
+        Ok(Arc::new(MachineTransport { inner, links, server: n, is_lossy, without_sockets }))
     }
 
     /// Opens an endpoint of the in-memory network if the run has one, and otherwise a TCP transport

@@ -267,6 +267,7 @@ impl Run {
     pub(crate) fn end_faults(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         cluster.sim.heal();
+        cluster.sim.fail_lookups(false);
         cluster.sim.cancel_pending_faults();
         cluster.links.heal();
         cluster.set_faulty(false);

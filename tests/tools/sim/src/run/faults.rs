@@ -53,6 +53,7 @@ impl Run {
                     cluster.reconnect(from, to);
                 }
             }
+            Action::RestoreLookups => cluster.sim.fail_lookups(false),
             Action::ReturnFromCommand(application, id) => application.set_hanging(id, false),
             Action::Resume(n) => cluster.resume(n),
             Action::Unmute(n, kind) => cluster.links.unmute(n, kind),
@@ -101,6 +102,11 @@ impl Run {
             Fault::Clog { .. } | Fault::Mute { .. } => self.message_fault(&fault, now),
             // `servers` are wrongly told that the server `about` is gone.
             Fault::FalseEvidence { about, servers, cut_ms } => self.mislead(about, servers, cut_ms),
+            Fault::LookupsFail { ms } => {
+                self.cluster.sim.fail_lookups(true);
+                self.schedule_at(now + ms, Action::RestoreLookups);
+            }
+            Fault::Vanish { target, down_ms } => self.vanish(target, down_ms, now),
             Fault::Drift { .. } | Fault::WallClock { .. } => self.clock_fault(&fault),
             Fault::BitFlip { .. } | Fault::FileVanishes { .. } | Fault::Misdirected { .. } => {
                 self.damage(&fault, now);
@@ -371,6 +377,13 @@ impl Run {
             self.cluster.cut(from, to);
         }
         self.schedule_at(until_ms, Action::RestoreLinks(links));
+    }
+
+    fn vanish(&mut self, target: Target, down_ms: u64, now: u64) {
+        let Some(n) = self.choose_server(target) else { return };
+        self.cluster.checker.sometimes("a machine vanished");
+        self.network_fault(Fault::Isolate { target: Target::Server(n), ms: down_ms }, now);
+        self.crash(n, now + down_ms);
     }
 
     /// Gives `servers` false evidence that a server is gone, and cuts them off for `cut_ms`.
