@@ -101,6 +101,9 @@ fn main() {
             return large_state::main(&words[1..]).expect("the benchmark completes");
         }
         Some(network::ARGUMENT) => return network::serve(&words[1..]),
+        Some(outages::namespace::ARGUMENT) => {
+            return outages::namespace::main(&words[1..]).expect("the run completes");
+        }
         Some(outages::server::ARGUMENT) => return outages::server::run(&words[1..]),
         Some(overload::ARGUMENT) => {
             return overload::main(&words[1..]).expect("the benchmark completes");

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::server::{ARGUMENT, PUT, RANGE, STATUS};
-use super::{Fault, Situation, delay};
+use super::{Fault, Situation, delay, namespace};
 use crate::certificates::Authority;
 use crate::links::issue_certificate;
 use crate::{ports, process};
@@ -28,6 +28,8 @@ pub(super) enum System {
 
 pub(super) struct Cluster {
     pub(super) endpoints: Vec<Arc<Endpoint>>,
+    /// The addresses at which the servers reach each other.
+    peers: Vec<String>,
     commands: Vec<Command>,
     /// The servers, followed by other programs.
     processes: Vec<Child>,
@@ -75,8 +77,14 @@ impl Cluster {
         }
         let endpoint = |address| Arc::new(Endpoint { address, idle: Mutex::default() });
         let (endpoints, processes) = (clients.into_iter().map(endpoint).collect(), Vec::new());
-        let mut cluster =
-            Self { endpoints, commands, processes, _proxies: proxies, _directory: directory };
+        let mut cluster = Self {
+            endpoints,
+            peers,
+            commands,
+            processes,
+            _proxies: proxies,
+            _directory: directory,
+        };
         cluster.start_all()?;
         Ok(cluster)
     }
@@ -97,8 +105,14 @@ impl Cluster {
 
     /// Begins the fault of a server, without waiting for its effect.
     pub(super) fn disturb(&mut self, server: usize, fault: Fault) -> Result<(), BoxError> {
+        match fault {
+            Fault::ContainerEnds => namespace::drop_packets(&self.peers[server], "tcp flags syn")?,
+            Fault::Vanish => namespace::drop_packets(&self.peers[server], "")?,
+            _ => {}
+        }
+
         let (program, arguments) = match fault {
-            Fault::Freeze => ("kill", "-STOP"),
+            Fault::Freeze | Fault::Vanish => ("kill", "-STOP"),
             Fault::Shutdown => ("kill", "-TERM"),
             Fault::SlowDisk => ("strace", SLOW_DISK),
             _ => return Ok(self.processes[server].kill()?),

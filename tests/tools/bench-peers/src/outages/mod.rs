@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 mod chart;
 mod cluster;
 mod delay;
+pub(crate) mod namespace;
 mod run;
 pub(crate) mod server;
 
@@ -29,12 +30,14 @@ struct Situation {
     link: Link,
     /// The clients that write without a pause, in addition to the 100 writes per second.
     busy_clients: usize,
-    /// The seconds before the fault. After 60, the followers have no connections to each other.
+    /// The seconds before the fault. After 60, unused connections are closed.
     age: u64,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
+    /// The process ends, and its address responds to no new connection.
+    ContainerEnds,
     Crash,
     /// No failure, but a round trip of 20 ms between the servers.
     Distance,
@@ -43,6 +46,8 @@ enum Fault {
     Shutdown,
     /// Each fsync takes 200 ms. Needs strace.
     SlowDisk,
+    /// The process freezes, and its port receives no packets.
+    Vanish,
 }
 
 /// The values of all rounds by situation, figure, and whether they are those of etcd.
@@ -58,7 +63,11 @@ pub(crate) fn measure(options: &Options) -> Vec<Goal> {
         eprintln!("outage, {}", situation.name);
         let systems = systems(situation);
         for system in (0..options.rounds).flat_map(|_| &systems) {
-            match runtime.block_on(run::run(system, situation)) {
+            let run = match situation.fault {
+                Fault::ContainerEnds | Fault::Vanish => namespace::run(system, situation),
+                _ => runtime.block_on(run::run(system, situation)),
+            };
+            match run {
                 Ok(run) => run.figures.into_iter().for_each(|(figure, value)| {
                     let key = (situation.name, figure, matches!(system, System::Etcd(_)));
                     results.0.entry(key).or_default().push(value);
@@ -119,6 +128,8 @@ impl Results {
             ("the same: 95th percentile of the runs", Vec::from_iter(p95), 0.15),
             ("the same: slowest write ÷ etcd's outage", by_etcd(&CRASH, SLOWEST, GAP), 0.1),
             ("the same: failed writes", values(&CRASH, FAILED, false), 0.0),
+            ("machine vanishes: time without writes ÷ etcd", by_etcd(&VANISH, GAP, GAP), 0.3),
+            ("container vanishes: the same", by_etcd(&CONTAINER, GAP, GAP), 0.2),
             ("leader freezes: slowest write ÷ time without writes", frozen, 1.1),
             ("all restart: time to the first write ÷ etcd", by_etcd(&RESTART, GAP, GAP), 0.5),
             ("read at a follower, round trip of 20 ms: ÷ etcd", by_etcd(&DISTANT, READ, READ), 0.6),
@@ -145,8 +156,14 @@ const FREEZE: Situation = Situation { name: "leader freezes", fault: Fault::Free
 const RESTART: Situation = Situation { name: "all restart", fault: Fault::RestartOfAll, ..CRASH };
 const DISTANT: Situation = Situation { name: "distant servers", fault: Fault::Distance, ..CRASH };
 const FOLLOWER: Situation = Situation { name: "follower crashes", hits_leader: false, ..CRASH };
-const SITUATIONS: [Situation; 18] = [
+const VANISH: Situation =
+    Situation { name: "machine vanishes", fault: Fault::Vanish, age: 65, ..CRASH };
+const CONTAINER: Situation =
+    Situation { name: "container vanishes", fault: Fault::ContainerEnds, ..VANISH };
+const SITUATIONS: [Situation; 20] = [
     CRASH,
+    VANISH,
+    CONTAINER,
     FREEZE,
     RESTART,
     DISTANT,
