@@ -128,4 +128,9 @@ impl Core {
     pub(crate) fn is_membership_durable(&self) -> bool {
         self.engine.is_membership_durable()
     }
+
+    /// Returns whether the log of this leader may have a change that is not in force yet.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.engine.is_changing()
+    }
 }

@@ -82,6 +82,12 @@ impl Members {
         // its own old id from before a lost disk. That member must be removed or updated first.
         match self.resolve_conflict(node, &member) {
             Conflict::NoAction => {}
+            // The pending change may remove that member. If this leader's disk is slow, other
+            // servers have already reported the removal.
+            Conflict::AwaitsReplacement(..) if node.core.is_changing() => {
+                node.respond(responder, Err(MembershipError::InProgress));
+                return Next::Nothing;
+            }
             Conflict::AwaitsReplacement(old, step) => {
                 let pending = ReplacementPending { address: member.address.clone(), old, step };
                 let rejection = pending.into_rejection();
