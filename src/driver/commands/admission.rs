@@ -133,9 +133,7 @@ impl Admission {
         let last = node.core.last().index;
         self.commit_time.tick(tick, node.core.commit(), last);
         self.time_until_applied.tick(tick, node.core.applied().index, last);
-
-        let idle_time = if self.job.is_none() { tick } else { Duration::ZERO };
-        self.slow_start.tick(idle_time, self.own_in_job() + on_their_way);
+        self.slow_start.tick(tick, self.job.is_none(), self.own_in_job() + on_their_way);
 
         // No two machines are equally fast, so the lag of the slower one would grow for as long as
         // an overload lasts. The leader therefore slows down a little. A much slower member falls
@@ -158,7 +156,9 @@ impl Admission {
         // bottleneck. That delay counts fully, because it grows faster than it can be measured.
         let apply_time = self.speed.time_for(job_commands);
         let delay = self.slow_start.delay();
-        let job_time = apply_time.saturating_add(delay).max(self.time_until_applied.estimate() / 2);
+        // A busy state machine hides such a delay, so the measured latency is a lower bound.
+        let latency = self.time_until_applied.estimate().max(self.slow_start.latency());
+        let job_time = apply_time.saturating_add(delay).max(latency / 2);
         let timeout = node.env.config.request_timeout;
 
         // If commands are being lost anyway, there is no reason to risk an unknown outcome.
@@ -166,7 +166,7 @@ impl Admission {
         let margin = job_time.min(timeout) * jobs + timeout / RESERVE_PART;
 
         // A command that is slower than its timeout must still get into the log.
-        let is_log_slow = delay > 2 * apply_time;
+        let is_log_slow = delay > 2 * apply_time || self.slow_start.latency() > 4 * apply_time;
         margin.min(if is_log_slow { timeout * 3 / 4 } else { timeout / 2 })
     }
 

@@ -21,6 +21,7 @@ pub(super) struct SlowStart {
     per_period: usize,
     total_applied: u64,
     delay: Latency,
+    latency: Latency,
 }
 
 impl SlowStart {
@@ -33,6 +34,7 @@ impl SlowStart {
             per_period: 0,
             total_applied: 0,
             delay: Latency::default(),
+            latency: Latency::default(),
         }
     }
 
@@ -71,9 +73,12 @@ impl SlowStart {
         self.per_period = usize::try_from(per_period).unwrap_or(most);
     }
 
-    /// Counts a tick, of which the state machine has spent `idle_time` without work.
-    pub(super) fn tick(&mut self, idle_time: Duration, unapplied: usize) {
-        self.delay.tick(idle_time, self.total_applied, self.total_applied + unapplied as u64);
+    /// Counts a tick. `is_idle` states whether the state machine is without work.
+    pub(super) fn tick(&mut self, tick: Duration, is_idle: bool, unapplied: usize) {
+        let total_admitted = self.total_applied + unapplied as u64;
+        let idle_time = if is_idle { tick } else { Duration::ZERO };
+        self.delay.tick(idle_time, self.total_applied, total_admitted);
+        self.latency.tick(tick, self.total_applied, total_admitted);
     }
 
     /// Returns how many own commands may be unapplied, if the next one has this size.
@@ -91,13 +96,19 @@ impl SlowStart {
     pub(super) fn delay(&self) -> Duration {
         self.delay.estimate()
     }
+
+    /// Returns the whole time from the admission of a command until it is applied.
+    pub(super) fn latency(&self) -> Duration {
+        self.latency.estimate()
+    }
 }
 
 /// The own commands that a server admits before it has applied any command.
 const UNMEASURED_COMMANDS: usize = 64;
 /// The own commands with which a burst begins.
 const BURST_COMMANDS: usize = 128;
-/// Replaces [`BURST_COMMANDS`] for the largest commands.
-const MIN_BURST_COMMANDS: usize = 4;
+/// Replaces [`BURST_COMMANDS`] for the largest commands. Each server has this many, and all share
+/// the leader's links.
+const MIN_BURST_COMMANDS: usize = 2;
 /// The largest factor by which a burst grows with each job.
 const GROWTH: usize = 4;
