@@ -96,7 +96,7 @@ impl LeaderWatch {
 
         // The next tick repeats the test.
         match result {
-            MachineState::Responds => silence.handle_response(node),
+            MachineState::Responds => silence.handle_response(node, began),
             MachineState::Unknown => silence.handle_no_evidence(node),
             MachineState::Vanished => silence.handle_vanished(node, leader, began),
         }
@@ -150,13 +150,14 @@ impl Silence {
         node.core.withdraw_vanished();
     }
 
-    fn handle_response(&mut self, node: &mut NodeContext) {
+    fn handle_response(&mut self, node: &mut NodeContext, began: Instant) {
         self.handle_no_evidence(node);
+        let was_interrupted = self.was_unanswered || node.now > began + 2 * patience(node);
 
         if self.has_responded {
             // The process runs, so its heartbeats are probably only delayed by lost packets.
             node.core.skip_turns();
-        } else if self.was_unanswered {
+        } else if was_interrupted {
             // The network is back, but TCP may wait as long again before it repeats the heartbeats.
             node.core.restart_election_timer();
         }
