@@ -127,6 +127,7 @@ impl LogMaintenance {
     async fn run(&self, runtime: &dyn Runtime) -> Result<(), StorageError> {
         let has_changed = &self.watermark.has_changed;
         let mut pressure = Pressure::default();
+        self.measure().await;
 
         while !self.stopped.is_set() {
             // A full disk is measured more often, because writes may be waiting for space.
@@ -189,12 +190,32 @@ impl LogMaintenance {
         // If the writer measures the disk in the meantime, this result is out of date.
         let measurements = self.space().measurements;
         let free = self.files.free_bytes().await;
+        let free_for_snapshots = self.measure_snapshot_volume(free).await;
+
         let mut space = self.space();
+        space.free_for_snapshots = free_for_snapshots;
         if space.measurements == measurements {
             space.free = free;
             space.log.recycled = self.recycled.bytes();
         }
         self.measured.set();
+    }
+
+    /// Returns by how much the free space of the snapshots exceeds `log_free`, that of the log.
+    ///
+    /// On a shared volume, this is zero. Device numbers would not show that: the subvolumes of
+    /// btrfs and the datasets of ZFS have different ones, and still share their space.
+    async fn measure_snapshot_volume(&self, log_free: Option<u64>) -> u64 {
+        let Some(log_free) = log_free else { return 0 };
+        let Some(directory) = self.snapshots.directory() else { return 0 };
+        let snapshots_free = directory.free_bytes().await.unwrap_or(u64::MAX);
+        if snapshots_free <= log_free {
+            return 0;
+        }
+
+        // A file on a shared volume may have been deleted between the two measurements.
+        let Some(log_free_again) = self.files.free_bytes().await else { return 0 };
+        snapshots_free.saturating_sub(log_free.max(log_free_again))
     }
 
     /// Wakes sleeping groups if there is a new reason to compact their logs. Returns the current

@@ -17,6 +17,8 @@ pub(super) struct Space {
     segment_bytes: u64,
     /// The last measurement of the disk, or `None` if it cannot be measured.
     pub(super) free: Option<u64>,
+    /// What the snapshots have in addition to `free`, because they are on another volume.
+    pub(super) free_for_snapshots: u64,
     /// Counts the measurements of the writer, which outdate those that are in progress.
     pub(super) measurements: u64,
     pub(super) log: LogUse,
@@ -170,10 +172,11 @@ impl Space {
         (self.segment_bytes / 8).clamp(16 << 10, 8 << 20).max(4 * self.log.first_record)
     }
 
-    /// Returns the largest claim, and the growth of all groups. Groups whose snapshots do not fit
-    /// together retry one by one.
+    /// Returns the space that the log must leave to the next snapshot: the largest claim, and the
+    /// growth of all groups. Groups whose snapshots do not fit together retry one by one.
     fn snapshot(&self) -> u64 {
-        self.snapshots.last().map_or(0, |(bytes, _)| *bytes) + self.unsaved_bytes
+        let largest = self.snapshots.last().map_or(0, |(bytes, _)| *bytes);
+        (largest + self.unsaved_bytes).saturating_sub(self.free_for_snapshots)
     }
 
     /// Returns the free space and the unused space of the log, less two first records.

@@ -25,6 +25,12 @@ impl UnfinishedSnapshots {
         self.stores().iter().any(|store| lock(&store.stages).values().any(is_written))
     }
 
+    /// Returns the directory of the snapshots. The groups of a host share one.
+    pub(super) fn directory(&self) -> Option<Arc<dyn Files>> {
+        let store = lock(&self.0).iter().find_map(Weak::upgrade)?;
+        Some(Arc::clone(&store.files))
+    }
+
     /// Frees the space of the snapshots that have failed.
     pub(super) async fn remove_abandoned(&self) {
         for store in self.stores() {

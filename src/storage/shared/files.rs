@@ -335,6 +335,10 @@ impl Files for Part {
         self.directory.discard(self.full_name(name)).await
     }
 
+    async fn free_bytes(&self) -> Option<u64> {
+        self.directory.files().ok()?.free_bytes().await
+    }
+
     async fn drop_cache(&self, file: FileId, len: u64) {
         if let Ok(files) = self.directory.files() {
             files.drop_cache(file, len).await;
