@@ -78,6 +78,11 @@ impl Core {
         Some(log.bytes_after(matched))
     }
 
+    /// Sets whether new members get a streamed state, instead of waiting for a snapshot file.
+    pub(crate) fn set_streams_state(&mut self, streams_state: bool) {
+        self.engine.set_streams_state(streams_state);
+    }
+
     /// Lets the next heartbeat response of a follower cause an append, without the pause that its
     /// refusals have caused.
     pub(crate) fn resume_appends(&mut self, peer: RaftId) {

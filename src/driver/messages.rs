@@ -590,12 +590,20 @@ pub(super) enum ApplyTask {
     Capture(SnapshotMeta),
     /// Checks whether the state machine accepts the uploaded state.
     CheckUpload(Responder<CheckResult>),
-    /// Captures the state of a database this number of times, for a transfer or a backup.
-    Export(SnapshotMeta, usize),
+    /// Captures the state this number of times, for a transfer or a backup.
+    Export(SnapshotMeta, usize, UnknownSize),
     /// Informs the state machine of the membership changes that have waited for a check.
     ReportChanges,
     Restore(SnapshotMeta),
     Stop,
+}
+
+/// What an export does with a state that does not know its size, which a stream must announce.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum UnknownSize {
+    /// It counts the bytes of one more capture.
+    Count,
+    WriteFile,
 }
 
 /// What the state machine's task reports while a backup is uploaded.

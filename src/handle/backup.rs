@@ -58,7 +58,13 @@ impl Raft {
         let store = store.ok_or_else(|| BackupError::Read(self.stop_reason().into()))?;
 
         loop {
-            self.snapshot().await?;
+            let min_position = self.node_state().applied;
+            let has_file = match self.snapshot().await {
+                Ok(_) => true,
+                // The node streams its state instead.
+                Err(SnapshotError::Storage(error)) if error.is_disk_full() => false,
+                Err(error) => return Err(error.into()),
+            };
 
             // A state machine in a database has no snapshot file, and captures its live state for
             // each reader. Other snapshots are opened in the snapshot store.
@@ -66,6 +72,8 @@ impl Raft {
             let overloaded = |limit| SnapshotError::Overloaded { limit };
             let (meta, open_result) = match self.call(export, overloaded).await? {
                 Export::Live(captures) => (captures.meta, Ok(captures.readers)),
+                // The node no longer streams, and this file may lack acknowledged commands.
+                Export::Stored(meta) if !has_file && meta.log_id.index < min_position => continue,
                 Export::Stored(meta) => {
                     let offset = 0;
                     let open_result = try_join_all((0..N).map(|_| store.open(&meta, offset))).await;

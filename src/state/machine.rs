@@ -262,6 +262,9 @@ pub trait Snapshot: Send {
     /// Only a state machine with [`sync`](StateMachine::sync) needs it. Other servers and backups
     /// then read the state directly from its database. Two captures without a command in between
     /// must write the same bytes. With the default, `None`, the node writes a file first.
+    ///
+    /// If that file does not fit on the disk, the node counts the bytes of a second capture
+    /// instead. It does so for every kind of state machine.
     async fn size(&mut self) -> Result<Option<u64>, BoxError> {
         Ok(None)
     }

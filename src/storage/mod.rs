@@ -13,8 +13,6 @@ use futures::io::AsyncWrite;
 
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
-#[cfg(feature = "storage-file")]
-use crate::runtime::is_disk_full;
 use crate::runtime::{ByteReader, Files, is_out_of_files};
 
 #[cfg_attr(not(feature = "storage-file"), allow(dead_code, reason = "only builders create it"))]
@@ -435,10 +433,10 @@ impl StorageError {
         Self::Replaced { location: format!("{directory:?}") }
     }
 
-    /// Returns whether the operation failed because the disk is full.
-    #[cfg(feature = "storage-file")]
+    /// Returns whether the operation failed because the disk is full, or the quota of the user.
     pub(crate) fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if is_disk_full(source))
+        let Self::Io { source, .. } = self else { return false };
+        matches!(source.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::StorageFull)
     }
 
     /// Returns whether a file or its directory does not exist.

@@ -126,6 +126,10 @@ impl Engine {
         self.guarded(|engine| engine.remove_entries(to));
     }
 
+    pub(crate) fn set_streams_state(&mut self, streams_state: bool) {
+        self.raw.mut_store().streams_state = streams_state;
+    }
+
     pub(crate) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.guarded(|engine| engine.raw.report_snapshot(peer.0, status));

@@ -18,7 +18,8 @@ use crate::common::lock::lock;
 use crate::common::version::Version;
 use crate::driver::existing_data::{seems_to_have_data, warn_of_unprotected};
 use crate::driver::jobs::call_application;
-use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UploadEvent};
+use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UnknownSize, UploadEvent};
+use crate::driver::snapshots::counted::with_counted_size;
 use crate::driver::snapshots::save::{Checkpoint, export, write_checkpoint, write_snapshot};
 use crate::error::StopReason;
 use crate::membership::Membership;
@@ -127,6 +128,7 @@ impl Applier {
         &mut self,
         meta: SnapshotMeta,
         copies: usize,
+        unknown_size: UnknownSize,
     ) -> Result<JobDone, StopReason> {
         self.deliver_membership_changes().await?;
 
@@ -136,7 +138,13 @@ impl Applier {
             return Ok(JobDone::ApplierIdle);
         }
 
-        match self.capture_copies(meta.log_id, copies).await {
+        let captured = match unknown_size {
+            UnknownSize::Count => {
+                self.capture_copies(meta.log_id, copies + 1).await.map(with_counted_size)
+            }
+            UnknownSize::WriteFile => self.capture_copies(meta.log_id, copies).await,
+        };
+        match captured {
             Ok(states) => self.spawn_export(meta, states),
             Err(reason) => {
                 self.node.shared.job_done(JobDone::SnapshotTaken(Err(SaveError::State(reason))));

@@ -3,16 +3,21 @@
 //! If the newest snapshot file contains the state, it serves all requests. Otherwise, the task of
 //! the state machine captures the database for one request at a time. A captured state that knows
 //! its size is streamed (`live.rs`). Any other one is first written to a file.
+//!
+//! If the disk has no space for a new file, every state is streamed (`counted.rs`), so that a full
+//! server can be replaced and backed up. The core never learns of such a state as a snapshot: it is
+//! not durable here, so it must not permit a log compaction.
 
 use std::sync::Arc;
 
 use super::Snapshots;
 use super::pending_exports::Request;
 use super::send::{TransferBody, send_snapshot};
+use super::source::Source;
 use crate::common::id::{LogId, RaftId};
 use crate::driver::context::NodeContext;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, JobDone, Responder};
+use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, JobDone, Responder, UnknownSize};
 use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::storage::SnapshotMeta;
@@ -55,15 +60,31 @@ impl Snapshots {
 
         let copies = self.exports.next_copies()?;
         let log_id = position(node)?;
+
+        // During the upload of a backup, only a database keeps track of its earlier state.
+        let is_earlier = log_id != node.core.applied();
+        if is_earlier && matches!(self.source, Source::Files(_)) {
+            return None;
+        }
+
+        // A stream does not use the disk, so the pause after a full one does not apply.
+        let lacks_space = self.upkeep.lacks_space();
+        if !lacks_space && self.must_wait(node) {
+            return None;
+        }
+        let unknown_size = if lacks_space { UnknownSize::Count } else { UnknownSize::WriteFile };
+
         let meta = self.schedule.start_export(node, log_id)?;
         self.exports.capture_started();
-        Some(ApplyTask::Export(meta, copies))
+        Some(ApplyTask::Export(meta, copies, unknown_size))
     }
 
     /// Passes a captured state to the request for which it was captured.
     pub(in crate::driver) fn exported(&mut self, node: &mut NodeContext, captures: Captures) {
         self.schedule.end_capture();
-        self.clear_problem(node);
+        if !self.upkeep.lacks_space() {
+            self.clear_problem(node);
+        }
 
         match self.exports.take_captured() {
             Some(Request::Backup { responder, .. }) => {
@@ -85,9 +106,12 @@ impl Snapshots {
         }
     }
 
-    /// Serves all requests with the newest snapshot, unless it is a checkpoint.
+    /// Serves all requests with the newest snapshot, unless it is a checkpoint or outdated.
     pub(super) fn export_file(&mut self, node: &mut NodeContext) {
         if self.exports.is_empty() || !self.source.has_state_in_file(node) {
+            return;
+        }
+        if self.upkeep.lacks_space() {
             return;
         }
         let Some(meta) = node.core.snapshot().cloned() else { return };
@@ -121,7 +145,7 @@ impl Snapshots {
         for (to, meta) in sends {
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
             let has_state = self.source.has_state_in_file(node);
-            if has_state && node.core.snapshot() == Some(&meta) {
+            if has_state && node.core.snapshot() == Some(&meta) && !self.must_stream(&meta, to) {
                 let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
                 self.start_transfer(node, to, meta, body);
             } else {
@@ -129,6 +153,12 @@ impl Snapshots {
                 self.export_file(node);
             }
         }
+    }
+
+    /// Returns whether the follower `to` cannot use the file `meta`, and must not wait for another.
+    fn must_stream(&self, meta: &SnapshotMeta, to: RaftId) -> bool {
+        let stays_corrupt = self.schedule.must_replace() && self.upkeep.lacks_space();
+        stays_corrupt || !has_member(meta, to)
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
@@ -213,6 +243,8 @@ impl Snapshots {
     fn database_unreadable(&mut self, node: &NodeContext, at: LogId, reason: &str) {
         let reason = format!("the state at {at} cannot be read: {reason}");
         self.schedule.store_failed(node.now);
+        // Otherwise, a full disk would exempt the next capture from this delay.
+        self.upkeep.full_disk_failures = 0;
         node.shared.count_snapshot_failure();
         node.shared.record(EventKind::SnapshotFailed { reason });
     }

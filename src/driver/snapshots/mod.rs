@@ -14,6 +14,7 @@ use std::time::Duration;
 
 pub(super) mod checked_write;
 mod cost;
+pub(super) mod counted;
 mod database;
 mod exports;
 mod files;
@@ -266,7 +267,7 @@ impl Snapshots {
         self.fail_all(&caller_error);
 
         self.schedule.not_taken(node.now);
-        self.upkeep.snapshot_failed(node);
+        self.upkeep.snapshot_failed(node, &error);
         self.report_problem(node, error);
     }
 

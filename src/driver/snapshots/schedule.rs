@@ -86,7 +86,7 @@ impl SnapshotSchedule {
         let is_requested = self.take_request(node, need, new_commands);
         // A server gets its first snapshot by forming or joining a cluster.
         let is_initialized = core.snapshot().is_some_and(|meta| meta.log_id.index > 0);
-        if !is_initialized || !self.can_capture(node) {
+        if !is_initialized || !self.can_capture(node) || self.must_wait(node.now) {
             return None;
         }
 
@@ -103,7 +103,7 @@ impl SnapshotSchedule {
         Some(SnapshotMeta { log_id: applied, system, size_bytes: 0 })
     }
 
-    /// Describes the state of a database at `log_id`, if it can be captured now.
+    /// Describes the state at `log_id`, if it can be captured now.
     pub(super) fn start_export(
         &mut self,
         node: &NodeContext,
@@ -239,10 +239,10 @@ impl SnapshotSchedule {
         )
     }
 
-    /// Returns whether the state is complete, and no other capture or retry delay is pending.
+    /// Returns whether the state is complete, and no other capture is pending.
     fn can_capture(&self, node: &NodeContext) -> bool {
         let is_complete = node.core.applied().index >= self.first && !node.core.is_installing();
-        is_complete && !self.capturing && !self.must_wait(node.now)
+        is_complete && !self.capturing
     }
 
     /// Returns whether a snapshot is needed at once, regardless of the schedule. If there are new

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
+use crate::driver::messages::SaveError;
 
 pub(super) struct Upkeep {
     /// Whether the next snapshot should be taken at once.
@@ -18,6 +19,8 @@ pub(super) struct Upkeep {
     pub(super) has_older: bool,
     /// What the last snapshot had written when it failed. The state has at least this size.
     pub(super) failed_bytes: u64,
+    /// The number of snapshots in a row that have found the disk full.
+    pub(super) full_disk_failures: u32,
     /// The newest corrupt snapshot that may still exist.
     pub(super) corrupt: Option<LogId>,
     /// Whether the status shows corrupt files.
@@ -45,6 +48,7 @@ impl Upkeep {
             pruning: Pruning::NotBefore(node.now),
             has_older: true,
             failed_bytes: 0,
+full_disk_failures: 0,
             corrupt: None,
             reports_corruption: false,
             next_scrub: None,
@@ -65,16 +69,28 @@ impl Upkeep {
         node.shared.written_bytes.store(0, Ordering::Relaxed);
         self.wants_snapshot = false;
         self.failed_bytes = 0;
+self.full_disk_failures = 0;
     }
 
-    pub(super) fn snapshot_failed(&mut self, node: &NodeContext) {
+    pub(super) fn snapshot_failed(&mut self, node: &NodeContext, error: &SaveError) {
         let written = node.shared.written_bytes.swap(0, Ordering::Relaxed);
         self.failed_bytes = self.failed_bytes.max(written);
+
+        match error {
+            SaveError::Store(error) if error.is_disk_full() => self.full_disk_failures += 1,
+            _ => self.full_disk_failures = 0,
+        }
     }
 
     pub(super) fn snapshot_restored(&mut self) {
         self.has_older = false;
         self.failed_bytes = 0;
+self.full_disk_failures = 0;
+    }
+
+    /// Returns whether the last snapshot did not fit on the disk.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.full_disk_failures > 0
     }
 
     pub(super) fn is_busy(&self) -> bool {

@@ -1,0 +1,62 @@
+//! Finds the size of a state without writing it to the disk, so that it can be streamed.
+
+use std::task::{Context, Poll};
+
+use async_trait::async_trait;
+use futures::io::AsyncWrite;
+
+use super::checked_write::Inspect;
+use crate::state::machine::{BoxError, Snapshot};
+
+/// Uses up the last of several captures of the same state, so that the first one knows its size.
+pub(crate) fn with_counted_size(mut captures: Vec<Box<dyn Snapshot>>) -> Vec<Box<dyn Snapshot>> {
+    let twin = captures.pop();
+    let state = captures.remove(0);
+    captures.insert(0, Box::new(Counted { state, twin }));
+    captures
+}
+
+/// A capture can be written only once, so the bytes of its `twin` are counted instead.
+struct Counted {
+    state: Box<dyn Snapshot>,
+    twin: Option<Box<dyn Snapshot>>,
+}
+
+#[async_trait]
+impl Snapshot for Counted {
+    async fn write_to(
+        self: Box<Self>,
+        sink: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<(), BoxError> {
+        self.state.write_to(sink).await
+    }
+
+    async fn size(&mut self) -> Result<Option<u64>, BoxError> {
+        let twin = self.twin.take();
+        match (self.state.size().await?, twin) {
+            (None, Some(twin)) => count_bytes(twin).await.map(Some),
+            (size, _) => Ok(size),
+        }
+    }
+}
+
+async fn count_bytes(state: Box<dyn Snapshot>) -> Result<u64, BoxError> {
+    let mut total = 0;
+    let mut next_yield = YIELD_BYTES;
+    let mut sink = Inspect(|cx: &mut Context<'_>, bytes: &[u8]| {
+        // This sink never has to wait, so a large state would keep other tasks from running.
+        if total >= next_yield {
+            next_yield = total + YIELD_BYTES;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
+        total += bytes.len() as u64;
+        Poll::Ready(Ok(bytes.len()))
+    });
+
+    state.write_to(&mut sink).await?;
+    Ok(total)
+}
+
+const YIELD_BYTES: u64 = 256 << 10;
