@@ -78,6 +78,21 @@ impl Core {
         Some(log.bytes_after(matched))
     }
 
+    /// Like [`missing_bytes`](Self::missing_bytes), for the entries up to `position`.
+    pub(crate) fn missing_bytes_up_to(&self, peer: RaftId, position: u64) -> Option<u64> {
+        let log = self.engine.log();
+        let matched = self.engine.progress(peer)?.matched;
+        let last = self.positions.entry(position).0;
+        (log.base().index..last).contains(&matched).then(|| log.sizes.between(matched, last))
+    }
+
+    /// Stops the appends to a follower, because this leader sends it the state at `position`
+    /// instead. They continue after [`handle_snapshot_sent`](Self::handle_snapshot_sent).
+    pub(crate) fn pause_for_snapshot(&mut self, peer: RaftId, position: u64) {
+        self.engine.pause_for_snapshot(peer, self.positions.entry(position).0);
+        self.keep_log_for(peer, position);
+    }
+
     /// Sets whether new members get a streamed state, instead of waiting for a snapshot file.
     pub(crate) fn set_streams_state(&mut self, streams_state: bool) {
         self.engine.set_streams_state(streams_state);

@@ -9,6 +9,8 @@ pub(super) struct SnapshotUse {
     pub(super) written_growth: Option<u64>,
     /// The older snapshots, which a compaction may free.
     pub(super) older_bytes: u64,
+    /// Whether several attempts have shown that the next snapshot does not fit.
+    pub(super) is_too_large: bool,
 }
 
 /// How the log must shrink for the space on its disk.

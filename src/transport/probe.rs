@@ -135,7 +135,10 @@ probes! {
     Space(SpaceMessage) {
         /// To the leader, with each heartbeat: the sender has no space for further commands, at
         /// least until its compaction ends. If needed, it can store `spare_bytes` nevertheless.
-        [16, since 8, Extensible] Full { is_compacting: bool, spare_bytes: u64 },
+        /// `snapshot_bytes` is the size of its newest snapshot.
+        [16, since 8, Extensible] Full {
+            is_compacting: bool, spare_bytes: u64, snapshot_bytes: u64 as Appended,
+        },
         /// To the leader: the sender has space again.
         [17, since 8, Extensible] Available,
         /// From a leader that accepts no commands: the receiver should use its spare bytes for the
@@ -216,7 +219,7 @@ impl Length {
 
 /// The layout of a flag that is set by every byte except 0.
 struct NotZero;
-/// The layout of a last flag that earlier releases lack: the byte 1, or nothing.
+/// The layout of a last field that earlier releases lack. `false` and 0 are omitted.
 struct Appended;
 
 impl Field<Appended> for bool {
@@ -228,6 +231,18 @@ impl Field<Appended> for bool {
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         Ok(matches!(read::<u8>(bytes), Ok(1)))
+    }
+}
+
+impl Field<Appended> for u64 {
+    fn write(&self, out: &mut Encoder) {
+        if *self > 0 {
+            out.put(self);
+        }
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok(read::<Self>(bytes).unwrap_or(0))
     }
 }
 

@@ -126,6 +126,12 @@ impl Engine {
         self.guarded(|engine| engine.remove_entries(to));
     }
 
+    pub(crate) fn pause_for_snapshot(&mut self, peer: RaftId, last_index: u64) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer.0) {
+            progress.become_snapshot(last_index);
+        }
+    }
+
     pub(crate) fn set_streams_state(&mut self, streams_state: bool) {
         self.raw.mut_store().streams_state = streams_state;
     }

@@ -15,7 +15,7 @@ mod storing;
 mod survey;
 
 use self::silence::Silence;
-pub(crate) use self::space::FullDisk;
+pub(crate) use self::space::{DiskDetails, FullDisk};
 pub(super) use self::storing::LeaderLog;
 use self::storing::Replication;
 use self::survey::Evidence;

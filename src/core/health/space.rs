@@ -13,23 +13,33 @@ use crate::transport::health::Report;
 /// The disk of a member that has no space for further commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FullDisk {
-    /// Whether a pending compaction may free enough space.
-    pub(crate) is_compacting: bool,
+    pub(crate) details: DiskDetails,
     /// Whether the shortage is more than the usual wait for a snapshot.
-    is_lasting: bool,
+    pub(crate) is_lasting: bool,
     /// Whether a `SpaceMessage` has announced the shortage, and not only a report.
     is_announced: bool,
     /// The tick of the last message that has confirmed the shortage.
     confirmed_at: Tick,
 }
 
+/// What a full member has announced about its disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DiskDetails {
+    /// Whether a pending compaction may free enough space.
+    pub(crate) is_compacting: bool,
+    /// What the member can still store if the leader needs it: half of its free space.
+    pub(crate) spare_bytes: u64,
+    /// The size of its newest snapshot, or 0 if that is unknown.
+    pub(crate) snapshot_bytes: u64,
+}
+
 impl HealthModel {
     /// Records that a member has announced a shortage.
-    pub(crate) fn handle_disk_full(&mut self, from: RaftId, is_compacting: bool) {
+    pub(crate) fn handle_disk_full(&mut self, from: RaftId, details: DiskDetails) {
         let is_lasting = !self.has_space(from);
         self.update(from, |record, now| {
             record.full_disk =
-                Some(FullDisk { is_compacting, is_lasting, is_announced: true, confirmed_at: now });
+                Some(FullDisk { details, is_lasting, is_announced: true, confirmed_at: now });
         });
     }
 
@@ -80,6 +90,7 @@ impl HealthModel {
 
 #[cfg(test)]
 mod tests {
+    use super::DiskDetails;
     use std::time::Duration;
 
     use super::*;
@@ -88,6 +99,8 @@ mod tests {
 
     const LEADER: RaftId = RaftId(1);
     const FOLLOWER: RaftId = RaftId(2);
+    const COMPACTING: DiskDetails =
+        DiskDetails { is_compacting: true, spare_bytes: 0, snapshot_bytes: 0 };
     const ELECTION_TICKS: usize = 20;
 
     fn model() -> HealthModel {
@@ -110,10 +123,10 @@ mod tests {
     #[test]
     fn brief_shortage_holds_back_commands_but_is_no_fault() {
         let mut model = model();
-        model.handle_disk_full(FOLLOWER, true);
+        model.handle_disk_full(FOLLOWER, COMPACTING);
         report(&mut model, FOLLOWER, false);
 
-        assert!(model.full_disk(FOLLOWER).is_some_and(|disk| disk.is_compacting));
+        assert!(model.full_disk(FOLLOWER).is_some_and(|disk| disk.details.is_compacting));
         assert!(model.of(FOLLOWER).has_space);
     }
 
@@ -123,7 +136,7 @@ mod tests {
         report(&mut model, FOLLOWER, true);
         assert!(model.has_full_peer());
 
-        model.handle_disk_full(FOLLOWER, true);
+        model.handle_disk_full(FOLLOWER, COMPACTING);
         assert!(!model.of(FOLLOWER).has_space);
 
         model.handle_space_available(FOLLOWER);
@@ -155,11 +168,11 @@ mod tests {
     #[test]
     fn report_does_not_revive_an_expired_compaction() {
         let mut model = model();
-        model.handle_disk_full(FOLLOWER, true);
+        model.handle_disk_full(FOLLOWER, COMPACTING);
         pass_election_timeout(&mut model);
         report(&mut model, FOLLOWER, true);
 
-        assert!(model.full_disk(FOLLOWER).is_some_and(|disk| !disk.is_compacting));
+        assert!(model.full_disk(FOLLOWER).is_some_and(|disk| !disk.details.is_compacting));
     }
 
     #[test]

@@ -68,6 +68,9 @@ impl Driver {
         let pressure = space.tick(node, snapshots.disk_use(node), is_restoring);
         snapshots.scrub(node);
         snapshots.reclaim(node, pressure);
+        if !is_restoring {
+            snapshots.relieve_full_followers(node);
+        }
     }
 
     /// Fails the operations whose deadline has passed.

@@ -17,7 +17,9 @@ use super::source::Source;
 use crate::common::id::{LogId, RaftId};
 use crate::driver::context::NodeContext;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::{ApplyTask, Captures, Export, ExportResult, JobDone, Responder, UnknownSize};
+use crate::driver::messages::{
+    ApplyTask, Captures, Export, ExportResult, JobDone, Responder, UnknownSize,
+};
 use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::storage::SnapshotMeta;
@@ -72,7 +74,8 @@ impl Snapshots {
         if !lacks_space && self.must_wait(node) {
             return None;
         }
-        let unknown_size = if lacks_space { UnknownSize::Count } else { UnknownSize::WriteFile };
+        let avoids_file = lacks_space || self.exports.is_next_optional();
+        let unknown_size = if avoids_file { UnknownSize::Count } else { UnknownSize::WriteFile };
 
         let meta = self.schedule.start_export(node, log_id)?;
         self.exports.capture_started();
@@ -90,6 +93,7 @@ impl Snapshots {
             Some(Request::Backup { responder, .. }) => {
                 responder.respond_locally(Ok(Export::Live(captures)));
             }
+            Some(Request::Relief { to }) => self.send_capture_if_helpful(node, to, captures),
             Some(Request::Transfer { to }) => {
                 let Captures { meta, mut readers } = captures;
                 if let Some(reader) = readers.pop()
@@ -121,7 +125,7 @@ impl Snapshots {
                 Request::Backup { responder, .. } => {
                     responder.respond_locally(Ok(Export::Stored(meta.clone())));
                 }
-                Request::File => {}
+                Request::File | Request::Relief { .. } => {}
                 Request::Transfer { to } if has_member(&meta, to) => {
                     let body = TransferBody::Stored(node.env.snapshots.clone());
                     self.start_transfer(node, to, meta.clone(), body);
@@ -162,7 +166,7 @@ impl Snapshots {
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
-    fn send_database(&mut self, node: &mut NodeContext, to: RaftId) {
+    pub(super) fn send_database(&mut self, node: &mut NodeContext, to: RaftId) {
         match self.live.resume(node, to) {
             Some((meta, body)) => self.start_transfer(node, to, meta, body),
             None => self.exports.add(Request::Transfer { to }),
@@ -170,7 +174,7 @@ impl Snapshots {
     }
 
     /// Spawns the job that streams a snapshot to the follower `to`.
-    fn start_transfer(
+    pub(super) fn start_transfer(
         &mut self,
         node: &mut NodeContext,
         to: RaftId,
@@ -267,7 +271,7 @@ impl Snapshots {
 
 /// Returns whether the membership in a snapshot contains a server. The server may have been removed
 /// since Raft requested the snapshot for it, and would then reject the snapshot.
-fn has_member(meta: &SnapshotMeta, raft_id: RaftId) -> bool {
+pub(super) fn has_member(meta: &SnapshotMeta, raft_id: RaftId) -> bool {
     let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
     membership.all_members().any(|member| member.id.to_raft() == raft_id)
 }

@@ -9,6 +9,7 @@
 //! snapshots are only checkpoints (`database.rs`). `exports.rs` gives it to followers and backups.
 //!
 //! `scrub.rs` looks for corrupt files. `reclaim.rs` gets rid of them, and frees a full disk.
+//! `full_followers.rs` frees those of other servers.
 
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ pub(super) mod counted;
 mod database;
 mod exports;
 mod files;
+mod full_followers;
 mod live;
 mod live_transfers;
 mod need;

@@ -6,7 +6,7 @@ use crate::common::id::RaftId;
 use crate::driver::messages::{ExportResult, Responder};
 use crate::results::operations::SnapshotError;
 
-/// Contains at most one request for each follower, one for a file, and those of pending backups.
+/// Contains at most two requests for each follower, one for a file, and those of pending backups.
 #[derive(Default)]
 pub(super) struct PendingExports {
     requests: VecDeque<Request>,
@@ -21,8 +21,16 @@ pub(super) enum Request {
     Backup { copies: usize, responder: Responder<ExportResult> },
     /// A file with the state from before the upload of a backup, which the database no longer has.
     File,
+    /// A transfer to a full follower, which takes place only if the state is small enough.
+    Relief { to: RaftId },
     /// A transfer to the follower with this Raft id.
     Transfer { to: RaftId },
+}
+
+impl Request {
+    fn is_transfer(&self) -> bool {
+        matches!(self, Self::Relief { .. } | Self::Transfer { .. })
+    }
 }
 
 impl PendingExports {
@@ -30,7 +38,8 @@ impl PendingExports {
     pub(super) fn add(&mut self, new: Request) {
         let is_pending = self.requests.iter().any(|old| match (old, &new) {
             (Request::File, Request::File) => true,
-            (Request::Transfer { to: old }, Request::Transfer { to: new }) => old == new,
+            (Request::Relief { to: old }, Request::Relief { to: new })
+            | (Request::Transfer { to: old }, Request::Transfer { to: new }) => old == new,
             _ => false,
         });
         if !is_pending {
@@ -44,7 +53,7 @@ impl PendingExports {
             return false;
         }
 
-        let is_local = |request: &Request| !matches!(request, Request::Transfer { .. });
+        let is_local = |request: &Request| !request.is_transfer();
         let Some(index) = self.requests.iter().position(is_local) else { return false };
         self.requests.make_contiguous()[..=index].rotate_right(1);
         true
@@ -68,7 +77,7 @@ impl PendingExports {
     }
 
     pub(super) fn cancel_transfers(&mut self) {
-        self.requests.retain(|request| !matches!(request, Request::Transfer { .. }));
+        self.requests.retain(|request| !request.is_transfer());
         self.is_capturing_first = false;
     }
 
@@ -78,7 +87,7 @@ impl PendingExports {
         for request in self.take_all() {
             match request {
                 Request::Backup { responder, .. } => responder.fail(error.clone()),
-                Request::File => {}
+                Request::File | Request::Relief { .. } => {}
                 Request::Transfer { to } => receivers.push(to),
             }
         }
@@ -89,8 +98,13 @@ impl PendingExports {
     pub(super) fn next_copies(&self) -> Option<usize> {
         self.requests.front().map(|request| match request {
             Request::Backup { copies, .. } => *copies,
-            Request::File | Request::Transfer { .. } => 1,
+            Request::File | Request::Relief { .. } | Request::Transfer { .. } => 1,
         })
+    }
+
+    /// Returns whether the first request may turn out to need no state.
+    pub(super) fn is_next_optional(&self) -> bool {
+        matches!(self.requests.front(), Some(Request::Relief { .. }))
     }
 
     pub(super) fn is_empty(&self) -> bool {

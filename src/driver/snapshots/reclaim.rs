@@ -25,12 +25,14 @@ impl Snapshots {
     /// being written, its bytes count against the expected size first, and the rest is
     /// `written_growth`. That field is `None` if no space must be reserved for growth.
     pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
+        let is_too_large = self.upkeep.full_disk_failures >= TOO_LARGE_FAILURES;
+
         // A state machine with its own database only writes small checkpoints, which need no
         // reservation. A full copy of the database that they are about to replace counts as older.
         if let Some(older_bytes) = self.source.copy_bytes(node) {
             // Only the shared log of a `Host` reserves space for growth. None of it is written yet.
             let written_growth = node.env.host.is_some().then_some(0);
-            return SnapshotUse { needed_bytes: 0, written_growth, older_bytes };
+            return SnapshotUse { needed_bytes: 0, written_growth, older_bytes, is_too_large };
         }
 
         let reserves_growth = self.must_reserve_growth(node);
@@ -43,6 +45,7 @@ impl Snapshots {
             needed_bytes: expected_bytes.saturating_sub(written_bytes),
             written_growth: reserves_growth.then(|| written_bytes.saturating_sub(expected_bytes)),
             older_bytes: self.older_snapshot_bytes(node),
+            is_too_large,
         }
     }
 
@@ -158,7 +161,8 @@ impl Snapshots {
         }
 
         // Even if the state did not fit, the last commands may have made it smaller.
-        if pressure.shortage.is_some() && age >= LASTING_SHORTAGE_INTERVAL {
+        let is_short = pressure.shortage.is_some() || self.is_awaited_by_full_follower(node);
+        if is_short && age >= LASTING_SHORTAGE_INTERVAL {
             return true;
         }
 
@@ -232,3 +236,5 @@ async fn is_only_snapshot(store: &dyn SnapshotStore, meta: &SnapshotMeta) -> boo
 const LASTING_SHORTAGE_INTERVAL: Duration = Duration::from_secs(60);
 /// The time after which the log knows the space that a deleted snapshot has freed.
 const MEASURING_TIME: Duration = Duration::from_millis(200);
+/// After fewer failures, the cause may be the snapshot of another group, or unused log segments.
+const TOO_LARGE_FAILURES: u32 = 3;

@@ -27,6 +27,8 @@ pub(super) struct Upkeep {
     pub(super) reports_corruption: bool,
     /// `None` during a pass, and if scrubbing is off.
     pub(super) next_scrub: Option<Instant>,
+    /// The earliest time at which the state is offered to full followers.
+    pub(super) next_relief: Instant,
     rng: fastrand::Rng,
 }
 
@@ -48,10 +50,11 @@ impl Upkeep {
             pruning: Pruning::NotBefore(node.now),
             has_older: true,
             failed_bytes: 0,
-full_disk_failures: 0,
+            full_disk_failures: 0,
             corrupt: None,
             reports_corruption: false,
             next_scrub: None,
+            next_relief: node.now,
             rng: fastrand::Rng::with_seed(seed),
         };
         upkeep.schedule_scrub(node);
@@ -69,7 +72,7 @@ full_disk_failures: 0,
         node.shared.written_bytes.store(0, Ordering::Relaxed);
         self.wants_snapshot = false;
         self.failed_bytes = 0;
-self.full_disk_failures = 0;
+        self.full_disk_failures = 0;
     }
 
     pub(super) fn snapshot_failed(&mut self, node: &NodeContext, error: &SaveError) {
@@ -85,7 +88,7 @@ self.full_disk_failures = 0;
     pub(super) fn snapshot_restored(&mut self) {
         self.has_older = false;
         self.failed_bytes = 0;
-self.full_disk_failures = 0;
+        self.full_disk_failures = 0;
     }
 
     /// Returns whether the last snapshot did not fit on the disk.

@@ -89,7 +89,7 @@ pub(super) fn quorum_has_space(node: &NodeContext, leader: Leader) -> bool {
 
 /// Like [`quorum_has_space`], after the pending compactions.
 pub(super) fn quorum_will_have_space(node: &NodeContext, leader: Leader) -> bool {
-    has_quorum(node, leader, |disk| disk.is_compacting)
+    has_quorum(node, leader, |disk| disk.details.is_compacting)
 }
 
 /// Returns whether a quorum can store commands. `counts` decides this for each full follower.

@@ -16,6 +16,7 @@ use super::context::NodeContext;
 use super::messages::Obstacle;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::common::id::{LogId, NodeId};
+use crate::core::DiskDetails;
 use crate::membership::Member;
 use crate::results::event::EventKind;
 use crate::results::status::DiskSpace;
@@ -29,7 +30,8 @@ pub(super) struct Space {
     written_growth: Option<u64>,
     /// Whether the log store has reported that it is full. Used if its free space is unknown.
     is_store_full: bool,
-    is_restoring: bool,
+    /// Whether a snapshot can be expected to free space soon.
+    can_take_snapshot: bool,
     refusal: Option<Refusal>,
     /// The shortage at the last tick, and its beginning.
     shortage: Option<(Shortage, Instant)>,
@@ -66,7 +68,7 @@ impl Space {
             claim: Claim { snapshot_bytes: snapshots.needed_bytes, ..Claim::default() },
             written_growth: snapshots.written_growth,
             is_store_full: false,
-            is_restoring: false,
+            can_take_snapshot: true,
             refusal: None,
             shortage: None,
             level: DiskSpace::Enough,
@@ -150,7 +152,7 @@ impl Space {
         // Update the space to reserve for the next snapshot.
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
-        self.is_restoring = is_restoring;
+        self.can_take_snapshot = !is_restoring && !snapshots.is_too_large;
 
         // Reserve that space. `room` describes what is left, and is `None` if no limit is known.
         let room = self.claim_room(node);
@@ -184,8 +186,10 @@ impl Space {
     ) {
         match message {
             SpaceMessage::Available => followers::resume(node, from),
-            SpaceMessage::Full { is_compacting, spare_bytes } => {
-                node.core.observe().handle_disk_full(from.to_raft(), is_compacting);
+            SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes } => {
+                let details = DiskDetails { is_compacting, spare_bytes, snapshot_bytes };
+                node.core.observe().handle_disk_full(from.to_raft(), details);
+
                 let leader = if self.shortage.is_some() { Leader::Full } else { Leader::HasSpace };
                 if !followers::quorum_has_space(node, leader) {
                     followers::complete_log(node, from, spare_bytes);
@@ -415,15 +419,17 @@ impl Space {
         let is_compacting = shortage == Shortage::UntilCompaction;
 
         // The spare bytes are reserved for the next snapshot, so a compaction must come first. That
-        // is impossible during a restore, where it waits for an entry that this server lacks.
-        let awaits_snapshot = !self.is_restoring && node.core.commands_since_snapshot() > 0;
+        // is impossible during a restore, where it waits for an entry that this server lacks, and
+        // if the snapshot does not fit before some data is deleted.
+        let awaits_snapshot = self.can_take_snapshot && node.core.commands_since_snapshot() > 0;
         // If the current segment must end first, new entries would keep all of it on the disk, and
         // leave no snapshot that frees it.
         let must_compact_first = is_compacting && (awaits_snapshot || room.needs_new_segment);
 
         let may_spare = self.level == DiskSpace::Full && !must_compact_first;
         let spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
-        SpaceMessage::Full { is_compacting, spare_bytes }
+        let snapshot_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
+        SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes }
     }
 }
 

@@ -50,7 +50,7 @@ fn all_probes() -> Vec<Probe> {
         Probe::StoreTest(tested(Err("ab".into()))),
         Probe::Query(QueryMessage::Query { number: 9, content: "ab".into() }),
         Probe::Query(QueryMessage::Response { number: 9, content: Bytes::new() }),
-        Probe::Space(SpaceMessage::Full { is_compacting: true, spare_bytes: 2 }),
+        Probe::Space(SpaceMessage::Full { is_compacting: true, spare_bytes: 2, snapshot_bytes: 0 }),
         Probe::Space(SpaceMessage::Available),
         Probe::Space(SpaceMessage::Needed { last }),
         Probe::Health(HealthMessage::Request {
@@ -156,4 +156,11 @@ fn only_extensible_probes_accept_further_fields() {
         Vec::from_iter(numbers),
         [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26]
     );
+}
+
+#[test]
+fn full_follower_appends_the_size_of_its_snapshot() {
+    let full = SpaceMessage::Full { is_compacting: true, spare_bytes: 2, snapshot_bytes: 3 };
+    let fixture = "10 01 0200000000000000 0300000000000000;";
+    fixture::check(fixture, &[Probe::Space(full)], Probe::encode, Probe::decode);
 }
