@@ -54,6 +54,7 @@ impl Driver {
             Call::AppendAfter { last, commands, responder } => {
                 self.append_after(last, commands, responder);
             }
+            Call::AllowCleanup(request) => self.space.allow_cleanup(node, node.env.id, request),
             Call::Read(responder) => {
                 let read = Completion::read(responder);
                 self.reads.complete_when_confirmed(node, read, default_deadline);
@@ -374,9 +375,7 @@ impl Driver {
             self.commands.own.queue.reject_commands(&error);
         }
 
-        if let Some(refused_bytes) = allowance.refused {
-            self.space.proposal_refused(&self.node, refused_bytes);
-        }
+        self.space.proposals_ended(&mut self.node, &allowance);
     }
 
     /// Returns why this leader accepts no application commands at the moment, both as an error for

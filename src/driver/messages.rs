@@ -22,7 +22,7 @@ use crate::results::status::Progress;
 use crate::runtime::ByteReader;
 use crate::storage::{Entry, EntryKind, SnapshotMeta, StorageError};
 use crate::transport::health::SurveyRequest;
-use crate::transport::probe::{Probe, QueryMessage};
+use crate::transport::probe::{CleanupRequest, Probe, QueryMessage};
 use crate::transport::{Message, RaftMessage, Rejection, Reply, RequestId};
 
 pub(crate) type BootstrapResult = Result<ClusterId, BootstrapError>;
@@ -41,6 +41,8 @@ pub(crate) type StateDigest = [u8; 32];
 /// A call of a handle, with the receiver of its result.
 #[derive(Debug)]
 pub(crate) enum Call {
+    /// The result is the response to the query with the number of the request.
+    AllowCleanup(CleanupRequest),
     /// Appends commands only if this server leads, and its log ends at the position `last`. The
     /// response is the new end of the log. Otherwise, the responder is dropped.
     #[cfg_attr(
@@ -183,7 +185,7 @@ impl Call {
             // The caller learns of the stop from the status of the node.
             Self::Query(_) => {}
             // These calls have no responder. Their callers time out.
-            Self::Probe(..) | Self::Survey(..) => {}
+            Self::AllowCleanup(_) | Self::Probe(..) | Self::Survey(..) => {}
             Self::Read(responder) => responder.fail(reason),
             // The caller waits until the stores are released.
             Self::Shutdown | Self::Wake => {}

@@ -45,6 +45,8 @@ pub(super) struct Allowance {
     pub(super) burst_bytes: u64,
     /// The size of the proposal that did not fit.
     pub(super) refused: Option<u64>,
+    /// The initial `bytes`, if the disks are full and a cleanup has provided them.
+    pub(super) cleanup_bytes: Option<u64>,
 }
 
 impl Allowance {

@@ -9,6 +9,7 @@ pub(crate) mod any_error;
 mod backup;
 #[cfg(feature = "storage-file")]
 pub(crate) mod builder;
+mod cleanup;
 mod commands;
 mod leadership;
 mod lifecycle;

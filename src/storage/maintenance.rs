@@ -41,6 +41,12 @@ pub(crate) trait Maintain: Send + Sync {
     /// Replaces the claim of this node. Returns what all claims leave, if the free space is known.
     fn claim(&self, claim: Claim) -> Option<Room>;
 
+    /// Returns the space for the catalog of a host, which includes half of the log's reserve.
+    fn catalog_bytes(&self) -> u64;
+
+    /// Returns the last measurement of the disk.
+    fn free_bytes(&self) -> Option<u64>;
+
     /// Returns whether the log has work that it does only during a write, which may be empty.
     fn needs_write(&self) -> bool;
 

@@ -144,6 +144,9 @@ probes! {
         /// From a leader that accepts no commands: the receiver should use its spare bytes for the
         /// log up to the position `last`.
         [18, since 8, Extensible] Needed { last: LogId },
+        /// To the leader: it should accept some commands despite full disks. It responds with a
+        /// [`QueryMessage::Response`], which has the granted bytes.
+        [27, since 9, Extensible] Cleanup { request: CleanupRequest },
     }
 
     /// Feeds the model of health. Responses repeat the `stamp`, which is the time of the request.
@@ -199,6 +202,20 @@ pub(crate) struct Announcement {
 }
 
 fields! { Announcement { term, last, has_evidence, is_first } }
+
+/// The arguments of `Raft::allow_cleanup`, and the random `number` of that call.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct CleanupRequest {
+    pub(crate) number: u64,
+    pub(crate) max_bytes: u64,
+    pub(crate) duration: Duration,
+}
+
+impl CleanupRequest {
+    pub(crate) const MAX_DURATION: Duration = Duration::from_secs(3600);
+}
+
+fields! { CleanupRequest { number, max_bytes, duration as Nanos } }
 
 /// What a receiver does if bytes follow the last field of a probe.
 enum Length {

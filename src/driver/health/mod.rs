@@ -17,7 +17,7 @@ use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::Release;
 use crate::transport::health::{Report, Survey, SurveyRequest};
-use crate::transport::probe::{AppliedMessage, CheckMessage, HealthMessage, QueryMessage};
+use crate::transport::probe::{AppliedMessage, CheckMessage, HealthMessage};
 
 /// The component of the driver that exchanges health reports.
 #[derive(Default)]
@@ -225,11 +225,7 @@ impl HealthExchange {
             let is_log_full = is_log_full && node.core.is_leader();
             let survey = node.core.handle_survey(request);
             let content = encode(&Survey { is_log_full, ..survey });
-            if is_local {
-                node.shared.queries.add_response(number, requester, content);
-            } else {
-                node.send_probe(requester, QueryMessage::Response { number, content });
-            }
+            node.send_query_response(requester, number, content);
         } else if is_local && let Some(leader) = leader {
             node.send_probe_to(leader, CheckMessage::Survey { number, request });
         }

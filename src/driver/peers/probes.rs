@@ -117,6 +117,15 @@ impl NodeContext {
         }
     }
 
+    /// Responds to the query `number` of `requester`, which may be this server.
+    pub(crate) fn send_query_response(&mut self, requester: NodeId, number: u64, content: Bytes) {
+        if requester == self.env.id {
+            self.shared.queries.add_response(number, requester, content);
+        } else {
+            self.send_probe(requester, QueryMessage::Response { number, content });
+        }
+    }
+
     fn respond_to_query(&mut self, from: NodeId, number: u64, query: &[u8]) {
         let Some(companion) = &self.shared.companion else { return };
 

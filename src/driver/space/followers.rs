@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::core::FullDisk;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::Obstacle;
@@ -78,6 +78,43 @@ pub(super) fn complete_log(node: &mut NodeContext, follower: NodeId, spare_bytes
     if node.core.is_leader() && missing.is_some_and(|bytes| bytes < spare_bytes) {
         node.send_probe(follower, SpaceMessage::Needed { last: node.core.last() });
         node.core.resume_appends(follower.to_raft());
+    }
+}
+
+/// Calls [`complete_log`] for each full follower, without waiting for its next report.
+pub(super) fn complete_all_logs(node: &mut NodeContext) {
+    let members: Vec<NodeId> =
+        node.core.membership().all_members().map(|member| member.id).collect();
+    for member in members {
+        if let Some(disk) = node.core.health().full_disk(member.to_raft()) {
+            complete_log(node, member, disk.details.spare_bytes);
+        }
+    }
+}
+
+/// Returns how many bytes of further entries the followers can store for a quorum, if the full ones
+/// use their spare bytes.
+pub(super) fn spare_bytes_of_quorum(node: &NodeContext) -> u64 {
+    let membership = node.core.membership();
+    let fits_quorum = |bytes: &u64| membership.has_majority(|id| unused_bytes(node, id) >= *bytes);
+    let candidates = membership.all_members().map(|member| unused_bytes(node, member.id.to_raft()));
+    candidates.filter(fits_quorum).max().unwrap_or(0)
+}
+
+/// Returns the spare bytes that a member has left after it has stored the present log.
+fn unused_bytes(node: &NodeContext, id: RaftId) -> u64 {
+    let core = &node.core;
+    let Some(disk) = core.health().full_disk(id) else {
+        let is_witness = core.membership().witness() == Some(id);
+        let counts = id == core.raft_id() || is_witness || core.responds(id);
+        return if counts { u64::MAX } else { 0 };
+    };
+
+    let has_whole_log = core.progress(id).is_some_and(|known| known.matched >= core.last().index);
+    match core.missing_bytes(id) {
+        Some(missing) => disk.details.spare_bytes.saturating_sub(missing),
+        None if has_whole_log => disk.details.spare_bytes,
+        None => 0,
     }
 }
 

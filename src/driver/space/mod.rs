@@ -6,15 +6,21 @@
 //!
 //! A leader may exceed that space by a quarter of the margin, and a follower by half of it. On
 //! equal disks, followers therefore store all that the leader accepts before it hears of them.
+//!
+//! Two kinds of commands may use more, because they lead out of a full disk: those that an operator
+//! has allowed (`cleanup.rs`), and those with which the catalog of a host removes or moves groups.
 
 use std::time::Instant;
 
+mod cleanup;
 mod followers;
 
+use self::cleanup::Cleanup;
 use self::followers::{Leader, Succession};
 use super::context::NodeContext;
 use super::messages::Obstacle;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
+use crate::common::codec::encode;
 use crate::common::id::{LogId, NodeId};
 use crate::core::DiskDetails;
 use crate::membership::Member;
@@ -22,7 +28,7 @@ use crate::results::event::EventKind;
 use crate::results::status::DiskSpace;
 use crate::storage::{Claim, Room};
 use crate::transport::RaftMessage;
-use crate::transport::probe::SpaceMessage;
+use crate::transport::probe::{CleanupRequest, SpaceMessage};
 
 pub(super) struct Space {
     claim: Claim,
@@ -42,6 +48,7 @@ pub(super) struct Space {
     needed: LogId,
     next_report: Instant,
     succession: Succession,
+    cleanup: Cleanup,
 }
 
 /// An entry that did not fit, although smaller ones may.
@@ -58,6 +65,8 @@ struct Refusal {
 enum Origin {
     /// This server has received it as a follower.
     Append,
+    /// The same, but the leader has since found that its whole log fits into the spare bytes.
+    NeededAppend,
     /// This server wanted to propose it as the leader.
     Proposal,
 }
@@ -76,6 +85,7 @@ impl Space {
             needed: LogId::default(),
             next_report: node.now,
             succession: Succession::default(),
+            cleanup: Cleanup::default(),
         }
     }
 
@@ -86,10 +96,59 @@ impl Space {
     /// Returns the space for the commands that this leader proposes now.
     pub(super) fn allowance(&mut self, node: &NodeContext) -> Allowance {
         let room = self.claim_room(node);
+        let usual = self.usual_allowance(node, room);
+        let granted_bytes = self.cleanup.remaining_bytes(node);
+        if usual.bytes > 0 || granted_bytes == 0 {
+            return usual;
+        }
+
+        // The disks may have less space by now than at the time of the grant.
+        let bytes = granted_bytes.min(cleanup_capacity(node, room));
+        Allowance { bytes, burst_bytes: u64::MAX, refused: None, cleanup_bytes: Some(bytes) }
+    }
+
+    /// Records what the proposals of this turn have left of their `allowance`.
+    pub(super) fn proposals_ended(&mut self, node: &mut NodeContext, allowance: &Allowance) {
+        if let Some(refused_bytes) = allowance.refused {
+            self.proposal_refused(node, refused_bytes);
+        }
+
+        let spent_bytes = allowance.cleanup_bytes.map_or(0, |initial| initial - allowance.bytes);
+        if spent_bytes > 0 {
+            self.cleanup.spend(spent_bytes);
+            followers::complete_all_logs(node);
+        }
+    }
+
+    /// Begins a cleanup for `requester`, or passes the request of this server to its leader.
+    pub(super) fn allow_cleanup(
+        &mut self,
+        node: &mut NodeContext,
+        requester: NodeId,
+        request: CleanupRequest,
+    ) {
+        if !node.core.is_leader() {
+            if let Some(leader) = node.core.leader().filter(|_| requester == node.env.id) {
+                node.send_probe_to(leader, SpaceMessage::Cleanup { request });
+            }
+            return;
+        }
+        // A new leader does not know what its followers lack. The requester will ask again.
+        if !node.core.can_serve() {
+            return;
+        }
+
+        let room = self.claim_room(node);
+        let available_bytes = cleanup_capacity(node, room).min(max_cleanup_bytes(node, room));
+        let granted_bytes = self.cleanup.grant(node, request, available_bytes);
+        node.send_query_response(requester, request.number, encode(&granted_bytes));
+    }
+
+    fn usual_allowance(&self, node: &NodeContext, room: Option<Room>) -> Allowance {
         let quorum_has_space = followers::quorum_has_space(node, Leader::HasSpace);
         let Some(room) = room else {
             let bytes = if quorum_has_space { u64::MAX } else { 0 };
-            return Allowance { bytes, burst_bytes: u64::MAX, refused: None };
+            return Allowance { bytes, burst_bytes: u64::MAX, refused: None, cleanup_bytes: None };
         };
 
         // A leader may exceed its space by a quarter of the margin.
@@ -103,11 +162,11 @@ impl Space {
         // state. Each host could also fill its disk with commands that never commit, because no
         // other host can store them.
         let burst_bytes = (bytes / UNCOMMITTED_PART).saturating_sub(room.uncommitted_bytes);
-        Allowance { bytes, burst_bytes, refused: None }
+        Allowance { bytes, burst_bytes, refused: None, cleanup_bytes: None }
     }
 
     /// Records that this leader could not append a proposal of `bytes`.
-    pub(super) fn proposal_refused(&mut self, node: &NodeContext, bytes: u64) {
+    fn proposal_refused(&mut self, node: &NodeContext, bytes: u64) {
         let Some(room) = self.claim_room(node) else { return };
         let needed_bytes = self.copies() * bytes;
         let excess = self.copies() * room.margin / 4;
@@ -120,7 +179,9 @@ impl Space {
 
         // A follower may exceed its space by half of the margin.
         let excess = room.margin / 2;
-        let max_bytes = room.for_commands.saturating_add_unsigned(excess).max(0).unsigned_abs();
+        let usual_bytes = room.for_commands.saturating_add_unsigned(excess).max(0).unsigned_abs();
+        // Otherwise, a full host would never learn that it can delete a group.
+        let max_bytes = usual_bytes.max(catalog_spare_bytes(node).unwrap_or(0));
 
         // Entries that the leader needs may use the spare bytes that this server has offered. Check
         // that they still fit, because all groups of a host have offered the same bytes.
@@ -186,6 +247,11 @@ impl Space {
     ) {
         match message {
             SpaceMessage::Available => followers::resume(node, from),
+            SpaceMessage::Cleanup { request } => {
+                if node.core.membership().member(from).is_some() {
+                    self.allow_cleanup(node, from, request);
+                }
+            }
             SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes } => {
                 let details = DiskDetails { is_compacting, spare_bytes, snapshot_bytes };
                 node.core.observe().handle_disk_full(from.to_raft(), details);
@@ -195,7 +261,12 @@ impl Space {
                     followers::complete_log(node, from, spare_bytes);
                 }
             }
-            SpaceMessage::Needed { last } => self.needed = self.needed.max(last),
+            SpaceMessage::Needed { last } => {
+                self.needed = self.needed.max(last);
+                if let Some(refusal) = &mut self.refusal {
+                    refusal.origin = Origin::NeededAppend;
+                }
+            }
         }
     }
 
@@ -385,7 +456,7 @@ impl Space {
         });
         // The Raft groups of a `Host` share one disk, so they do not each record an event.
         if node.env.host.is_none() {
-            node.shared.record(EventKind::DiskSpace(level));
+            node.shared.record_with(EventKind::DiskSpace(level), describe_free_space(node));
         }
     }
 
@@ -427,7 +498,8 @@ impl Space {
         let must_compact_first = is_compacting && (awaits_snapshot || room.needs_new_segment);
 
         let may_spare = self.level == DiskSpace::Full && !must_compact_first;
-        let spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
+        let usual_spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
+        let spare_bytes = catalog_spare_bytes(node).unwrap_or(usual_spare_bytes);
         let snapshot_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
         SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes }
     }
@@ -436,6 +508,37 @@ impl Space {
 /// Returns the space that a full follower can still use for entries that its leader needs.
 fn spare_bytes(room: Room) -> u64 {
     room.total / 2
+}
+
+/// Replaces [`spare_bytes`] if this node replicates the catalog of a host.
+fn catalog_spare_bytes(node: &NodeContext) -> Option<u64> {
+    let is_catalog = node.env.server.groups.is_some();
+    let log = node.env.maintenance.as_ref().filter(|_| is_catalog)?;
+    Some(log.catalog_bytes() / 2)
+}
+
+/// Returns the bytes of commands that this leader and a quorum can store in their spare bytes.
+fn cleanup_capacity(node: &NodeContext, room: Option<Room>) -> u64 {
+    let own_bytes = catalog_spare_bytes(node).or(room.map(spare_bytes)).unwrap_or(u64::MAX);
+    // Half is left for the overhead of short commands.
+    own_bytes.min(followers::spare_bytes_of_quorum(node)) / 2
+}
+
+/// Returns the limit for one cleanup. Even if its commands add data, they fit into the unused half
+/// of the margin, so that the next snapshot is still possible.
+fn max_cleanup_bytes(node: &NodeContext, room: Option<Room>) -> u64 {
+    match room {
+        Some(room) if node.env.server.groups.is_none() => room.margin / 8,
+        _ => MAX_CLEANUP_BYTES,
+    }
+}
+
+/// Names the measured space, which omits the blocks that a file system reserves for root.
+fn describe_free_space(node: &NodeContext) -> String {
+    match node.env.maintenance.as_ref().and_then(|log| log.free_bytes()) {
+        Some(bytes) => format!("the volume of the log has {bytes} bytes available"),
+        None => String::new(),
+    }
 }
 
 fn entry_bytes(append: &RaftMessage) -> u64 {
@@ -477,3 +580,5 @@ const UNCOMMITTED_PART: u64 = 4;
 /// The number of election timeouts for which a refused entry counts. A leader repeats an append
 /// after eight at most.
 const REFUSAL_TIMEOUTS: u32 = 10;
+/// An eighth of the largest margin.
+const MAX_CLEANUP_BYTES: u64 = 1 << 20;

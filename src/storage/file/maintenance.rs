@@ -290,6 +290,14 @@ impl Maintain for NodeAccess {
         space.room()
     }
 
+    fn catalog_bytes(&self) -> u64 {
+        self.log.space().catalog_bytes()
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.log.space().free
+    }
+
     fn needs_write(&self) -> bool {
         self.log.has_backlog.load(Ordering::Relaxed)
             || self.log.should_end_segment()

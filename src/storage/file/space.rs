@@ -96,6 +96,16 @@ impl Space {
         })
     }
 
+    /// Returns what fits beside half of the reserve. The removal of a group may use the other half.
+    pub(super) fn catalog_bytes(&self) -> u64 {
+        let usable = match self.usable() {
+            _ if self.log.hit_disk_full => self.log.allocated,
+            Some(usable) => usable.max(self.log.allocated),
+            None => u64::MAX,
+        };
+        usable.saturating_sub(self.reserve() / 2 + self.pending_bytes)
+    }
+
     /// Returns whether commands have no space.
     pub(super) fn is_full(&self) -> bool {
         self.slack_part(1) == 0
