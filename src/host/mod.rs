@@ -21,6 +21,7 @@ mod backup;
 mod builder;
 mod cancel_move;
 mod catalog;
+mod full_disks;
 #[cfg(feature = "metrics")]
 mod gauges;
 mod kind;

@@ -15,6 +15,7 @@ use crate::common::lock::lock;
 use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
 use crate::results::group::GroupError;
+use crate::results::operations::ProposeError;
 
 impl Host {
     /// Creates a group of the kind `kind`, on the servers that have the fewest replicas. Returns
@@ -195,7 +196,7 @@ impl SharedHost {
         let kind = kind.to_owned();
         let command =
             CatalogCommand::Create { group: group.0, kind, token, replicas, size, version };
-        match self.propose(group, command).await {
+        match self.propose_creation(group, command).await {
             Ok(()) => self.reached(group, Goal::Formed).await,
             Err(error @ GroupError::Exists { .. }) => {
                 // A concurrent call may have created the group just now, so wait until it has
@@ -205,6 +206,30 @@ impl SharedHost {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Proposes to create a group. For a known one, a read suffices, which needs no disk space.
+    async fn propose_creation(
+        &self,
+        group: GroupId,
+        command: CatalogCommand,
+    ) -> Result<(), GroupError> {
+        if self.find(group).is_some() && self.exists_now(group).await {
+            return Err(GroupError::Exists { group });
+        }
+
+        // After a restart, the local catalog may not have the group yet.
+        let result = self.propose(group, command).await;
+        let is_full = matches!(result, Err(GroupError::Propose(ProposeError::StorageFull)));
+        if is_full && self.exists_now(group).await {
+            return Err(GroupError::Exists { group });
+        }
+        result
+    }
+
+    /// Returns whether a linearizable read finds the group.
+    async fn exists_now(&self, group: GroupId) -> bool {
+        self.catalog.raft().read_barrier().await.is_ok() && self.find(group).is_some()
     }
 
     /// Returns the data version for the command that creates a group, or `None` unless all servers
@@ -273,7 +298,7 @@ impl SharedHost {
     }
 
     async fn propose(&self, group: GroupId, command: CatalogCommand) -> Result<(), GroupError> {
-        self.catalog.propose(&command).await?.map_err(|rejection| match rejection {
+        self.change_catalog(&command).await?.map_err(|rejection| match rejection {
             CatalogRejection::Exists => GroupError::Exists { group },
             CatalogRejection::Invalid(reason) => GroupError::Invalid { reason },
             CatalogRejection::NotFound => GroupError::NotFound { group },

@@ -11,7 +11,7 @@ use futures::{StreamExt as _, stream};
 
 use super::catalog::{Catalog, CatalogCommand};
 use super::placement;
-use super::replica::priority;
+use super::replica::{NO_SPACE, priority};
 use super::shared::{EndGuard, HostState, OpenReplica, Running, SharedHost};
 use crate::common::id::{GroupId, NodeId};
 use crate::common::tree::CollectTree as _;
@@ -187,6 +187,7 @@ impl SharedHost {
     /// has caught up since this server started.
     fn open_replicas(self: &Arc<Self>, catalog: &Catalog, is_current: bool) {
         let this_server = self.id();
+        let has_space = !self.is_disk_full();
         let now = self.runtime.now();
         let may_open = self.safe_to_open(is_current);
 
@@ -203,6 +204,7 @@ impl SharedHost {
             // replicas in any other state.
             let failed_attempts = match replicas.get(&replica.id).map(|known| &known.state) {
                 None => 0,
+                Some(HostState::Failed(failure)) if has_space && failure.reason == NO_SPACE => 0,
                 Some(HostState::Failed(failure)) if failure.retry_at <= now => failure.attempts,
                 Some(_) => continue,
             };
@@ -279,7 +281,7 @@ impl SharedHost {
         let shared = Arc::clone(self);
         self.runtime.spawn(Box::pin(async move {
             let command = CatalogCommand::Deleted { replicas: unreported };
-            let result = shared.catalog.propose(&command).await;
+            let result = shared.change_catalog(&command).await;
             shared.is_reporting.store(false, Ordering::Release);
 
             // Schedule another call, to retry or to report the replicas that were deleted since.
@@ -428,7 +430,7 @@ impl SharedHost {
                 }
             }
             Execution::Unconditional => {
-                let proposals = commands.iter().map(|command| self.catalog.propose(command));
+                let proposals = commands.iter().map(|command| self.change_catalog(command));
                 let results = join_all(proposals).await;
                 if results.iter().any(Result::is_err) {
                     self.runtime.timer(self.runtime.now() + self.config.election_timeout).await;

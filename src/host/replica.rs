@@ -129,6 +129,11 @@ impl SharedHost {
             return Err(format!("this program has no kind {:?}", plan.kind));
         };
 
+        // A full host follows the catalog, but new replicas would use up the reserve of its log.
+        if self.is_disk_full() && !self.stores.keys().contains(&LogKey::from(replica.id)) {
+            return Err(NO_SPACE.to_owned());
+        }
+
         // Open the stores and the application's state machine. `Chain` prints an error with its
         // causes.
         let stores = self.open_stores(group, plan, replica.id).await;
@@ -275,3 +280,5 @@ pub(super) fn priority(group: &GroupPlan, replica: NodeId) -> i32 {
 /// The pause before the first attempt to open a replica again. It doubles with each further one.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// The reason why a full host opens no new replica. It retries as soon as there is space.
+pub(super) const NO_SPACE: &str = "the disk is full";

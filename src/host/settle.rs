@@ -109,7 +109,7 @@ impl SharedHost {
             token: group.token.clone(),
             placed_at: group.placed_at,
         };
-        self.catalog.propose(&command).await.is_ok()
+        self.change_catalog(&command).await.is_ok()
     }
 
     /// Takes one step to make the members of a Raft group match its plan in the catalog (the
@@ -186,7 +186,7 @@ impl SharedHost {
     ) -> bool {
         let token = group.token.clone();
         let place = CatalogCommand::Place { group: number.0, token, replicas, size: group.size };
-        matches!(self.catalog.propose(&place).await, Ok(Ok(())))
+        matches!(self.change_catalog(&place).await, Ok(Ok(())))
     }
 
     /// Returns whether the cluster has removed this server.

@@ -290,7 +290,7 @@ impl Field for AppliedNumbers {
     fn write(&self, out: &mut Encoder) {
         out.put(&self.first_word).put(&self.words.len());
         for word in &self.words {
-            word.write(out);
+            out.put(word);
         }
     }
 
