@@ -519,7 +519,7 @@ fn catalog_spare_bytes(node: &NodeContext) -> Option<u64> {
 
 /// Returns the bytes of commands that this leader and a quorum can store in their spare bytes.
 fn cleanup_capacity(node: &NodeContext, room: Option<Room>) -> u64 {
-    let own_bytes = catalog_spare_bytes(node).or(room.map(spare_bytes)).unwrap_or(u64::MAX);
+    let own_bytes = catalog_spare_bytes(node).or_else(|| room.map(spare_bytes)).unwrap_or(u64::MAX);
     // Half is left for the overhead of short commands.
     own_bytes.min(followers::spare_bytes_of_quorum(node)) / 2
 }

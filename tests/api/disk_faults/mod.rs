@@ -20,6 +20,8 @@ mod full;
 mod guards;
 #[cfg(feature = "slow-tests")]
 mod schedule;
+#[cfg(feature = "slow-tests")]
+mod ways_out;
 
 /// Keeps the commands that begin with `+`. A number sets the length of the padding.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
