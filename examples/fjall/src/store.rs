@@ -1,6 +1,9 @@
 //! A replicated key-value store on fjall, with compare-and-set, scans, TTLs and events. This file
 //! can be copied unchanged: it needs only `fjall`, `kontiki`, `serde` and `serde_json`.
 //!
+//! **It requires fjall 3.1.13 or later.** After a power failure, fjall 3.1.10 can keep the keys of
+//! a batch without its position.
+//!
 //! | keyspace | content |
 //! |---|---|
 //! | `data` | the keys and values, which may be from before kontiki |
@@ -10,6 +13,7 @@
 //! A batch of fjall must fit in memory. So `restore` fills new keyspaces, such as `data#1`, and
 //! then switches to this *generation* in one batch.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::ops::Bound;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -88,12 +92,20 @@ impl Store {
         let meta = db.keyspace("kontiki", KeyspaceCreateOptions::default)?;
         let number = load(&db.snapshot(), &meta, "generation")?.unwrap_or(0_u64);
 
-        // A crash during a restore leaves the next or the previous generation behind.
-        Generation::delete(&db, number + 1)?;
+        // fjall would create a missing keyspace, and the node would serve it as the state.
+        if meta.contains_key("position")? {
+            Generation::check_exists(&db, number)?;
+        }
+
+        // A crash during a restore leaves the previous or an unfinished generation behind. Only
+        // `Generation::create_next` can safely delete an unfinished one.
         Generation::delete_obsolete(&db, &meta)?;
 
-        let is_own =
-            |name: &str| name == "kontiki" || Generation::names(number).contains(&name.into());
+        let is_own = |name: &str| {
+            name == "kontiki"
+                || Generation::names(number).contains(&name.into())
+                || Generation::number_in(name).is_some()
+        };
         if let Some(other) = db.list_keyspace_names().iter().find(|name| !is_own(name)) {
             return Err(format!("the keyspace `{other}` would not be replicated").into());
         }
@@ -243,17 +255,17 @@ impl BlockingStateMachine for Store {
     }
 
     fn restore(&mut self, meta: &SnapshotMeta, snapshot: &mut dyn Read) -> BoxResult<()> {
-        let number = self.current().number + 1;
-        Generation::delete(&self.db, number)?; // An earlier attempt may have failed.
-        let new = Generation::open(&self.db, number)?;
+        let new = self.current().create_next(&self.db)?;
         read_pairs(snapshot, |key, value| Ok(new.keyspace_of(key)?.insert(&key[1..], value)?))?;
+
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         let mut batch = self.db.batch().durability(Some(PersistMode::SyncAll));
-        batch.insert(&self.meta, "generation", number.to_string());
+        batch.insert(&self.meta, "generation", new.number.to_string());
         batch.insert(&self.meta, "obsolete", current.number.to_string());
         batch.insert(&self.meta, "position", meta.log_id.to_string());
         batch.remove(&self.meta, "owner");
         batch.commit()?;
+
         *current = new;
         Generation::delete_obsolete(&self.db, &self.meta)
     }
@@ -280,6 +292,31 @@ impl Generation {
         Ok(Self { number, data: data?, index: index? })
     }
 
+    /// Creates an empty generation for a restore, and deletes those of interrupted restores.
+    fn create_next(&self, db: &Database) -> BoxResult<Self> {
+        let names = db.list_keyspace_names();
+        let used: BTreeSet<u64> = names.iter().filter_map(|name| Self::number_in(name)).collect();
+        let next = Self::open(db, used.last().unwrap_or(&0) + 1)?;
+
+        // Delete only now, because the newest keyspace must never be deleted. After a restart,
+        // fjall would give its id to a new keyspace. The old tombstone can hide that keyspace in
+        // fjall's catalog, and the following restart then erases it with all its data.
+        for number in used {
+            if number != self.number {
+                Self::delete(db, number)?;
+            }
+        }
+        Ok(next)
+    }
+
+    fn check_exists(db: &Database, number: u64) -> BoxResult<()> {
+        if let Some(name) = Self::names(number).iter().find(|name| !db.keyspace_exists(name)) {
+            let advice = "move the database aside, and run `kontiki data reset` to join again";
+            return Err(format!("the database has lost the keyspace `{name}`; {advice}").into());
+        }
+        Ok(())
+    }
+
     fn delete(db: &Database, number: u64) -> BoxResult<()> {
         for name in Self::names(number).iter().filter(|name| db.keyspace_exists(name)) {
             db.delete_keyspace(db.keyspace(name, KeyspaceCreateOptions::default)?)?;
@@ -296,6 +333,13 @@ impl Generation {
     fn names(number: u64) -> [String; 2] {
         [DATA, "kontiki-index"]
             .map(|name| if number == 0 { name.into() } else { format!("{name}#{number}") })
+    }
+
+    /// Returns the generation of a keyspace that a restore has created.
+    fn number_in(name: &str) -> Option<u64> {
+        let (_, suffix) = name.rsplit_once('#')?;
+        let number = suffix.parse().ok()?;
+        Self::names(number).contains(&name.into()).then_some(number)
     }
 
     /// Returns the version of a key, and its deadline.

@@ -5,8 +5,9 @@ mod store;
 
 use std::{path::Path, time::Duration};
 
+use kontiki::blocking::BlockingStateMachine as _;
 use kontiki::runtime::sim::Sim;
-use kontiki::storage::FileStoreConfig;
+use kontiki::storage::{FileStoreConfig, SnapshotMeta};
 use kontiki::{Builder, Bytes, Raft, StateMachine};
 use kontiki_conformance::Rng;
 use kontiki_transport_tcp::Tcp;
@@ -32,6 +33,63 @@ kontiki_conformance::database_tests!(open, command);
 #[test]
 fn replicas_agree_through_crashes_and_partitions() {
     kontiki_sim::kit::check_database(open, |rng| command(rng.u64(..)), 1..3).unwrap();
+}
+
+/// Restores a snapshot of the store itself.
+fn restore(store: &mut Store) {
+    let mut snapshot = Vec::new();
+    store.snapshot().unwrap()(&mut snapshot).unwrap();
+    store.restore(&SnapshotMeta::default(), &mut &snapshot[..]).unwrap();
+}
+
+fn keyspaces(path: &Path) -> Vec<String> {
+    let db = fjall::Database::builder(path).open().unwrap();
+    let mut names = Vec::from_iter(db.list_keyspace_names().iter().map(|name| name.to_string()));
+    names.sort();
+    names
+}
+
+#[test]
+fn interrupted_restores_do_not_accumulate_keyspaces() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("db");
+    for _ in 0..3 {
+        let mut store = Store::open(&path).unwrap();
+        store.restore(&SnapshotMeta::default(), &mut std::io::empty()).unwrap_err();
+    }
+    assert_eq!(keyspaces(&path), ["data", "data#3", "kontiki", "kontiki-index", "kontiki-index#3"]);
+
+    restore(&mut Store::open(&path).unwrap());
+    assert_eq!(keyspaces(&path), ["data#4", "kontiki", "kontiki-index#4"]);
+}
+
+#[test]
+fn database_that_has_lost_a_keyspace_does_not_open() {
+    for name in ["data#1", "kontiki-index#1"] {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("db");
+        restore(&mut Store::open(&path).unwrap());
+
+        let db = fjall::Database::builder(&path).open().unwrap();
+        db.delete_keyspace(db.keyspace(name, Default::default).unwrap()).unwrap();
+        drop(db);
+
+        let error = Store::open(&path).err().unwrap().to_string();
+        assert!(error.contains(&format!("has lost the keyspace `{name}`")), "{error}");
+    }
+}
+
+#[test]
+fn database_with_a_foreign_keyspace_does_not_open() {
+    for name in ["users", "users#1", "data#0", "data#01"] {
+        let root = tempfile::tempdir().unwrap();
+        let db = fjall::Database::builder(root.path()).open().unwrap();
+        db.keyspace(name, Default::default).unwrap();
+        drop(db);
+
+        let error = Store::open(root.path()).err().unwrap().to_string();
+        assert_eq!(error, format!("the keyspace `{name}` would not be replicated"));
+    }
 }
 
 const SERVERS: [&str; 3] = ["host-1:1", "host-2:1", "host-3:1"];
