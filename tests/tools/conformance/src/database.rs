@@ -23,6 +23,7 @@ use crate::{Fixture, KillTest, OpenStateMachine, Required as _, StateMachineFixt
 ///
 /// - all of [`state_machine_tests!`](crate::state_machine_tests),
 /// - a [`KillTest`],
+/// - repeated restarts around a restore that a crash has interrupted,
 /// - data from before kontiki is protected, and reaches a server that joins,
 /// - a backup replaces the database in a new cluster.
 ///
@@ -45,6 +46,11 @@ macro_rules! database_tests {
         #[test]
         fn database_survives_kills() {
             $crate::Databases::new($open, $command).test_kills().expect("the contract holds");
+        }
+
+        #[test]
+        fn database_survives_restarts_around_an_interrupted_restore() {
+            $crate::Databases::new($open, $command).test_restarts().expect("the contract holds");
         }
 
         #[test]
@@ -89,12 +95,20 @@ impl Databases {
         KillTest::new(move |directory| open(directory), move |number| command(number)).run()
     }
 
+    pub fn test_restarts(self) -> Result<(), Violation> {
+        crate::restarts::run(&self)
+    }
+
     pub fn test_existing_data(self) -> Result<(), Violation> {
         self.simulate(async |cluster| cluster.replicate_existing_data().await)
     }
 
     pub fn test_new_cluster(self) -> Result<(), Violation> {
         self.simulate(async |cluster| cluster.restore_backup().await)
+    }
+
+    pub(crate) fn open(&self, directory: &Path) -> Box<dyn StateMachine> {
+        (self.open)(directory)
     }
 
     fn simulate<F>(self, test: impl FnOnce(Cluster) -> F) -> Result<(), Violation>
@@ -120,7 +134,7 @@ impl Fixture for Databases {}
 
 impl StateMachineFixture for Databases {
     fn new_state_machine(&self) -> Box<dyn StateMachine> {
-        (self.open)(&self.new_directory())
+        self.open(&self.new_directory())
     }
 
     fn command(&self, number: u64) -> Bytes {
@@ -235,7 +249,7 @@ impl Cluster {
     }
 
     fn open(&self, server: usize) -> Box<dyn StateMachine> {
-        (self.databases.open)(&self.directories[server])
+        self.databases.open(&self.directories[server])
     }
 
     fn builder(&self, server: usize) -> Builder<Raft> {

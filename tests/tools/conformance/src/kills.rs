@@ -190,11 +190,8 @@ impl KillTest {
     /// Starts a child process that uses the database in `directory`, kills it soon after a random
     /// step, and returns what it has reported. The child prints one line for each step.
     fn spawn_and_kill(&mut self, directory: &Path, rng: &mut Rng) -> Result<Reported, Violation> {
-        // Run the current test again. The test harness names each thread after its test.
-        let test = std::thread::current().name().unwrap_or_default().to_owned();
-        let mut command =
-            process::Command::new(std::env::current_exe().required("finding the test")?);
-        command.args(["--exact", &test, "--nocapture"]).env(DIRECTORY_VARIABLE, directory);
+        let mut command = current_test()?;
+        command.env(DIRECTORY_VARIABLE, directory);
         (self.before_start)(directory, &mut command);
         let mut child = command.stdout(Stdio::piped()).spawn().required("starting a process")?;
         let lines = BufReader::new(child.stdout.take().required("the output is missing")?).lines();
@@ -365,6 +362,15 @@ impl fmt::Debug for KillTest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KillTest").field("kills", &self.kills).finish_non_exhaustive()
     }
+}
+
+/// Returns a command that runs the current test again, in a new process.
+pub(crate) fn current_test() -> Result<process::Command, Violation> {
+    // The test harness names each thread after its test.
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
+    let mut command = process::Command::new(std::env::current_exe().required("finding the test")?);
+    command.args(["--exact", &test, "--nocapture"]);
+    Ok(command)
 }
 
 fn position(index: u64) -> LogId {

@@ -124,6 +124,7 @@ mod kills;
 pub mod log_store;
 pub mod net;
 mod rehearsal;
+mod restarts;
 pub mod runtime;
 pub mod snapshot_store;
 mod sockets;

@@ -551,7 +551,7 @@ fn compare_responses(
 }
 
 /// Applies the commands with the given numbers in batches. Returns the responses.
-async fn apply_commands(
+pub(super) async fn apply_commands(
     fixture: &dyn StateMachineFixture,
     machine: &mut Machine,
     numbers: std::ops::RangeInclusive<u64>,
