@@ -94,6 +94,41 @@ fn invalid_witness_prevents_the_start() {
     }
 }
 
+#[test]
+fn never_form_cluster_is_an_option() {
+    run(|machines| async move {
+        let settings = |on: bool| json!({ "data_dir": "data", "never_form_cluster": on });
+        let error = start(&machines.sim, 1, settings(true)).await.err().unwrap();
+        let text = Chain(&error).to_string();
+        assert!(text.contains("must never form a cluster"), "{text}");
+
+        for is_guarded in [false, true] {
+            let node = start(&machines.sim, 2, settings(is_guarded)).await.unwrap();
+            node.ready(LIMIT).await.unwrap();
+            node.shutdown().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn marker_file_is_an_option() {
+    run(|machines| async move {
+        let guarded = json!({ "data_dir": "data", "require_marker_file": "mounted" });
+        for (settings, reason) in [
+            (guarded.clone(), "mounted is missing"),
+            (json!({ "data_dir": "data", "require_marker_file": "" }), "must name a file"),
+            (json!({ "require_marker_file": "mounted" }), "must be set for require_marker_file"),
+        ] {
+            let error = start(&machines.sim, 1, settings).await.err().unwrap();
+            let text = Chain(&error).to_string();
+            assert!(text.contains(reason), "{text}");
+        }
+
+        machines.write_files(1, "data", vec![("mounted".to_owned(), Vec::new())]).await;
+        start(&machines.sim, 1, guarded).await.unwrap();
+    });
+}
+
 /// The others connect while a server listens, but its node does not run yet, or not any more.
 #[cfg(feature = "slow-tests")]
 #[test]

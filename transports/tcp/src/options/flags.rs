@@ -59,6 +59,15 @@ fn add_free_flags(mut command: Command) -> Command {
             .long("exactly-once")
             .action(ArgAction::SetTrue)
             .help("Apply every command exactly once, also if the leader fails"),
+        Arg::new(NEVER_FORM_CLUSTER)
+            .long("never-form-cluster")
+            .action(ArgAction::SetTrue)
+            .help("Without data, only join an existing cluster. Set this once it has formed"),
+        Arg::new(MARKER_FILE)
+            .long("require-marker-file")
+            .value_name("FILE")
+            .value_parser(value_parser!(PathBuf))
+            .help("Do not start unless this file exists. A relative path begins at --data-dir"),
     ];
 
     for flag in flags {
@@ -109,6 +118,12 @@ impl FromArgMatches for ServerOptions {
         if value(matches, EXACTLY_ONCE) == Some(true) {
             self.exactly_once = true;
         }
+        if value(matches, NEVER_FORM_CLUSTER) == Some(true) {
+            self.never_form_cluster = true;
+        }
+        if let Some(path) = value(matches, MARKER_FILE) {
+            self.require_marker_file = Some(path);
+        }
         Ok(())
     }
 }
@@ -121,6 +136,8 @@ fn value<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Op
 const WITNESS: &str = "kontiki_witness";
 const TOKEN_FILE: &str = "kontiki_witness_token_file";
 const EXACTLY_ONCE: &str = "kontiki_exactly_once";
+const NEVER_FORM_CLUSTER: &str = "kontiki_never_form_cluster";
+const MARKER_FILE: &str = "kontiki_require_marker_file";
 
 #[cfg(test)]
 mod tests {
@@ -146,7 +163,8 @@ mod tests {
     #[test]
     fn each_flag_sets_its_field() {
         let line = "program --cluster a:1,b:1 --data-dir d --peer-listen l --peer-advertise a \
-                    --witness w --witness-token-file t --exactly-once";
+                    --witness w --witness-token-file t --exactly-once --never-form-cluster \
+                    --require-marker-file m";
         let expected = ServerOptions {
             data_dir: Some("d".into()),
             peer_listen: Some("l".into()),
@@ -155,6 +173,8 @@ mod tests {
             witness: Some("w".into()),
             witness_token_file: Some("t".into()),
             exactly_once: true,
+            never_form_cluster: true,
+            require_marker_file: Some("m".into()),
         };
         assert_eq!(Plain::parse_from(line.split(' ')).server, expected);
         assert_eq!(Plain::parse_from(["program"]).server, ServerOptions::default());
@@ -169,6 +189,36 @@ mod tests {
         }
         assert_eq!(Optional::parse_from(["program"]).server, None);
         assert!(Optional::parse_from(["program", "--exactly-once"]).server.unwrap().exactly_once);
+    }
+
+    #[test]
+    fn application_keeps_its_own_volume_guards() {
+        #[derive(Parser)]
+        struct Own {
+            #[arg(long)]
+            never_form_cluster: bool,
+            #[command(flatten)]
+            server: ServerOptions,
+            #[arg(long)]
+            require_marker_file: Option<PathBuf>,
+        }
+        let line = "program --never-form-cluster --require-marker-file m";
+        let own = Own::parse_from(line.split(' '));
+        assert_eq!((own.never_form_cluster, own.require_marker_file), (true, Some("m".into())));
+        assert_eq!(own.server, ServerOptions::default());
+    }
+
+    #[test]
+    fn application_keeps_its_aliases_and_global_flags() {
+        let marker = Arg::new("marker").long("marker").alias("require-marker-file").global(true);
+        let serve = ServerOptions::augment_args(Command::new("serve"));
+        let command = Command::new("program").arg(marker).subcommand(serve);
+
+        let line = "program serve --require-marker-file m --never-form-cluster";
+        let matches = command.get_matches_from(line.split(' '));
+        assert_eq!(matches.get_one::<String>("marker").unwrap(), "m");
+        let options = ServerOptions::from_arg_matches(matches.subcommand().unwrap().1).unwrap();
+        assert_eq!(options, ServerOptions { never_form_cluster: true, ..ServerOptions::default() });
     }
 
     #[test]

@@ -23,8 +23,9 @@ use crate::Tcp;
 /// It does not depend on the type of the state, so `main` can read it and pass it on. It implements
 /// `serde::Deserialize`, and with the feature `clap` also `clap::Args`. Each flag has the name of
 /// its field, such as `--data-dir`. If the application has its own `--witness`,
-/// `--witness-token-file` or `--exactly-once`, that flag stays the application's. These three flags
-/// use `Command::defer`, so the command must not be deferred itself.
+/// `--witness-token-file`, `--exactly-once`, `--never-form-cluster` or `--require-marker-file`,
+/// that flag stays the application's, and does not set the field. These flags use `Command::defer`,
+/// so the command must not be deferred itself.
 ///
 /// ```no_run
 /// # async fn start<S: kontiki::State>(state: S) -> Result<(), kontiki::Error> {
@@ -58,6 +59,14 @@ pub struct ServerOptions {
     /// Whether every command is applied [exactly once](Builder::exactly_once), also if the leader
     /// fails. If the application calls that method itself, `false` has no effect.
     pub exactly_once: bool,
+    /// Whether a server without data [only joins](Builder::never_form_cluster) an existing cluster.
+    /// Set it on all servers once the cluster has formed. If the application calls that method
+    /// itself, `false` has no effect.
+    pub never_form_cluster: bool,
+    /// A [marker file](Builder::require_marker_file) without which the server does not start. A
+    /// relative path begins at the data directory. Create the file once on the volume, and never in
+    /// a start script.
+    pub require_marker_file: Option<PathBuf>,
 }
 
 impl ServerOptions {
@@ -76,6 +85,7 @@ impl ServerOptions {
             }
         };
 
+        let builder = self.add_volume_guards(builder);
         let builder = self.add_witness(builder);
         let builder = if self.exactly_once { builder.exactly_once() } else { builder };
 
@@ -96,6 +106,17 @@ impl ServerOptions {
             Some(address) => tcp.advertise(address),
             None => tcp,
         }
+    }
+
+    /// Sets the guards that keep servers without their volumes from forming an empty cluster.
+    fn add_volume_guards<H>(&self, mut builder: Builder<H>) -> Builder<H> {
+        if self.never_form_cluster {
+            builder = builder.never_form_cluster();
+        }
+        if let Some(path) = &self.require_marker_file {
+            builder = builder.require_marker_file(path);
+        }
+        builder
     }
 
     /// Sets the witness, if there is one. Invalid settings make the start of the node fail.
