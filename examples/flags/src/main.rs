@@ -100,6 +100,12 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
     if settings.require_mount {
         builder = builder.require_mount();
     }
+    if let Some(path) = &settings.require_marker_file {
+        builder = builder.require_marker_file(path);
+    }
+    if settings.never_form_cluster {
+        builder = builder.never_form_cluster();
+    }
     if settings.single_server {
         builder = builder.single_server();
     }

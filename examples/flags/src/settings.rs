@@ -12,6 +12,8 @@ use tracing::level_filters::LevelFilter;
 pub(crate) struct Settings {
     pub(crate) data: PathBuf,
     pub(crate) require_mount: bool,
+    pub(crate) require_marker_file: Option<PathBuf>,
+    pub(crate) never_form_cluster: bool,
     pub(crate) http: String,
     pub(crate) listen: String,
     pub(crate) advertise: Option<String>,
@@ -48,6 +50,14 @@ impl Settings {
         }
 
         let require_mount = pick(options.require_mount, "FLAGS_REQUIRE_MOUNT", file.require_mount)?;
+        let marker_file = pick(
+            options.require_marker_file,
+            "FLAGS_REQUIRE_MARKER_FILE",
+            file.require_marker_file,
+        )?;
+        let never_form_cluster =
+            pick(options.never_form_cluster, "FLAGS_NEVER_FORM_CLUSTER", file.never_form_cluster)?;
+
         let http = pick(options.http, "FLAGS_HTTP", file.http)?;
         let listen = pick(options.listen, "FLAGS_LISTEN", file.listen)?;
         let drain = pick(options.drain_seconds, "FLAGS_DRAIN_SECONDS", file.drain_seconds)?;
@@ -61,6 +71,8 @@ impl Settings {
         Ok(Self {
             data: not_empty("data", data)?.ok_or(SettingsError::NoData)?,
             require_mount: require_mount.unwrap_or(false),
+            require_marker_file: not_empty("require_marker_file", marker_file)?,
+            never_form_cluster: never_form_cluster.unwrap_or(false),
             http: http.unwrap_or_else(|| "127.0.0.1:8080".to_owned()),
             listen: listen.unwrap_or_else(|| "127.0.0.1:4647".to_owned()),
             advertise: pick(options.advertise, "FLAGS_ADVERTISE", file.advertise)?,
@@ -122,6 +134,12 @@ struct Options {
     /// Do not start unless a disk is mounted at the data directory
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     require_mount: Option<bool>,
+    /// Do not start unless this file exists. A relative path begins at the data directory
+    #[arg(long, value_name = "FILE")]
+    require_marker_file: Option<PathBuf>,
+    /// Without data, only join an existing cluster. Set this once the cluster has formed
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    never_form_cluster: Option<bool>,
     /// The address for clients, probes and operators [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDRESS")]
     http: Option<String>,

@@ -60,7 +60,7 @@ pub(crate) async fn check(servers: &[Server]) {
     assert_eq!(flag(&servers[2]).succeed().await, "true");
 }
 
-async fn start(servers: &[Server]) -> Vec<Process> {
+pub(crate) async fn start(servers: &[Server]) -> Vec<Process> {
     let mut processes = Vec::new();
     for server in servers {
         processes.push(server.launch.start().serving().await);

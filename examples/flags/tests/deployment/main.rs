@@ -11,6 +11,7 @@ mod descriptors;
 pub(crate) mod docker;
 pub(crate) mod kubernetes;
 pub(crate) mod machine;
+mod missing_volumes;
 mod new_authority;
 #[path = "../../../../tests/examples/ports.rs"]
 pub(crate) mod ports;

@@ -129,6 +129,7 @@ fn bad_files_are_explained() {
         (FILE.replace("data = ", "# "), ["no data directory is set", "FLAGS_DATA"]),
         (FILE.replace("/file", ""), ["the setting `data` is empty", "give it a value"]),
         (format!("{FILE}tls = ' '"), ["the setting `tls` is empty", "or remove it"]),
+        (format!("{FILE}require_marker_file = ''"), ["`require_marker_file` is empty", "remove"]),
     ] {
         let log = failure(&file, "--log=info", CONFIG);
         assert!(messages.iter().all(|message| log.contains(message)), "{file}: {log}");
