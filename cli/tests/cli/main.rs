@@ -12,6 +12,7 @@ mod fragile;
 mod groups;
 mod guide;
 mod live;
+mod options;
 mod output;
 #[cfg(unix)]
 #[path = "../../../tests/examples/ports.rs"]

@@ -1,0 +1,153 @@
+//! The options of `kontiki data`.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::Arc;
+
+use kontiki::http::{Server, ServerConfig, WitnessHandler};
+use kontiki::runtime::Smol;
+use kontiki::witness::SharedFolder;
+use kontiki::{LogId, recovery};
+use tempfile::TempDir;
+
+use super::{first_lines, run};
+use crate::data::{RELEASED, copy};
+
+/// Returns a directory whose subdirectory `data` contains a server of an earlier commit.
+fn server_of(commit: &str) -> TempDir {
+    let root = tempfile::tempdir().unwrap();
+    copy(commit, &root.path().join("data"));
+    root
+}
+
+/// Returns a directory with the `data`, the `backup` and the `witness` of a server of a pair.
+fn pair() -> TempDir {
+    let root = server_of("de1bf6b-witness");
+    let released = Path::new(RELEASED).join("de1bf6b-witness");
+    fs::copy(released.join("backup.tgz"), root.path().join("backup")).unwrap();
+
+    let witness = root.path().join("witness");
+    fs::create_dir(&witness).unwrap();
+    for file in fs::read_dir(released.join("witness")).unwrap() {
+        let file = file.unwrap();
+        fs::copy(file.path(), witness.join(file.file_name())).unwrap();
+    }
+    root
+}
+
+/// Returns the last entry of a server, and that of each of its groups.
+fn last_entries(root: &Path, data: &str) -> Vec<LogId> {
+    let text = run(root, &format!("data inspect {data}")).unwrap();
+    let first_word = |rest: &str| rest.split_whitespace().next().unwrap().parse().unwrap();
+    text.split("last entry").skip(1).map(first_word).collect()
+}
+
+#[track_caller]
+fn assert_bumped(before: &[LogId], after: &[LogId]) {
+    assert!(!before.is_empty() && before.len() == after.len(), "{before:?}, then {after:?}");
+    for (before, after) in before.iter().zip(after) {
+        assert!(after.term >= before.term + 500, "{before}, then {after}");
+        assert!(after.index >= before.index + 70_000, "{before}, then {after}");
+    }
+}
+
+#[test]
+fn recovery_skips_positions_and_terms_of_a_node_and_of_all_groups_of_a_host() {
+    for commit in ["276ef79", "276ef79-groups"] {
+        let root = server_of(commit);
+        let before = last_entries(root.path(), "data");
+
+        run(root.path(), &format!("{RECOVER} --yes {BUMP}")).unwrap();
+        assert_bumped(&before, &last_entries(root.path(), "data"));
+    }
+}
+
+#[test]
+fn restore_skips_positions_and_terms_with_and_without_a_witness() {
+    let root = pair();
+    let root = root.path();
+    let backup = Box::pin(futures::io::Cursor::new(fs::read(root.join("backup")).unwrap()));
+    smol::block_on(recovery::restore_directory(backup, &Smol::new(), root.join("plain"))).unwrap();
+    let plain = last_entries(root, "plain");
+
+    for (data, witness) in [("first", ""), ("second", "--witness=witness")] {
+        run(root, &format!("data restore backup {data} {BUMP} {witness}")).unwrap();
+        assert_bumped(&plain, &last_entries(root, data));
+    }
+}
+
+#[test]
+fn recovery_needs_this_server_in_the_peers_file() {
+    let root = server_of("276ef79");
+    fs::write(root.path().join("peers.json"), "[]").unwrap();
+
+    let error = run(root.path(), &format!("{RECOVER} --peers=peers.json")).unwrap_err();
+    assert!(error.contains("peers.json does not list server"), "{error}");
+}
+
+#[test]
+fn recovery_skips_the_witness_only_on_request() {
+    let root = pair();
+    let error = run(root.path(), &format!("{RECOVER} --yes")).unwrap_err();
+    assert!(error.contains("the cluster has a witness"), "{error}");
+
+    let text = run(root.path(), &format!("{RECOVER} --yes --skip-witness")).unwrap();
+    assert!(text.contains("unknown whether it worked alone"), "{text}");
+}
+
+#[test]
+fn recovery_and_restore_send_the_token_to_the_witness() {
+    let root = pair();
+    let root = root.path();
+    fs::write(root.join("token"), "secret\n").unwrap();
+    let handler = WitnessHandler::new(SharedFolder::new(root.join("witness"))).with_token("secret");
+    let runtime = Arc::new(Smol::new());
+    let config = ServerConfig::default();
+    let server = Server::bind(runtime.clone(), runtime, "127.0.0.1:0", Arc::new(handler), config);
+    let server = smol::block_on(server).unwrap();
+    let witness = format!("--witness=http://{} --witness-token-file=token", server.local_address());
+
+    run(root, &format!("{RECOVER} {witness}")).unwrap();
+
+    run(root, "data reset data").unwrap();
+    let text = run(root, &format!("data restore backup data {witness}")).unwrap();
+    assert!(text.contains("retired the witness"), "{text}");
+}
+
+#[test]
+fn leader_check_needs_a_free_address_and_a_certificate_of_the_cluster() {
+    let root = pair();
+    let root = root.path();
+    run(root, "dev-certs certs n1 --cluster=flags").unwrap();
+    // A restored server has no other members, so the check connects to nothing.
+    run(root, "data restore backup alone").unwrap();
+    let begins_check = |options: &str| {
+        let lines = first_lines(root, &format!("data recover alone {options}"), 1);
+        lines.concat().starts_with("Asking the other members")
+    };
+
+    let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+    assert!(!begins_check(&format!("--listen={}", occupied.local_addr().unwrap())));
+    assert!(!begins_check("--listen=127.0.0.1:0 --tls=missing --cluster=flags"));
+    assert!(!begins_check("--listen=127.0.0.1:0 --tls=certs/n1 --cluster=other"));
+    assert!(begins_check("--listen=127.0.0.1:0 --tls=certs/n1 --cluster=flags"));
+}
+
+#[test]
+fn inspection_finds_corruption_inside_a_snapshot() {
+    let root = server_of("276ef79");
+    for file in fs::read_dir(root.path().join("data/snapshots")).unwrap() {
+        let path = file.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        let in_state = bytes.len() / 2;
+        bytes[in_state] ^= 1;
+        fs::write(path, bytes).unwrap();
+    }
+
+    let text = first_lines(root.path(), "data inspect data", usize::MAX).join("\n");
+    assert!(text.contains("bytes, corrupt"), "{text}");
+}
+
+const BUMP: &str = "--bump-positions=70000 --bump-terms=500";
+const RECOVER: &str = "data recover data --skip-leader-check";
