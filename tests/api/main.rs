@@ -54,6 +54,7 @@ mod metrics;
 mod mixed_runtimes;
 mod network;
 mod old_images;
+mod options;
 mod overload;
 mod proposals;
 mod reads;
@@ -68,6 +69,7 @@ mod sessions;
 mod settings;
 #[cfg(feature = "slow-tests")]
 mod silence;
+mod simulated_faults;
 #[cfg(feature = "slow-tests")]
 mod simultaneous_calls;
 mod snapshot_transfers;

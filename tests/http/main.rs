@@ -4,6 +4,7 @@
 
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;
+mod error_responses;
 mod https;
 mod operator;
 mod server;

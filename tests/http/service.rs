@@ -15,6 +15,8 @@ use kontiki::{Builder, CommandId, GroupId, LogId, Node, State, StopReason};
 use kontiki_transport_http::Http;
 use kontiki_transport_tcp::Tcp;
 
+mod options;
+
 #[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
 struct Sum(u64);
 

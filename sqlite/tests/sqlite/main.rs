@@ -13,6 +13,7 @@ use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Database, Error, Transaction};
 use rusqlite::config::DbConfig;
 
+mod accessors;
 mod cluster;
 mod commands;
 mod conformance;
@@ -22,6 +23,8 @@ mod envelopes;
 mod errors;
 mod files;
 mod functions;
+#[cfg(feature = "slow-tests")]
+mod kill_options;
 mod migrations;
 mod neighbours;
 mod plain;

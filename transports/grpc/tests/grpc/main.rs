@@ -6,6 +6,7 @@
 #![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 
 mod authentication;
+mod config;
 #[path = "../../../../tests/api/logs.rs"]
 mod logs;
 #[path = "../../../../tests/conformance/transports/proxied.rs"]
