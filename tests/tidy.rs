@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 mod links;
 #[path = "tidy/troubleshooting.rs"]
 mod troubleshooting;
+#[cfg(feature = "slow-tests")]
+#[path = "tidy/untested.rs"]
+mod untested;
 #[path = "tidy/walls.rs"]
 mod walls;
 #[path = "tidy/workflows.rs"]
