@@ -93,9 +93,9 @@ impl Core {
         self.keep_log_for(peer, position);
     }
 
-    /// Sets whether new members get a streamed state, instead of waiting for a snapshot file.
-    pub(crate) fn set_streams_state(&mut self, streams_state: bool) {
-        self.engine.set_streams_state(streams_state);
+    /// Returns whether a responding follower needs compacted entries, and receives no snapshot.
+    pub(crate) fn awaits_snapshot(&self, peer: RaftId) -> bool {
+        self.is_leader() && self.responds(peer) && self.engine.awaits_snapshot(peer)
     }
 
     /// Lets the next heartbeat response of a follower cause an append, without the pause that its

@@ -49,8 +49,6 @@ pub(crate) struct LogCache {
     snapshot: Option<(SnapshotMeta, Snapshot)>,
     /// Whether the engine has requested a snapshot that does not exist yet.
     wants_snapshot: Cell<bool>,
-    /// Whether the driver sends its current state to a server that the newest snapshot lacks.
-    pub(super) streams_state: bool,
     /// The entries of a completed fetch, kept while the engine requests them again.
     staged: Vec<Entry>,
     /// The fetches that the engine has caused, and that have not started.
@@ -98,7 +96,6 @@ impl LogCache {
             commands: CommandCounts::new(recovered.last.index),
             snapshot: None,
             wants_snapshot: Cell::new(false),
-            streams_state: false,
             staged: Vec::new(),
             missed: RefCell::default(),
             fetching: 0,
@@ -464,13 +461,12 @@ impl raft::Storage for LogCache {
     /// Returns the newest snapshot if its membership contains the receiver.
     ///
     /// The receiver's engine ignores other snapshots. A server that was added after the last
-    /// snapshot therefore waits for the next one, which is taken immediately. If the disk has no
-    /// space for it, the old snapshot stands in for the state that the driver will stream.
+    /// snapshot therefore waits for the next one, which is taken immediately.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let min_index = request_index.max(self.base.index);
         if let Some((_, snapshot)) = &self.snapshot
             && snapshot.get_metadata().index >= min_index
-            && (has_member(snapshot, RaftId(to)) || self.streams_state)
+            && has_member(snapshot, RaftId(to))
         {
             return Ok(snapshot.clone());
         }

@@ -132,8 +132,10 @@ impl Engine {
         }
     }
 
-    pub(crate) fn set_streams_state(&mut self, streams_state: bool) {
-        self.raw.mut_store().streams_state = streams_state;
+    pub(crate) fn awaits_snapshot(&self, peer: RaftId) -> bool {
+        let Some(progress) = self.raw.raft.prs().get(peer.0) else { return false };
+        // A pause lasts during a transfer, and after it until the follower responds.
+        !progress.is_paused() && progress.next_idx <= self.raw.store().base().index
     }
 
     pub(crate) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {

@@ -71,6 +71,7 @@ impl Driver {
         if !is_restoring {
             snapshots.relieve_full_followers(node);
         }
+        snapshots.stream_to_new_members(node);
     }
 
     /// Fails the operations whose deadline has passed.

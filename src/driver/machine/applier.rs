@@ -99,7 +99,9 @@ impl Applier {
                         self.start_check(self.progress.next_entry(), responder).await;
                         Ok(JobDone::ApplierIdle)
                     }
-                    ApplyTask::Export(meta, copies, unknown_size) => self.export(meta, copies, unknown_size).await,
+                    ApplyTask::Export(meta, copies, unknown_size) => {
+                        self.export(meta, copies, unknown_size).await
+                    }
                     // Deliver the membership changes that were deferred to validate a backup.
                     ApplyTask::ReportChanges => {
                         self.report_or_defer_changes().await.map(|()| JobDone::ApplierIdle)

@@ -9,6 +9,7 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use super::applier::Applier;
+use super::counted::with_counted_size;
 use super::disk_failure::machine_failed;
 use super::task_state::Database;
 use super::uploads::OldStates;
@@ -19,7 +20,6 @@ use crate::common::version::Version;
 use crate::driver::existing_data::{seems_to_have_data, warn_of_unprotected};
 use crate::driver::jobs::call_application;
 use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UnknownSize, UploadEvent};
-use crate::driver::snapshots::counted::with_counted_size;
 use crate::driver::snapshots::save::{Checkpoint, export, write_checkpoint, write_snapshot};
 use crate::error::StopReason;
 use crate::membership::Membership;

@@ -8,6 +8,7 @@
 //! - `entries.rs` applies the log, with `commands.rs` and `internal_entries.rs`.
 //! - `callbacks.rs` informs the state machine of deadlines and membership changes.
 //! - `snapshots.rs` captures and restores the state. `database.rs` handles a state in a database.
+//!   `counted.rs` finds the size of a state that is streamed.
 //! - `state_replacement.rs` restores a backup, `state_comparison.rs` compares the states of the
 //!   servers, and `state_test.rs` tests whether the state can be saved.
 //! - `replay.rs` rebuilds the sessions when the node starts.
@@ -24,6 +25,7 @@ pub(super) mod applier;
 mod call_times;
 mod callbacks;
 mod commands;
+mod counted;
 mod database;
 mod disk_failure;
 mod entries;

@@ -4,9 +4,9 @@
 //! the state machine captures the database for one request at a time. A captured state that knows
 //! its size is streamed (`live.rs`). Any other one is first written to a file.
 //!
-//! If the disk has no space for a new file, every state is streamed (`counted.rs`), so that a full
-//! server can be replaced and backed up. The core never learns of such a state as a snapshot: it is
-//! not durable here, so it must not permit a log compaction.
+//! If the disk has no space for a new file, every state is streamed, so that a full server can be
+//! replaced and backed up. The core never learns of such a state as a snapshot: it is not durable
+//! here, so it must not permit a log compaction.
 
 use std::sync::Arc;
 
@@ -149,7 +149,7 @@ impl Snapshots {
         for (to, meta) in sends {
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
             let has_state = self.source.has_state_in_file(node);
-            if has_state && node.core.snapshot() == Some(&meta) && !self.must_stream(&meta, to) {
+            if has_state && node.core.snapshot() == Some(&meta) && !self.stays_corrupt() {
                 let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
                 self.start_transfer(node, to, meta, body);
             } else {
@@ -159,10 +159,26 @@ impl Snapshots {
         }
     }
 
-    /// Returns whether the follower `to` cannot use the file `meta`, and must not wait for another.
-    fn must_stream(&self, meta: &SnapshotMeta, to: RaftId) -> bool {
-        let stays_corrupt = self.schedule.must_replace() && self.upkeep.lacks_space();
-        stays_corrupt || !has_member(meta, to)
+    /// Streams the state to the new members, if the snapshot file that would list them does not
+    /// fit on the disk. Call this once per tick.
+    pub(in crate::driver) fn stream_to_new_members(&mut self, node: &mut NodeContext) {
+        if !self.upkeep.lacks_space() {
+            return;
+        }
+        let Some(newest) = node.core.snapshot().cloned() else { return };
+
+        let members = node.core.membership().members().map(|member| member.id.to_raft());
+        let is_waiting = |id: &RaftId| node.core.awaits_snapshot(*id) && !has_member(&newest, *id);
+        let waiting: Vec<RaftId> = members.filter(is_waiting).collect();
+        for to in waiting {
+            node.core.pause_for_snapshot(to, newest.log_id.index);
+            self.send_database(node, to);
+        }
+    }
+
+    /// Returns whether the newest file is unreadable, and its replacement does not fit.
+    fn stays_corrupt(&self) -> bool {
+        self.schedule.must_replace() && self.upkeep.lacks_space()
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 pub(super) mod checked_write;
 mod cost;
-pub(super) mod counted;
 mod database;
 mod exports;
 mod files;

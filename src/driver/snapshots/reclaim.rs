@@ -81,7 +81,6 @@ impl Snapshots {
     pub(in crate::driver) fn reclaim(&mut self, node: &mut NodeContext, pressure: Pressure) {
         let Pressure { max_kept_bytes, shortage, .. } = pressure;
         node.core.limit_kept_log(max_kept_bytes);
-        node.core.set_streams_state(self.upkeep.lacks_space());
 
         // When a shortage ends, retry a failed snapshot before the log takes the new space.
         if self.upkeep.was_short && shortage.is_none() {

@@ -5,11 +5,11 @@ use std::task::{Context, Poll};
 use async_trait::async_trait;
 use futures::io::AsyncWrite;
 
-use super::checked_write::Inspect;
+use crate::driver::snapshots::checked_write::Inspect;
 use crate::state::machine::{BoxError, Snapshot};
 
 /// Uses up the last of several captures of the same state, so that the first one knows its size.
-pub(crate) fn with_counted_size(mut captures: Vec<Box<dyn Snapshot>>) -> Vec<Box<dyn Snapshot>> {
+pub(super) fn with_counted_size(mut captures: Vec<Box<dyn Snapshot>>) -> Vec<Box<dyn Snapshot>> {
     let twin = captures.pop();
     let state = captures.remove(0);
     captures.insert(0, Box::new(Counted { state, twin }));
