@@ -10,6 +10,8 @@ mod conflicts;
 mod elections;
 mod failover;
 mod inspect;
+mod invariants;
+mod lagging;
 mod leases;
 mod limits;
 mod membership;

@@ -28,6 +28,14 @@ impl Engine {
         self.inspect(RaftId(from), message)
     }
 
+    pub(crate) fn vote(&self) -> u64 {
+        self.raw.raft.vote
+    }
+
+    pub(crate) fn has_writes(&self) -> bool {
+        self.is_writing()
+    }
+
     /// Asserts that the configuration of raft-rs has the members of the membership.
     pub(crate) fn assert_same_members(&self, when: &str) {
         let (ours, theirs) = (self.history.current(), self.raw.raft.prs().conf().to_conf_state());

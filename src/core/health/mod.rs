@@ -358,3 +358,16 @@ impl Record {
 
 /// The number of election timeouts for which a report counts. Four reports are sent in this time.
 const REPORT_TIMEOUTS: u64 = 2;
+
+#[cfg(test)]
+impl HealthModel {
+    /// Asserts that exactly the members have records.
+    pub(super) fn assert_same_members(&self, membership: &Membership) {
+        for member in membership.all_members() {
+            assert!(self.record(member.id.to_raft()).is_some(), "{member:?} has no record");
+        }
+        for record in &self.members {
+            assert!(membership.by_raft_id(record.id.to_raft()).is_some(), "{record:?} remains");
+        }
+    }
+}

@@ -1,4 +1,5 @@
 //! Several cores with simulated disks and a simulated network. The tests decide what happens when.
+//! `invariants.rs` checks each step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use crate::common::id::{LogId, RaftId};
 use crate::common::position::EntryIndex;
 use crate::config::Config;
+use crate::core::engine::tests::splitmix;
 use crate::core::{ChangeOutcome, Core, Fetch, Outgoing, Start, WriteJob};
 use crate::membership::{Change, ChangeOptions, Intent, Member, Membership, MembershipError};
 use crate::results::status::RaftRole;
@@ -48,6 +50,26 @@ pub(super) struct Server {
     pub(super) applies_immediately: bool,
     /// If `Some`, reads of the log are kept here instead of being executed.
     pub(super) fetches: Option<Vec<Fetch>>,
+    /// The commit index on the disk at its last fsync.
+    pub(super) synced_commit: u64,
+    lag: Lag,
+}
+
+/// The parts of a server that wait while [`Cluster::settle`] delivers further messages.
+#[derive(Default)]
+struct Lag {
+    disk: bool,
+    state_machine: bool,
+}
+
+/// Random numbers from a seed.
+pub(super) struct Random(pub(super) u64);
+
+impl Random {
+    pub(super) fn below(&mut self, end: u64) -> u64 {
+        self.0 = splitmix(self.0);
+        self.0 % end
+    }
 }
 
 #[derive(Clone, Default)]
@@ -67,6 +89,8 @@ pub(super) struct Cluster {
     pub(super) isolated: BTreeSet<u64>,
     /// If `Some`, snapshots in transit (sender, receiver, snapshot), which the test delivers.
     pub(super) streams: Option<Vec<(u64, u64, SnapshotMeta)>>,
+    /// Selects the disks and state machines that lag. With `None`, all are faster than the network.
+    pub(super) lags: Option<Random>,
 }
 
 pub(super) fn voter(n: u64) -> Member {
@@ -106,6 +130,20 @@ impl Disk {
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
     }
 
+    pub(super) fn last(&self) -> LogId {
+        self.entries.last().map_or(self.base.log_id, |entry| entry.log_id)
+    }
+
+    fn entry(&self, index: u64) -> Option<&Entry> {
+        let offset = index.checked_sub(self.base.log_id.index + 1)?;
+        self.entries.get(offset as usize)
+    }
+
+    pub(super) fn term_of(&self, index: u64) -> Option<u64> {
+        let log_id = self.entry(index).map_or(self.base.log_id, |entry| entry.log_id);
+        (log_id.index == index).then_some(log_id.term)
+    }
+
     pub(super) fn recovered(&self) -> Recovered {
         let mut terms: Vec<LogId> = Vec::new();
         for entry in &self.entries {
@@ -116,7 +154,7 @@ impl Disk {
         Recovered {
             base: self.base.clone(),
             hard_state: self.hard_state,
-            last: self.entries.last().map_or(self.base.log_id, |entry| entry.log_id),
+            last: self.last(),
             terms,
             changes: self.entries.iter().filter(|entry| entry.is_change()).cloned().collect(),
             ..Recovered::default()
@@ -147,6 +185,7 @@ impl Server {
     pub(super) fn new(id: u64, disk: Disk, config: &Config) -> Self {
         Self {
             node: disk.start(id, config).unwrap(),
+            synced_commit: disk.hard_state.commit,
             disk,
             writing: VecDeque::new(),
             writes_immediately: true,
@@ -155,6 +194,7 @@ impl Server {
             changes: Vec::new(),
             applies_immediately: true,
             fetches: None,
+            lag: Lag::default(),
         }
     }
 
@@ -162,7 +202,13 @@ impl Server {
     pub(super) fn finish_write(&mut self) -> Vec<Outgoing> {
         let Some(mut job) = self.writing.pop_front() else { return Vec::new() };
         let batch = std::mem::take(&mut job.batch);
+        let is_synced = batch.sync;
+        self.check_write(&batch);
         self.disk.write(batch);
+        if is_synced {
+            self.synced_commit = self.disk.hard_state.commit;
+        }
+
         match job.installs {
             Some(at) => {
                 self.node.handle_installed(job.number);
@@ -171,13 +217,23 @@ impl Server {
             }
             None => self.node.handle_persisted(job.number),
         }
+
+        self.check_state();
+        for outgoing in &job.then_send {
+            self.check_message(outgoing);
+        }
         job.then_send
     }
 
     fn work(&mut self) -> Vec<Outgoing> {
         let mut out = Vec::new();
         loop {
-            out.extend(std::mem::take(&mut self.node.output().messages));
+            self.check_state();
+            for outgoing in std::mem::take(&mut self.node.output().messages) {
+                self.check_message(&outgoing);
+                out.push(outgoing);
+            }
+
             self.changes.extend(std::mem::take(&mut self.node.output().changes));
             let reads = std::mem::take(&mut self.node.output().reads);
             self.reads.extend(reads.iter().map(|read| (read.round, read.index)));
@@ -194,7 +250,9 @@ impl Server {
             if self.writing.is_empty() {
                 self.writing.extend(self.node.take_write());
             }
-            let wrote = self.writes_immediately && !self.writing.is_empty();
+            // Messages are lost during an installation, and only ticks would repeat them.
+            let lags = self.lag.disk && !self.node.is_installing();
+            let wrote = self.writes_immediately && !lags && !self.writing.is_empty();
             if wrote {
                 out.extend(self.finish_write());
             }
@@ -216,7 +274,7 @@ impl Server {
     }
 
     fn apply(&mut self) -> bool {
-        if !self.applies_immediately {
+        if !self.applies_immediately || self.lag.state_machine {
             return false;
         }
         let Some(job) = self.node.take_apply() else { return false };
@@ -246,6 +304,7 @@ impl Cluster {
             sent: Vec::new(),
             isolated: BTreeSet::new(),
             streams: None,
+            lags: Some(Random(1)),
         }
     }
 
@@ -311,15 +370,42 @@ impl Cluster {
         self.node(from).handle_snapshot_sent(RaftId(to), arrives);
     }
 
-    /// Delivers messages until there are none left.
+    /// Delivers messages until there are none left. Some disks and state machines lag meanwhile,
+    /// and catch up whenever the network is idle.
     pub(super) fn settle(&mut self) {
         self.work();
-        while let Some((from, outgoing)) = self.in_flight.pop_front() {
-            let is_lost = self.isolated.contains(&from) || self.isolated.contains(&outgoing.to.0);
-            if !is_lost && let Some(server) = self.servers.get_mut(&outgoing.to.0) {
-                server.node.handle_message(RaftId(from), outgoing.message);
+        while !self.in_flight.is_empty() {
+            self.begin_lags();
+            while let Some((from, outgoing)) = self.in_flight.pop_front() {
+                self.deliver(from, outgoing);
+                self.work();
             }
-            self.work();
+            self.end_lags();
+        }
+    }
+
+    fn begin_lags(&mut self) {
+        let Some(random) = &mut self.lags else { return };
+        for server in self.servers.values_mut() {
+            server.lag = Lag { disk: random.below(2) == 0, state_machine: random.below(2) == 0 };
+        }
+    }
+
+    fn end_lags(&mut self) {
+        if self.lags.is_none() {
+            return;
+        }
+        for server in self.servers.values_mut() {
+            server.lag = Lag::default();
+        }
+        self.work();
+    }
+
+    /// Delivers a message, unless one of the two servers is isolated.
+    pub(super) fn deliver(&mut self, from: u64, outgoing: Outgoing) {
+        let is_lost = self.isolated.contains(&from) || self.isolated.contains(&outgoing.to.0);
+        if !is_lost && let Some(server) = self.servers.get_mut(&outgoing.to.0) {
+            server.node.handle_message(RaftId(from), outgoing.message);
         }
     }
 

@@ -37,6 +37,8 @@ fn removal_is_confirmed_when_a_majority_has_stored_its_commit() {
 #[test]
 fn leader_that_removes_itself_receives_the_confirmations() {
     let (mut cluster, leader, _) = cluster_of(3);
+    // With slow disks, the next term can begin first, and the change stays unconfirmed.
+    cluster.lags = None;
     cluster.change(leader, Change::Remove(leader.into()));
     assert!(!cluster.node(leader).is_leader());
     assert!(cluster.node(leader).is_membership_confirmed());

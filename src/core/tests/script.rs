@@ -21,7 +21,7 @@
 
 use std::sync::Arc;
 
-use super::cluster::{Cluster, Disk, Server, learner, voter};
+use super::cluster::{Cluster, Disk, Random, Server, learner, voter};
 use crate::common::id::RaftId;
 use crate::common::limits::Limits;
 use crate::config::Config;
@@ -35,14 +35,16 @@ macro_rules! scripts {
     ($($name:ident),*) => {$(
         #[test]
         fn $name() {
-            run(include_str!(concat!("scripts/", stringify!($name), ".txt")));
+            for lag_seed in [None, Some(1), Some(2)] {
+                run(include_str!(concat!("scripts/", stringify!($name), ".txt")), lag_seed);
+            }
         }
     )*};
 }
 
 scripts!(catching_up, elections, inspect, leases, membership, rules);
 
-fn run(text: &str) {
+fn run(text: &str, lag_seed: Option<u64>) {
     let (mut cluster, mut test) = (Cluster::of(&[]), "");
     let mut lines = (1..).zip(text.lines()).peekable();
     while let Some((number, line)) = lines.next() {
@@ -55,8 +57,11 @@ fn run(text: &str) {
         let mut found = Vec::new();
         match input.split_whitespace().collect::<Vec<_>>()[..] {
             [] => {}
-            ["test", name] => test = name,
-            ["start", ..] => cluster = start(input),
+            ["test", name] => {
+                println!("{name}, lag seed {lag_seed:?}");
+                test = name;
+            }
+            ["start", ..] => cluster = Cluster { lags: lag_seed.map(Random), ..start(input) },
             [id, ..] if id.ends_with(':') => {
                 let server = cluster.server(int(&id[..id.len() - 1]));
                 expected = input[id.len()..].trim().split(", ").collect();
@@ -67,6 +72,7 @@ fn run(text: &str) {
         }
         assert_eq!(found, expected, "{test}, line {number}: {input}");
         cluster.servers.retain(|_, server| {
+            server.check_state();
             let reason = server.node.stop_reason();
             let is_expected = expected.iter().any(|line| line.starts_with("stops"));
             assert!(reason.is_none() || is_expected, "{test}, line {number}: {reason:?}");
