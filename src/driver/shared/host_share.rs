@@ -172,6 +172,15 @@ const STALLED_FACTOR: usize = 8;
 mod tests {
     use super::*;
 
+    impl HostShare {
+        /// Asserts that no node holds a part of a limit.
+        pub(crate) fn assert_unused(&self) {
+            assert!(!self.budget.is_used(), "pending commands");
+            assert_eq!(self.leaderless_calls.load(Ordering::Relaxed), 0, "calls without a leader");
+            assert_eq!(lock(&self.snapshots).len(), 0, "snapshot permits");
+        }
+    }
+
     #[test]
     fn snapshots_share_a_limit() {
         let share = HostShare::new(1, 2);

@@ -183,3 +183,10 @@ impl LinkedServer {
         has_changed
     }
 }
+
+#[cfg(test)]
+impl Servers {
+    pub(super) fn count(&self) -> usize {
+        self.others.len()
+    }
+}

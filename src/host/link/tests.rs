@@ -75,7 +75,21 @@ pub(in crate::host) fn lone_transport(process: Arc<SimProcess>) -> Arc<dyn Trans
     Arc::new(Endpoint { network: Arc::default(), process, address: "a1".to_owned() })
 }
 
+/// Returns a function that connects processes to one network. Process 1 has the address "a1".
+pub(in crate::host) fn transports() -> impl Fn(Arc<SimProcess>) -> Arc<dyn Transport> {
+    let network = Arc::<Network>::default();
+    move |process| {
+        let address = format!("a{}", process.id());
+        Arc::new(Endpoint { network: Arc::clone(&network), process, address })
+    }
+}
+
 impl HostLink {
+    /// Returns the number of other servers.
+    pub(in crate::host) fn known_servers(&self) -> usize {
+        lock(&self.servers).count()
+    }
+
     /// Returns the number of replicas that are attached, or have recently stopped.
     pub(in crate::host) fn known_replicas(&self) -> usize {
         lock(&self.replicas).all().len() + lock(&self.stopped).len()

@@ -347,3 +347,14 @@ impl Drop for NodeAccess {
 const WATERMARK_DELAY: Duration = Duration::from_millis(100);
 /// The time between two measurements of a disk while the log is idle.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+impl LogMaintenance {
+    /// Asserts that only this number of idle nodes use the log.
+    pub(crate) fn assert_idle_nodes(&self, nodes: usize) {
+        self.space().assert_idle_nodes(nodes);
+        // The node that runs the maintenance never sleeps, and has no waker.
+        assert_eq!(lock(&self.wakers).len(), nodes - 1, "wakers");
+        assert!(!self.snapshots.is_any_written(), "an unfinished snapshot remains");
+    }
+}

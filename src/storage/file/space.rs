@@ -240,6 +240,20 @@ const RECOMMENDED_SEGMENTS: u64 = 4;
 mod tests {
     use super::*;
 
+    impl Space {
+        /// Asserts that only this number of idle nodes have claims, and that the totals match them.
+        pub(in crate::storage::file) fn assert_idle_nodes(&self, nodes: usize) {
+            assert_eq!(self.claims.len(), nodes, "{:?}", self.claims);
+            assert_eq!((self.pending_bytes, self.uncommitted_bytes), (0, 0), "{:?}", self.claims);
+
+            let unsaved_bytes: u64 = self.claims.values().map(|claim| claim.unsaved_bytes).sum();
+            assert_eq!(self.unsaved_bytes, unsaved_bytes);
+
+            let sizes = self.claims.iter().map(|(node, claim)| (claim.snapshot_bytes, *node));
+            assert_eq!(self.snapshots, BTreeSet::from_iter(sizes.filter(|(bytes, _)| *bytes > 0)));
+        }
+    }
+
     #[test]
     fn next_segment_leaves_space_for_the_snapshot_if_the_reserve_fits_beside_it() {
         let mut space = Space::new(64 << 10);

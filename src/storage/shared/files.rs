@@ -77,6 +77,16 @@ impl SharedFiles {
         keys
     }
 
+    /// Asserts that exactly these stores exist, and that none of them writes a file.
+    #[cfg(test)]
+    pub(crate) fn assert_idle_stores(&self, keys: &BTreeSet<LogKey>) {
+        assert_eq!(BTreeSet::from_iter(self.keys()), *keys, "snapshot files");
+
+        let names = lock(&self.0.names);
+        assert_eq!(names.stores, BTreeSet::from_iter(keys.iter().map(LogKey::to_string)));
+        assert!(names.open.is_empty(), "{:?}", names.open);
+    }
+
     /// Deletes the files of a store that is not used any more.
     pub(crate) async fn remove(&self, key: LogKey) -> Result<(), StorageError> {
         let part = self.part(key);

@@ -396,3 +396,10 @@ fn closed_log_unlocks_its_directory() {
         }
     });
 }
+
+impl SharedLog {
+    /// Asserts that only this number of idle nodes use the log.
+    pub(crate) fn assert_idle_nodes(&self, nodes: usize) {
+        self.client().unwrap().logs.maintenance.assert_idle_nodes(nodes);
+    }
+}
