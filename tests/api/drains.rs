@@ -68,7 +68,7 @@ fn no_outcome_is_unknown_on_any_server() {
 #[test]
 fn command_without_a_quorum_ends_at_the_limit_and_stays_unknown() {
     run(|machines| async move {
-        let nodes = machines.three::<Journal>().await;
+        let nodes = machines.three_with_past::<Journal>().await;
         let (n, line) = (leader(&nodes), "x".to_owned());
         let node = &nodes[n as usize - 1];
         let mut session = node.session().await.unwrap();

@@ -273,6 +273,28 @@ impl Cluster {
         self.pause(100).await;
     }
 
+    /// Forms a cluster of at least three servers, of which each has led, passed the check before a
+    /// stop, taken a snapshot and restarted. Returns the leader, server 1, which restarts last.
+    pub(crate) async fn form_with_past(&mut self, count: u64) -> u64 {
+        const WAIT: Duration = Duration::from_secs(10);
+
+        self.form(count).await;
+        for n in (1..=count).rev() {
+            self.pause(500).await;
+            let raft = self.raft(n);
+            raft.transfer_leadership(id(n)).await.unwrap();
+            raft.may_stop(WAIT).await.unwrap();
+            raft.snapshot().await.unwrap();
+            self.start(n).await;
+        }
+
+        self.pause(500).await;
+        self.raft(1).transfer_leadership(id(1)).await.unwrap();
+        self.raft(2).may_stop(WAIT).await.unwrap();
+        self.pause(100).await;
+        1
+    }
+
     /// Forms a cluster that server 1 leads, and returns the snapshot store of that server.
     pub(crate) async fn form_with_faults(&mut self, count: u64) -> Arc<FaultySnapshots> {
         let store = Arc::new(FaultySnapshots::new(&self.runtime));

@@ -13,6 +13,7 @@ use kontiki::{Change, GroupId, Health, LogId, Node, NodeId, StartError, State};
 use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
+use crate::machines::assert_servers_end;
 
 #[cfg(feature = "slow-tests")]
 mod isolation;
@@ -113,6 +114,7 @@ where
     let sim = Sim::new(7);
     let network = Network::new(sim.process(0));
     sim.run_until(100 * LIMIT, test(Machines { sim: sim.clone(), network })).unwrap();
+    assert_servers_end(&sim);
 }
 
 fn status(host: &Host, group: u64) -> GroupStatus {

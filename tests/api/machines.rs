@@ -1,5 +1,6 @@
 //! Simulated machines on which builders start nodes with any state.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -34,6 +35,29 @@ where
     let sim = Sim::new(seed);
     let network = Network::new(sim.process(0));
     sim.run_until(100 * LIMIT, test(Machines { sim: sim.clone(), network })).unwrap();
+    assert_servers_end(&sim);
+}
+
+/// Asserts that no task of a server remains after a test has dropped all its handles.
+pub(crate) fn assert_servers_end(sim: &Sim) {
+    const MACHINES: RangeInclusive<u64> = 1..=9;
+
+    // End the clients, and the faults for which a shutdown would wait.
+    sim.exit(0);
+    for n in MACHINES.filter(|n| sim.tasks(*n) > 0) {
+        sim.resume(n);
+        for store in ["data/log", "data/snapshots"] {
+            sim.process(n).files(store).set_stalled(false);
+        }
+    }
+
+    let deadline = sim.elapsed() + LIMIT;
+    for n in MACHINES {
+        while sim.tasks(n) > 0 {
+            assert!(sim.elapsed() < deadline, "{} tasks remain on server {n}", sim.tasks(n));
+            sim.run_for(SECOND);
+        }
+    }
 }
 
 impl Machines {
@@ -57,6 +81,20 @@ impl Machines {
 
     pub(crate) async fn three<S: State + Default>(&self) -> Vec<Node<S>> {
         join_all((1..=3).map(|n| start(self.member(n, S::default())))).await
+    }
+
+    /// Returns three servers after a rolling restart, with a check and a snapshot before each stop.
+    pub(crate) async fn three_with_past<S: State + Default>(&self) -> Vec<Node<S>> {
+        let mut nodes = self.three::<S>().await;
+        for (n, node) in (1..).zip(&mut nodes) {
+            node.may_stop(LIMIT).await.unwrap();
+            node.raft().snapshot().await.unwrap();
+            node.clone().run_until(async {}).await.unwrap();
+            self.pause(SECOND / 10).await;
+            *node = start(self.member(n, S::default())).await;
+        }
+        nodes[0].may_stop(LIMIT).await.unwrap();
+        nodes
     }
 
     /// Copies the data directory of server `n` to the directory `image`.

@@ -54,6 +54,7 @@ mod metrics;
 mod mixed_runtimes;
 mod network;
 mod old_images;
+mod operations;
 mod options;
 mod overload;
 mod proposals;

@@ -114,7 +114,7 @@ fn cluster_without_redundancy_says_so_at_once_also_without_a_leader() {
 fn voter_that_has_just_failed_does_not_count() {
     for asks_leader in [false, true] {
         run(|machines| async move {
-            let nodes = machines.three::<Journal>().await;
+            let nodes = machines.three_with_past::<Journal>().await;
             for result in join_all(nodes.iter().map(|node| node.may_stop(LIMIT))).await {
                 result.unwrap();
             }
@@ -140,7 +140,7 @@ fn voter_that_has_just_failed_does_not_count() {
 fn voter_that_lacks_entries_does_not_count_but_may_stop() {
     on_sim(|mut cluster| {
         Box::pin(async move {
-            cluster.form_with(3, |parts| parts).await;
+            cluster.form_with_past(3).await;
             cluster.logs.stalled.store(3, Relaxed);
             cluster.write(1, "x").await;
             let behind = MayStopError::Behind { servers: vec!["n3".to_owned()] };
@@ -156,7 +156,7 @@ fn voter_that_lacks_entries_does_not_count_but_may_stop() {
 fn five_voters_tolerate_a_stop_after_one_failure() {
     on_sim(|mut cluster| {
         Box::pin(async move {
-            cluster.form_with(5, |parts| parts).await;
+            cluster.form_with_past(5).await;
             cluster.network.isolate(&address(5));
             assert_eq!(cluster.raft(2).may_stop(NOW).await, Ok(()));
             assert_eq!(cluster.raft(5).may_stop(NOW).await, Err(MayStopError::NoLeader));
@@ -171,7 +171,7 @@ fn five_voters_tolerate_a_stop_after_one_failure() {
 fn learner_may_stop_and_does_not_replace_a_voter() {
     on_sim(|mut cluster| {
         Box::pin(async move {
-            cluster.form_with(3, |parts| parts).await;
+            cluster.form_with_past(3).await;
             cluster.add_learners(1, &[4]).await;
             cluster.network.isolate(&address(3));
             assert!(matches!(
@@ -189,7 +189,7 @@ fn learner_may_stop_and_does_not_replace_a_voter() {
 fn pending_membership_change_is_awaited() {
     on_sim(|mut cluster| {
         Box::pin(async move {
-            cluster.form_with(3, |parts| parts).await;
+            cluster.form_with_past(3).await;
             // After the commit, server 2 would be one of two voters. Only the leader knows that.
             let (first, second) = (cluster.raft(1), cluster.raft(2));
             cluster.delay_messages(20);
@@ -209,7 +209,7 @@ fn pending_membership_change_is_awaited() {
 fn new_voters_of_a_joint_configuration_count() {
     on_sim(|mut cluster| {
         Box::pin(async move {
-            cluster.form_with(3, |parts| parts).await;
+            cluster.form_with_past(3).await;
             cluster.add_learners(1, &[4]).await;
             cluster.delay_messages(20);
             let replace = cluster.change(1, Change::Replace { old: id(3), new: member(4) });

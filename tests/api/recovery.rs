@@ -12,7 +12,7 @@ use crate::harness::{Cluster, POISON, Server, address, id};
 
 /// P36.
 pub(crate) async fn survivor_forms_a_new_cluster(mut cluster: Cluster) {
-    let leader = cluster.form(3).await;
+    let leader = cluster.form_with_past(3).await;
     for line in ["a", "b"] {
         cluster.write(leader, line).await;
     }
@@ -54,7 +54,7 @@ pub(crate) async fn survivor_forms_a_new_cluster(mut cluster: Cluster) {
 }
 
 pub(crate) async fn leader_prevents_a_recovery(mut cluster: Cluster) {
-    let leader = cluster.form(3).await;
+    let leader = cluster.form_with_past(3).await;
     let stopped = cluster.others(leader)[0];
     let server = stop(&mut cluster, stopped).await;
     let data = open(&server).await.unwrap();
@@ -69,7 +69,7 @@ pub(crate) async fn leader_prevents_a_recovery(mut cluster: Cluster) {
 
 /// The tool knows neither the new leader nor the new address of the old one.
 pub(crate) async fn unknown_leader_prevents_a_recovery(mut cluster: Cluster) {
-    let leader = cluster.form(3).await;
+    let leader = cluster.form_with_past(3).await;
     let stopped = cluster.others(leader)[0];
     cluster.pause(2_000).await;
     let server = stop(&mut cluster, stopped).await;
@@ -91,7 +91,7 @@ pub(crate) async fn unknown_leader_prevents_a_recovery(mut cluster: Cluster) {
 
 /// A command of a session stops every server, also after a restart.
 pub(crate) async fn skipped_command_stops_no_server(mut cluster: Cluster) {
-    let leader = cluster.form(3).await;
+    let leader = cluster.form_with_past(3).await;
     cluster.write(leader, "a").await;
     let session = cluster.raft(leader).register_session().await.unwrap();
     let command = CommandId { session, number: 1 };
@@ -138,7 +138,7 @@ pub(crate) async fn skipped_command_stops_no_server(mut cluster: Cluster) {
 
 /// The survivor is in a joint configuration, and a learner.
 pub(crate) async fn joint_configuration_is_left(mut cluster: Cluster) {
-    let leader = cluster.form(3).await;
+    let leader = cluster.form_with_past(3).await;
     cluster.start(4).await;
     cluster.raft(4).join(&[address(leader)]).await.unwrap();
     let votes = |c: &Cluster| c.raft(leader).status().membership.voters().count() == 4;
@@ -209,7 +209,7 @@ async fn find_leader(cluster: &Cluster, data: &StoppedServer, n: u64) -> Option<
 
 /// The first requests of the recovery tool arrive during an election.
 pub(crate) async fn leader_elected_later_prevents_a_recovery(mut cluster: Cluster) {
-    let old = cluster.form(5).await;
+    let old = cluster.form_with_past(5).await;
     let stopped = cluster.others(old)[0];
     let server = cluster.servers.remove(&stopped).unwrap();
     server.raft.shutdown().await.unwrap();

@@ -13,7 +13,7 @@ use crate::machines::{LIMIT, Machines, SECOND, run};
 #[test]
 fn node_serves_until_the_signal_and_then_hands_over() {
     run(|machines| async move {
-        let nodes = machines.three::<()>().await;
+        let nodes = machines.three_with_past::<()>().await;
         let (leader, id) = (&nodes[0], nodes[0].raft().id());
         leader.raft().transfer_leadership(id).await.unwrap();
         let signal = async {

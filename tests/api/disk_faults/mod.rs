@@ -25,8 +25,8 @@ mod ways_out;
 
 /// Keeps the commands that begin with `+`. A number sets the length of the padding.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-struct Notes {
-    text: String,
+pub(crate) struct Notes {
+    pub(crate) text: String,
     padding: String,
 }
 
@@ -45,7 +45,7 @@ impl State for Notes {
 
 type Server = Node<Notes>;
 
-const STORE: FileStoreConfig = FileStoreConfig { segment_bytes: 64 << 10 };
+pub(crate) const STORE: FileStoreConfig = FileStoreConfig { segment_bytes: 64 << 10 };
 
 impl Machines {
     /// Ends the process on machine `n`, and returns the builder for the next one.
@@ -54,7 +54,7 @@ impl Machines {
         self.builder(n, Notes::default()).store_config(STORE)
     }
 
-    fn notes_of_three(&self, n: u64) -> Builder<Server> {
+    pub(crate) fn notes_of_three(&self, n: u64) -> Builder<Server> {
         self.notes(n).cluster((1..=3).map(address))
     }
 
@@ -67,7 +67,7 @@ impl Machines {
         nodes.try_into().unwrap()
     }
 
-    fn notes_host(&self, n: u64) -> HostBuilder {
+    pub(crate) fn notes_host(&self, n: u64) -> HostBuilder {
         self.host_without_list(n).cluster((1..=3).map(address))
     }
 
@@ -97,7 +97,7 @@ impl Machines {
     }
 
     /// Flips one bit of `text` in the last file of a store that contains it.
-    async fn flip(&self, n: u64, store: &str, text: &str) {
+    pub(crate) async fn flip(&self, n: u64, store: &str, text: &str) {
         let folder = format!("data/{store}");
         let find = |(name, bytes): (String, Vec<u8>)| {
             Some((name, bytes.windows(text.len()).position(|part| part == text.as_bytes())?))

@@ -56,6 +56,11 @@ where
         }
         cluster.pause(5_000).await;
         cluster.raft(1).transfer_leadership(id(1)).await.unwrap();
+
+        // The results of these checks must not hide a later fault.
+        for n in 1..=voters {
+            cluster.raft(n).may_stop(Duration::from_secs(10)).await.unwrap();
+        }
         cluster.pause(5_000).await;
         test(cluster).await;
     });
