@@ -109,6 +109,6 @@ const UNMEASURED_COMMANDS: usize = 64;
 const BURST_COMMANDS: usize = 128;
 /// Replaces [`BURST_COMMANDS`] for the largest commands. Each server has this many, and all share
 /// the leader's links.
-const MIN_BURST_COMMANDS: usize = 2;
+const MIN_BURST_COMMANDS: usize = 4;
 /// The largest factor by which a burst grows with each job.
 const GROWTH: usize = 4;
