@@ -345,12 +345,14 @@ impl Driver {
 
     /// Appends queued commands to the log of this leader, as far as limits and disk space permit.
     fn append_queued(&mut self) {
-        let mut allowance = self.space.allowance(&self.node);
+        let is_log_at_limit = self.snapshots.is_log_full_for_lack_of_space(&self.node);
+        let mut allowance = self.space.allowance(&self.node, is_log_at_limit);
+        let is_cleanup = allowance.cleanup_bytes.is_some();
         let mut is_first_proposal = true;
 
         while let Some(proposal) = self.commands.next_proposal(&mut self.node, &mut allowance) {
             if proposal.kind.is_command()
-                && let Some((error, rejection)) = self.reason_to_reject_commands()
+                && let Some((error, rejection)) = self.reason_to_reject_commands(is_cleanup)
             {
                 proposal.reject(&mut self.node, &error, rejection);
                 continue;
@@ -370,7 +372,7 @@ impl Driver {
 
         // A command that would be rejected need not wait for its admission first.
         if self.commands.are_held()
-            && let Some((error, _)) = self.reason_to_reject_commands()
+            && let Some((error, _)) = self.reason_to_reject_commands(is_cleanup)
         {
             self.commands.own.queue.reject_commands(&error);
         }
@@ -380,14 +382,14 @@ impl Driver {
 
     /// Returns why this leader accepts no application commands at the moment, both as an error for
     /// local callers and as a rejection for other servers. Internal entries are still accepted.
-    fn reason_to_reject_commands(&self) -> Option<(ProposeError, Rejection)> {
+    fn reason_to_reject_commands(&self, is_cleanup: bool) -> Option<(ProposeError, Rejection)> {
         // A backup is replacing the state.
         if self.machine.replacement.rejects_commands(self.node.now) {
             return Some((ProposeError::StateReplaced, Rejection::StateReplaced));
         }
 
-        // The log is full because snapshots fail.
-        let reason = self.snapshots.full_log(&self.node)?;
+        // The log is full because snapshots fail. A cleanup may be the only way to end that.
+        let reason = self.snapshots.full_log(&self.node).filter(|_| !is_cleanup)?;
         let rejection = log_full(&reason);
         Some((ProposeError::LogFull { reason: reason.into() }, rejection))
     }

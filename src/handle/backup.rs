@@ -70,7 +70,13 @@ impl Raft {
             // each reader. Other snapshots are opened in the snapshot store.
             let export = |responder| Call::Export(N, responder);
             let overloaded = |limit| SnapshotError::Overloaded { limit };
-            let (meta, open_result) = match self.call(export, overloaded).await? {
+            let mut exported = self.call(export, overloaded).await;
+            if matches!(&exported, Err(SnapshotError::Storage(error)) if error.is_disk_full()) {
+                // The copy of a database did not fit, so the next attempt streams it.
+                exported = self.call(export, overloaded).await;
+            }
+
+            let (meta, open_result) = match exported? {
                 Export::Live(captures) => (captures.meta, Ok(captures.readers)),
                 // The node no longer streams, and this file may lack acknowledged commands.
                 Export::Stored(meta) if !has_file && meta.log_id.index < min_position => continue,

@@ -44,6 +44,9 @@ pub(crate) trait Maintain: Send + Sync {
     /// Returns the space for the catalog of a host, which includes half of the log's reserve.
     fn catalog_bytes(&self) -> u64;
 
+    /// Returns what the log has allocated in advance, without its reserve.
+    fn allocated_bytes(&self) -> u64;
+
     /// Returns the last measurement of the disk.
     fn free_bytes(&self) -> Option<u64>;
 

@@ -11,7 +11,7 @@ use crate::common::id::NodeId;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::reception::ReceivedSnapshot;
 use crate::runtime::ByteReader;
-use crate::storage::SnapshotMeta;
+use crate::storage::{SnapshotMeta, StorageError};
 use crate::transport::{ReceivedPart, StreamRejected};
 
 impl SharedNode {
@@ -51,7 +51,7 @@ impl SharedNode {
         // Append the body. `Receiving` keeps the part for a retry if the transfer is dropped.
         let receiving = Receiving { shared: self, part: Some(part) };
         let snapshot = receiving.copy(body).await?;
-        snapshot.sink.commit().await.map_err(|error| failed(&error))?;
+        snapshot.sink.commit().await.map_err(|error| self.store_failed(meta, &error))?;
         Ok(())
     }
 
@@ -68,7 +68,8 @@ impl SharedNode {
     /// Begins a new, empty snapshot in the store.
     async fn create_part(&self, meta: &SnapshotMeta) -> Result<ReceivedSnapshot, StreamRejected> {
         let store = self.snapshots().ok_or(StreamRejected::Stopped)?;
-        let sink = store.create(meta.clone()).await.map_err(|error| failed(&error))?;
+        let sink =
+            store.create(meta.clone()).await.map_err(|error| self.store_failed(meta, &error))?;
         Ok(ReceivedSnapshot {
             meta: meta.clone(),
             sink,
@@ -76,6 +77,13 @@ impl SharedNode {
             hash: Sha256::new(),
             offered: None,
         })
+    }
+
+    fn store_failed(&self, meta: &SnapshotMeta, error: &StorageError) -> StreamRejected {
+        if error.is_disk_full() {
+            self.reception.refused_bytes.store(meta.size_bytes, Ordering::Relaxed);
+        }
+        failed(error)
     }
 
     /// Keeps the received part, unless the node has stopped.
@@ -124,7 +132,10 @@ impl Receiving<'_> {
                 return Ok(part);
             }
 
-            part.sink.write_all(&chunk[..read]).await.map_err(|error| failed(&error))?;
+            if let Err(error) = part.sink.write_all(&chunk[..read]).await {
+                let error = StorageError::io("writing a snapshot")(error);
+                return Err(self.shared.store_failed(&part.meta, &error));
+            }
             part.hash.update(&chunk[..read]);
             part.bytes = total;
             self.shared.reception.bytes.fetch_add(read as u64, Ordering::Relaxed);

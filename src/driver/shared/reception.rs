@@ -16,6 +16,8 @@ pub(crate) struct SnapshotReception {
     pub(in crate::driver) permit: Arc<futures::lock::Mutex<()>>,
     /// The size of all parts of snapshots that this server has received.
     pub(in crate::driver) bytes: AtomicU64,
+    /// The size of the last snapshot that did not fit on the disk, until the next tick takes it.
+    pub(in crate::driver) refused_bytes: AtomicU64,
     /// The received part of the last snapshot whose transfer was interrupted.
     interrupted: Mutex<Option<ReceivedSnapshot>>,
 }

@@ -20,14 +20,14 @@ use crate::storage::SnapshotMeta;
 impl Snapshots {
     /// Sends the state to the full followers that it would help. Call this once per tick.
     pub(in crate::driver) fn relieve_full_followers(&mut self, node: &mut NodeContext) {
-        if node.now < self.upkeep.next_relief {
+        if node.now < self.upkeep.next_relief || !self.exports.is_empty() {
             return;
         }
 
         for follower in stuck_followers(node) {
             if self.source.has_state_in_file(node) {
                 self.send_file_if_helpful(node, follower);
-            } else if !self.live.is_full(node.now) {
+            } else if !self.live.is_full(node.now) && may_need_capture(node, follower) {
                 // Only a capture shows the size of a database.
                 self.exports.add(Request::Relief { to: follower });
                 self.upkeep.next_relief = node.now + CAPTURE_INTERVAL;
@@ -42,6 +42,11 @@ impl Snapshots {
         to: RaftId,
         Captures { meta, mut readers }: Captures,
     ) {
+        // A large database may have needed minutes to find its size.
+        let elapsed =
+            (node.now + CAPTURE_INTERVAL).saturating_duration_since(self.upkeep.next_relief);
+        self.upkeep.next_relief += PAUSE_FACTOR * elapsed;
+
         if self.is_helpful(node, to, &meta)
             && let Some(reader) = readers.pop()
         {
@@ -54,11 +59,16 @@ impl Snapshots {
     /// Returns whether a new snapshot file may show that the state fits on a follower again.
     pub(super) fn is_awaited_by_full_follower(&self, node: &NodeContext) -> bool {
         // This leader has space, and must not spend most of its time on a state that stays large.
-        let is_affordable = self.schedule.age(node.now) >= 10 * self.source.snapshot_cost().time;
-        is_affordable
-            && self.transfers.is_empty()
-            && self.source.has_state_in_file(node)
-            && !stuck_followers(node).is_empty()
+        let is_affordable =
+            self.schedule.age(node.now) >= PAUSE_FACTOR * self.source.snapshot_cost().time;
+        let stuck = stuck_followers(node);
+        if stuck.is_empty() || !is_affordable || !self.source.has_state_in_file(node) {
+            return false;
+        }
+
+        // A new file would replace the one that a server is receiving with a chance of success.
+        let receivers: Vec<RaftId> = self.transfers.receivers().collect();
+        receivers.len() < stuck.len() && receivers.iter().all(|id| stuck.contains(id))
     }
 
     fn send_file_if_helpful(&mut self, node: &mut NodeContext, to: RaftId) {
@@ -83,7 +93,10 @@ impl Snapshots {
         let max_bytes = match self.source {
             // A database needs space for the received file, and then for its own copy.
             Source::Database(_) => disk.details.spare_bytes / 2,
-            Source::Files(_) => disk.details.spare_bytes.saturating_mul(2),
+            // The follower has reserved its next snapshot, perhaps on another volume than the log.
+            Source::Files(_) => {
+                disk.details.spare_bytes.saturating_mul(2).max(disk.details.snapshot_bytes)
+            }
         };
         let fits = meta.size_bytes <= max_bytes;
         let is_smaller = meta.size_bytes < missing.max(disk.details.snapshot_bytes);
@@ -106,6 +119,15 @@ fn stuck_followers(node: &NodeContext) -> Vec<RaftId> {
     core.membership().all_members().map(|member| member.id.to_raft()).filter(is_stuck).collect()
 }
 
+/// Returns `false` if a follower has no space at all, or gets the database anyway.
+fn may_need_capture(node: &NodeContext, follower: RaftId) -> bool {
+    let disk = node.core.health().full_disk(follower);
+    disk.is_some_and(|disk| disk.details.spare_bytes > 0)
+        && node.core.missing_bytes(follower).is_some()
+}
+
+/// The pause after a snapshot or a capture for a full follower, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 10;
 /// The pause after a snapshot file was sent. The transfer may fail again and again.
 const FILE_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause between two captures of a database, each of which may read all of it.

@@ -389,6 +389,10 @@ impl Snapshots {
         (is_full && stops_others).then(|| problem.to_string())
     }
 
+    pub(super) fn is_log_full_for_lack_of_space(&self, node: &NodeContext) -> bool {
+        self.upkeep.lacks_space() && self.full_log(node).is_some()
+    }
+
     /// Returns the reason why no new server can receive the state. Another snapshot is unlikely to
     /// succeed before a command corrects the state.
     pub(super) fn unreadable_state(&self) -> Option<&str> {

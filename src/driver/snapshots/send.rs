@@ -138,6 +138,10 @@ impl SnapshotTransfers {
         }
     }
 
+    pub(crate) fn receivers(&self) -> impl Iterator<Item = RaftId> {
+        self.progress.keys().copied()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.progress.is_empty()
     }

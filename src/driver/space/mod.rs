@@ -10,13 +10,16 @@
 //! Two kinds of commands may use more, because they lead out of a full disk: those that an operator
 //! has allowed (`cleanup.rs`), and those with which the catalog of a host removes or moves groups.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 mod cleanup;
 mod followers;
+mod spare;
 
 use self::cleanup::Cleanup;
 use self::followers::{Leader, Succession};
+use self::spare::{catalog_spare_bytes, cleanup_capacity, max_cleanup_bytes, spare_bytes};
 use super::context::NodeContext;
 use super::messages::Obstacle;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
@@ -69,6 +72,8 @@ enum Origin {
     NeededAppend,
     /// This server wanted to propose it as the leader.
     Proposal,
+    /// It was a whole snapshot. The refusal ends when this follower gets beyond its `commit` index.
+    Snapshot { commit: u64 },
 }
 
 impl Space {
@@ -93,12 +98,14 @@ impl Space {
         self.is_store_full = is_store_full;
     }
 
-    /// Returns the space for the commands that this leader proposes now.
-    pub(super) fn allowance(&mut self, node: &NodeContext) -> Allowance {
+    /// Returns the space for the commands that this leader proposes now. `is_log_at_limit` states
+    /// whether only a cleanup may add to the log, because its snapshot does not fit.
+    pub(super) fn allowance(&mut self, node: &NodeContext, is_log_at_limit: bool) -> Allowance {
         let room = self.claim_room(node);
         let usual = self.usual_allowance(node, room);
         let granted_bytes = self.cleanup.remaining_bytes(node);
-        if usual.bytes > 0 || granted_bytes == 0 {
+        let needs_cleanup = usual.bytes == 0 || is_log_at_limit;
+        if !needs_cleanup || granted_bytes == 0 {
             return usual;
         }
 
@@ -213,7 +220,9 @@ impl Space {
         // Update the space to reserve for the next snapshot.
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
-        self.can_take_snapshot = !is_restoring && !snapshots.is_too_large;
+        let is_automatic = node.env.config.snapshot_after_entries > 0;
+        self.can_take_snapshot = is_automatic && !is_restoring && !snapshots.is_too_large;
+        self.note_refused_snapshot(node);
 
         // Reserve that space. `room` describes what is left, and is `None` if no limit is known.
         let room = self.claim_room(node);
@@ -297,7 +306,9 @@ impl Space {
     /// commands, so their outcome would stay unknown.
     pub(super) fn refuses_appends(&self) -> bool {
         self.level == DiskSpace::Full
-            && self.refusal.is_some_and(|refusal| refusal.origin == Origin::Append)
+            && self.refusal.is_some_and(|refusal| {
+                matches!(refusal.origin, Origin::Append | Origin::Snapshot { .. })
+            })
     }
 
     /// Returns whether a compaction or another leader may end the wait of commands.
@@ -323,14 +334,17 @@ impl Space {
     /// Tells the log how much space this node will need, and returns the space that is left.
     /// Returns `None` if nothing is known that limits the log.
     fn claim_room(&mut self, node: &NodeContext) -> Option<Room> {
-        if let Some(maintenance) = &node.env.maintenance {
-            self.claim = self.current_claim(node);
-            let room = maintenance.claim(self.claim);
-            if room.is_some() {
-                return room;
+        let Some(maintenance) = &node.env.maintenance else {
+            return self.is_store_full.then_some(FULL_STORE);
+        };
+
+        self.claim = self.current_claim(node);
+        match maintenance.claim(self.claim) {
+            None if self.is_store_full => {
+                Some(Room { total: maintenance.allocated_bytes(), ..FULL_STORE })
             }
+            room => room,
         }
-        self.is_store_full.then_some(FULL_STORE)
     }
 
     /// Returns how often a command must fit: in the log, and perhaps in the next snapshot.
@@ -368,6 +382,20 @@ impl Space {
             log_bytes = log_bytes.saturating_sub(node.core.bytes_after_snapshot());
         }
         log_bytes.saturating_add(snapshots.older_bytes)
+    }
+
+    /// Counts a snapshot of the leader that did not fit like a refused entry. Otherwise, neither
+    /// the operator nor the leader would learn why this follower stays behind.
+    fn note_refused_snapshot(&mut self, node: &NodeContext) {
+        let applied = node.core.applied().index;
+        self.refusal.take_if(
+            |refusal| matches!(refusal.origin, Origin::Snapshot { commit } if commit < applied),
+        );
+
+        let bytes = node.shared.reception.refused_bytes.swap(0, Ordering::Relaxed);
+        if bytes > 0 {
+            self.refuse(node, bytes, 0, Origin::Snapshot { commit: node.core.commit() });
+        }
     }
 
     /// Records that an entry of `bytes` did not fit, although it may exceed the space by `excess`.
@@ -505,34 +533,6 @@ impl Space {
     }
 }
 
-/// Returns the space that a full follower can still use for entries that its leader needs.
-fn spare_bytes(room: Room) -> u64 {
-    room.total / 2
-}
-
-/// Replaces [`spare_bytes`] if this node replicates the catalog of a host.
-fn catalog_spare_bytes(node: &NodeContext) -> Option<u64> {
-    let is_catalog = node.env.server.groups.is_some();
-    let log = node.env.maintenance.as_ref().filter(|_| is_catalog)?;
-    Some(log.catalog_bytes() / 2)
-}
-
-/// Returns the bytes of commands that this leader and a quorum can store in their spare bytes.
-fn cleanup_capacity(node: &NodeContext, room: Option<Room>) -> u64 {
-    let own_bytes = catalog_spare_bytes(node).or_else(|| room.map(spare_bytes)).unwrap_or(u64::MAX);
-    // Half is left for the overhead of short commands.
-    own_bytes.min(followers::spare_bytes_of_quorum(node)) / 2
-}
-
-/// Returns the limit for one cleanup. Even if its commands add data, they fit into the unused half
-/// of the margin, so that the next snapshot is still possible.
-fn max_cleanup_bytes(node: &NodeContext, room: Option<Room>) -> u64 {
-    match room {
-        Some(room) if node.env.server.groups.is_none() => room.margin / 8,
-        _ => MAX_CLEANUP_BYTES,
-    }
-}
-
 /// Names the measured space, which omits the blocks that a file system reserves for root.
 fn describe_free_space(node: &NodeContext) -> String {
     match node.env.maintenance.as_ref().and_then(|log| log.free_bytes()) {
@@ -580,5 +580,3 @@ const UNCOMMITTED_PART: u64 = 4;
 /// The number of election timeouts for which a refused entry counts. A leader repeats an append
 /// after eight at most.
 const REFUSAL_TIMEOUTS: u32 = 10;
-/// An eighth of the largest margin.
-const MAX_CLEANUP_BYTES: u64 = 1 << 20;

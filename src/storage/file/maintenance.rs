@@ -294,6 +294,10 @@ impl Maintain for NodeAccess {
         self.log.space().catalog_bytes()
     }
 
+    fn allocated_bytes(&self) -> u64 {
+        self.log.space().allocated_bytes()
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         self.log.space().free
     }

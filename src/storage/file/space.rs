@@ -106,6 +106,11 @@ impl Space {
         usable.saturating_sub(self.reserve() / 2 + self.pending_bytes)
     }
 
+    /// Returns what fits beside the reserve even if the disk provides no further space.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        self.log.allocated.saturating_sub(self.reserve() + self.pending_bytes)
+    }
+
     /// Returns whether commands have no space.
     pub(super) fn is_full(&self) -> bool {
         self.slack_part(1) == 0

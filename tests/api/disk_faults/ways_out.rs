@@ -159,6 +159,44 @@ fn full_follower_that_lacks_few_entries_gets_a_smaller_state_too() {
 }
 
 #[test]
+fn follower_that_cannot_store_the_snapshot_is_full_until_the_state_shrinks() {
+    run(|machines| async move {
+        limit_disks(&machines, &[3], DISK_BYTES / 3);
+        let [a, _b, _c] = machines.three_notes(|config| config.trailing_entries = 0).await;
+        machines.sim.kill(3);
+        write(&a, "300000").await;
+        a.raft().snapshot().await.unwrap();
+        let c = machines.notes_of_three(3).start().await.unwrap();
+        machines.pause(5 * SECOND).await;
+        assert_eq!(c.status().disk_space, DiskSpace::Full);
+
+        write(&a, "0").await;
+        machines.pause(RECOVERY).await;
+        write(&c, "+after").await;
+    });
+}
+
+#[test]
+fn cleanup_passes_the_limit_of_a_log_whose_snapshot_does_not_fit() {
+    run(|machines| async move {
+        machines.sim.process(1).files("data/snapshots").set_max_bytes(Some(100_000));
+        let builder = machines.notes(1).single_server().configure(|config| {
+            config.snapshot_after_bytes = 20_000;
+            config.max_log_bytes = 100_000;
+        });
+        let node = start(builder).await;
+        write(&node, "200000").await;
+        let refused = machines.load(&node, 2_000).await;
+        assert!(matches!(refused, Err(ProposeError::LogFull { .. })), "{refused:?}");
+
+        node.raft().allow_cleanup(1_000, RECOVERY).await.unwrap();
+        write(&node, "0").await;
+        machines.pause(RECOVERY).await;
+        machines.load(&node, 50).await.unwrap();
+    });
+}
+
+#[test]
 fn larger_servers_replace_those_that_have_no_space_for_a_snapshot() {
     run(|machines| async move {
         let old = full_cluster(&machines, 30_000).await;
