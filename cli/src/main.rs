@@ -3,6 +3,7 @@
 #[macro_use]
 mod output;
 
+mod allow_cleanup;
 mod autopilot;
 mod certificates;
 mod data;
@@ -39,6 +40,7 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
+    AllowCleanup(allow_cleanup::Options),
     /// Print a script with which a shell completes commands and options.
     Completions {
         /// The shell.
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<(), Box<dyn Error>> {
     match command {
+        Command::AllowCleanup(options) => smol::block_on(allow_cleanup::run(&options)),
         Command::Completions { shell } => {
             let mut command = Options::command();
             let mut script = Vec::new();

@@ -22,8 +22,9 @@ pub enum Permission {
     NodeRead,
     /// The settings of autopilot and the health of the servers.
     OperatorRead,
-    /// Changes of the settings of autopilot. Includes [`OperatorRead`](Self::OperatorRead) and
-    /// [`SnapshotSave`](Self::SnapshotSave), as in Nomad.
+    /// Changes of the settings of autopilot, and the allowance for a cleanup of full disks.
+    /// Includes [`OperatorRead`](Self::OperatorRead) and [`SnapshotSave`](Self::SnapshotSave), as
+    /// in Nomad.
     OperatorWrite,
     /// Writing a backup, which contains the whole state.
     SnapshotSave,

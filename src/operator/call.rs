@@ -28,6 +28,11 @@ pub(crate) enum Operation {
     },
     AgentMembers,
     AgentSelf,
+    /// Lets the leader accept commands despite full disks.
+    AllowCleanup {
+        max_bytes: Option<u64>,
+        duration: Option<Duration>,
+    },
     AutopilotHealth,
     AutopilotSettings,
     ChangeGroups,
@@ -79,7 +84,9 @@ impl Operation {
             Self::MayStop { .. } => Some(Permission::NodeRead),
             Self::AgentSelf => Some(Permission::AgentRead),
             Self::AutopilotHealth | Self::AutopilotSettings => Some(Permission::OperatorRead),
-            Self::SetAutopilot { .. } => Some(Permission::OperatorWrite),
+            Self::AllowCleanup { .. } | Self::SetAutopilot { .. } => {
+                Some(Permission::OperatorWrite)
+            }
             Self::SaveBackup => Some(Permission::SnapshotSave),
             _ => Some(Permission::Management),
         }

@@ -17,6 +17,7 @@ use http::request::Parts;
 pub(crate) mod auth;
 mod backup;
 mod call;
+mod cleanup;
 mod cluster;
 mod console;
 mod contacts;
@@ -149,6 +150,9 @@ impl OperatorApi {
             Operation::AgentHealth { .. } => self.health(),
             Operation::AgentMembers => Ok(self.members(deadline).await),
             Operation::AgentSelf => Ok(self.describe()),
+            Operation::AllowCleanup { max_bytes, duration } => {
+                self.allow_cleanup(*max_bytes, *duration, deadline).await
+            }
             Operation::AutopilotHealth => self.autopilot_health(deadline).await,
             Operation::AutopilotSettings => Ok(self.autopilot_settings()),
             Operation::ChangeGroups => self.groups()?.change(self, body).await,

@@ -77,6 +77,8 @@ fn commands_show_and_change_groups() {
         let (code, text) = run(address, "status --group 8").await;
         assert!(code == 1 && text.contains("404 (there is no group 8)"), "{text}");
 
+        check_cleanup(address).await;
+
         let (code, text) = run(address, "groups remove 7").await;
         let expected = "This would delete the data of group 7 (empty) on one.\n";
         assert!(code == 0 && text.starts_with(expected), "{text}");
@@ -87,6 +89,21 @@ fn commands_show_and_change_groups() {
         server.shutdown().await;
         host.shutdown().await.unwrap();
     });
+}
+
+async fn check_cleanup(address: &str) {
+    for (options, expected_code, expected) in [
+        ("--group 7", 0, "This ends after 10m,"),
+        ("--group 7 --bytes 500", 0, "The leader accepts 500 bytes"),
+        ("--group 7 --duration 2h", 0, "This ends after 1h,"),
+        ("--group 7 --bytes 500 --json", 0, r#""GrantedBytes": 500"#),
+        ("--group 7 --bytes 0", 0, "The allowance is withdrawn"),
+        ("--group 8", 1, "there is no group 8"),
+        ("--bytes 500", 1, "set `group`"),
+    ] {
+        let (code, text) = run(address, &format!("allow-cleanup {options}")).await;
+        assert!(code == expected_code && text.contains(expected), "{options}: {text}");
+    }
 }
 
 #[test]

@@ -75,6 +75,8 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
         }
         // This operation reports a missing leader in its own response.
         Operation::MayStop { .. } => Ok(true),
+        // A full follower may never catch up, so this operation itself waits only for a leader.
+        Operation::AllowCleanup { .. } => Ok(true),
 
         // Changes always need a leader.
         Operation::ChangeGroups
@@ -123,6 +125,9 @@ fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Ope
         ("*", "OPTIONS") => Operation::Ping,
 
         // The routes that only kontiki has.
+        (ALLOW_CLEANUP, "POST" | "PUT") => {
+            Operation::AllowCleanup { max_bytes: query.bytes()?, duration: query.duration()? }
+        }
         (CONSOLE, "GET" | "HEAD") => Operation::Console,
         (GROUPS, "GET") => Operation::Groups,
         (GROUPS, "POST" | "PUT") => Operation::ChangeGroups,
@@ -275,6 +280,19 @@ impl QueryParameters {
         Ok(Duration::from_nanos(nanos).min(MAX_WAIT))
     }
 
+    fn bytes(&self) -> Result<Option<u64>, ApiError> {
+        let bytes = self.non_empty("bytes").map(str::parse).transpose();
+        bytes.map_err(|_| ApiError::bad_request("`bytes` must be a number"))
+    }
+
+    fn duration(&self) -> Result<Option<Duration>, ApiError> {
+        let Some(text) = self.non_empty("duration") else { return Ok(None) };
+        match parse_duration(text).map(u64::try_from) {
+            Ok(Ok(nanos)) if nanos > 0 => Ok(Some(Duration::from_nanos(nanos))),
+            _ => Err(ApiError::bad_request("`duration` must be a positive time, such as 10m")),
+        }
+    }
+
     fn group(&self) -> Result<Option<GroupId>, ApiError> {
         let Some(text) = self.non_empty("group") else { return Ok(None) };
         match text.parse() {
@@ -294,7 +312,8 @@ impl QueryParameters {
 /// The limit of blocking queries in Nomad.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 const ROOT: &str = "/v1/operator/raft/";
-const ENDPOINTS: [&str; 18] = [
+const ENDPOINTS: [&str; 19] = [
+    ALLOW_CLEANUP,
     AUTOPILOT,
     AUTOPILOT_HEALTH,
     CONSOLE,
@@ -314,6 +333,7 @@ const ENDPOINTS: [&str; 18] = [
     "/v1/status/leader",
     "/v1/status/peers",
 ];
+const ALLOW_CLEANUP: &str = "/v1/kontiki/allow-cleanup";
 const AUTOPILOT: &str = "/v1/operator/autopilot/configuration";
 const AUTOPILOT_HEALTH: &str = "/v1/operator/autopilot/health";
 const CONSOLE: &str = "/ui/raft";
