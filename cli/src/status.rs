@@ -64,6 +64,9 @@ struct Status {
 #[serde(rename_all = "PascalCase")]
 struct Server {
     address: String,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    has_corrupt_files: bool,
     #[serde(default, rename = "ID")]
     id: String,
     leader: bool,
@@ -161,6 +164,10 @@ fn print_text(status: &Status) {
     }
     if let Some(reason) = &status.migration_error {
         println!("The database keeps its old schema: {reason}");
+    }
+    for server in status.servers.iter().filter(|server| server.has_corrupt_files) {
+        let name = escape(server.title(), &[]);
+        println!("{name} has corrupt files: do not restart it before it has replaced them");
     }
     for lost in &status.lost_disks {
         println!("Lost disk: {}", lost.text);

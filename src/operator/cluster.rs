@@ -188,6 +188,7 @@ impl OperatorApi {
                 Some(peer) if !is_silent => peer.round_trip,
                 _ => None,
             };
+            description["HasCorruptFiles"] = contacts.has_corrupt_files(self, member.id).into();
             description["Problem"] = contacts.problem(member.id).into();
             description["Responds"] = responds.into();
             description["SilentMs"] =

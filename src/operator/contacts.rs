@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::OperatorApi;
+use super::groups::Groups;
 use crate::common::id::NodeId;
 use crate::config::Config;
 use crate::error::OUT_OF_DESCRIPTORS;
@@ -72,6 +73,17 @@ impl PeerContacts {
             None if self.responds(id) == Some(false) => Some("does not respond"),
             None => None,
         }
+    }
+
+    /// Returns whether a server is known to have corrupt files that it has not replaced yet.
+    pub(super) fn has_corrupt_files(&self, api: &OperatorApi, id: NodeId) -> bool {
+        if id != self.local_id {
+            let Some(survey) = &self.survey else { return false };
+            return survey.corrupt.contains(&id.to_raft());
+        }
+
+        let has_corrupt_group = api.groups.as_ref().is_some_and(Groups::has_corrupt_files);
+        has_corrupt_group || api.raft.with_status(|status| status.has_corrupt_files)
     }
 
     /// Returns why the commands of this server fail, or `None` if no other cause than a missing

@@ -119,6 +119,13 @@ impl Groups {
         None
     }
 
+    /// Returns whether a replica on this server has corrupt files.
+    pub(super) fn has_corrupt_files(&self) -> bool {
+        let groups = self.host.groups();
+        let mut replicas = groups.iter().filter_map(|group| self.host.group(group.id).ok());
+        replicas.any(|replica| replica.with_status(|status| status.has_corrupt_files))
+    }
+
     pub(super) async fn may_stop(
         &self,
         server: NodeId,

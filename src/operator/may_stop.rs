@@ -52,6 +52,7 @@ fn reason(error: &MayStopError) -> &'static str {
     match error {
         MayStopError::Behind { .. } => "behind",
         MayStopError::ChangeInProgress => "change-in-progress",
+        MayStopError::CorruptFiles => "corrupt-files",
         MayStopError::Group { source, .. } => reason(source),
         MayStopError::NoLeader => "no-leader",
         MayStopError::NoRedundancy { .. } => "no-redundancy",

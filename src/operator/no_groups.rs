@@ -20,6 +20,10 @@ impl Groups {
         match *self {}
     }
 
+    pub(super) fn has_corrupt_files(&self) -> bool {
+        match *self {}
+    }
+
     pub(super) fn unready_reason(&self) -> Option<String> {
         match *self {}
     }

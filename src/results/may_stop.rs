@@ -83,6 +83,13 @@ pub enum MayStopError {
         /// What is wrong with it, for display.
         reason: String,
     },
+    /// The server has [corrupt files](crate::guide::lost_disks#corruption) that it has not replaced
+    /// yet. It can still be removed from the cluster, and may then be stopped.
+    #[error(
+        "the server has corrupt files, and may be unable to start again; \
+         wait until it has replaced them, or remove it from the cluster first"
+    )]
+    CorruptFiles,
 }
 
 impl MayStopError {

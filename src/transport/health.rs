@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::probe::Appended;
 use crate::common::codec::{Encoder, Field, fields, variants};
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
@@ -113,6 +114,8 @@ pub(crate) struct Survey {
     /// The leader rejects commands, because it cannot compact its log.
     pub(crate) is_log_full: bool,
     pub(crate) members: Vec<Finding>,
+    /// The members that respond, and have corrupt files. They work, but may be unable to restart.
+    pub(crate) corrupt: Vec<RaftId>,
 }
 
 impl Survey {
@@ -169,7 +172,7 @@ pub(crate) struct Finding {
 fields! { Report { applied, disk_time, disk_hangs, is_full, lags } }
 fields! { MemberHealth { responds, storing, has_space, applies, is_leaving } }
 fields! { SurveyRequest { since, linked } }
-fields! { Survey { since, commit, commit_wait, is_log_full, members } }
+fields! { Survey { since, commit, commit_wait, is_log_full, members, corrupt as Appended } }
 fields! { Finding { raft_id, health, is_old, has_responded, has_stored, applied, reaches } }
 variants! { Storing, "state of a disk" {
     [0] => Self::KeepsUp, [1] => Self::Behind, [2] => Self::Outpaced, [3] => Self::Hangs,

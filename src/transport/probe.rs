@@ -155,11 +155,13 @@ probes! {
         /// a request to the members with the Raft ids `peers`.
         [19, since 8, Extensible] Request {
             stamp: u64, report: Report, tests_disk: bool, peers: Vec<RaftId>,
+            has_corrupt_files: bool as Appended,
         },
         /// Sent at once, and again with `has_stored` after the fsync. A leader adds whether the
         /// disk of the receiver `is_outpaced`.
         [20, since 8, Extensible] Response {
             stamp: u64, report: Report, has_stored: bool, is_outpaced: bool,
+            has_corrupt_files: bool as Appended,
         },
         /// One of the `peers` has responded.
         [21, since 8, Extensible] Reached { stamp: u64, peer: RaftId },
@@ -236,8 +238,8 @@ impl Length {
 
 /// The layout of a flag that is set by every byte except 0.
 struct NotZero;
-/// The layout of a last field that earlier releases lack. `false` and 0 are omitted.
-struct Appended;
+/// The layout of a last field that earlier releases lack. Its default value is omitted.
+pub(super) struct Appended;
 
 impl Field<Appended> for bool {
     fn write(&self, out: &mut Encoder) {
@@ -260,6 +262,18 @@ impl Field<Appended> for u64 {
 
     fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         Ok(read::<Self>(bytes).unwrap_or(0))
+    }
+}
+
+impl Field<Appended> for Vec<RaftId> {
+    fn write(&self, out: &mut Encoder) {
+        if !self.is_empty() {
+            out.put(self);
+        }
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        if bytes.is_empty() { Ok(Self::new()) } else { read(bytes) }
     }
 }
 

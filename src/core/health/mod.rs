@@ -66,6 +66,7 @@ struct Record {
     /// The last report, and the tick of its arrival.
     report: Option<(Report, Tick)>,
     full_disk: Option<FullDisk>,
+    has_corrupt_files: bool,
     evidence: Evidence,
     replication: Replication,
     silence: Silence,
@@ -174,6 +175,10 @@ impl HealthModel {
             record.release = release;
         });
         self.handle_reported_space(from, report);
+    }
+
+    pub(crate) fn handle_corruption(&mut self, id: RaftId, has_corrupt_files: bool) {
+        self.update(id, |record, _| record.has_corrupt_files = has_corrupt_files);
     }
 
     pub(crate) fn handle_shutdown(&mut self, id: RaftId) {
@@ -333,6 +338,7 @@ impl Record {
             left_at: None,
             report: None,
             full_disk: None,
+            has_corrupt_files: false,
             evidence: Evidence::default(),
             replication: Replication::new(now),
             silence: Silence::default(),

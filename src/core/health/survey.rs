@@ -107,7 +107,15 @@ impl HealthModel {
             commit_wait: self.tick.saturating_mul(u32::try_from(waited).unwrap_or(u32::MAX)),
             is_log_full: false,
             members: self.members.iter().map(|record| self.finding(record, since)).collect(),
+            corrupt: self.corrupt_members(),
         }
+    }
+
+    /// Omits silent members, whose last report may be from a process that has ended.
+    fn corrupt_members(&self) -> Vec<RaftId> {
+        let corrupt = self.members.iter().filter(|record| record.has_corrupt_files);
+        let ids = corrupt.map(|record| record.id.to_raft());
+        ids.filter(|id| *id == self.own_id || self.responds(*id)).collect()
     }
 
     /// Returns the health of a member, and which tests it has passed from the tick `since` on:

@@ -24,6 +24,8 @@ use crate::transport::probe::{AppliedMessage, CheckMessage, HealthMessage};
 pub(super) struct HealthExchange {
     /// The report of this server.
     report: Report,
+    /// Sent with each report.
+    has_corrupt_files: bool,
     /// The leader that has received the last report.
     reported_to: Option<RaftId>,
     /// The tick at which the next report is due.
@@ -89,6 +91,7 @@ impl HealthExchange {
         }
         self.report.is_full = is_full;
         self.report.lags = lags;
+        self.has_corrupt_files = node.shared.with_state(|state| state.has_corrupt_files);
         self.update_report(node, disk);
         self.send_report(node);
         self.keep_voters_connected(node);
@@ -136,11 +139,12 @@ impl HealthExchange {
         }
 
         match message {
-            HealthMessage::Request { stamp, report, tests_disk, peers } => {
+            HealthMessage::Request { stamp, report, tests_disk, peers, has_corrupt_files } => {
                 // Store the sender's report. `Release::Current` records that its software supports
                 // health reports, which older releases do not.
                 let now = node.core.now();
                 self.note_report(node, from, report, Release::Current, now);
+                node.core.observe().handle_corruption(from, has_corrupt_files);
 
                 // Respond at once with this server's own report.
                 self.update_report(node, disk);
@@ -160,6 +164,7 @@ impl HealthExchange {
                 report,
                 has_stored: passed_disk_test,
                 is_outpaced,
+                has_corrupt_files,
             } => {
                 let Some(requested_at) = tick_of_stamp(node, stamp) else { return };
 
@@ -167,6 +172,7 @@ impl HealthExchange {
                 let is_newest = node.core.observe().handle_answer(from, requested_at);
                 if is_newest {
                     self.note_report(node, from, report, Release::Current, requested_at);
+                    node.core.observe().handle_corruption(from, has_corrupt_files);
                     // A leader also says whether a quorum has much faster disks than this server.
                     self.readiness.handle_verdict(node, from, is_outpaced);
                     // The round trip to `from` has succeeded. Tell the members that have asked this
@@ -246,6 +252,7 @@ impl HealthExchange {
         let own_id = node.env.id.to_raft();
         node.core.observe().handle_report(own_id, self.report, Release::Current);
         node.core.observe().handle_stored(own_id, self.stored_at);
+        node.core.observe().handle_corruption(own_id, self.has_corrupt_files);
     }
 
     /// Records a report, which describes the member at the tick `as_of` or later.
@@ -344,6 +351,7 @@ impl HealthExchange {
             report: self.report,
             tests_disk: tests.disk,
             peers: tests.links,
+            has_corrupt_files: self.has_corrupt_files,
         };
         node.send_probe_to(to, request);
 
@@ -359,6 +367,7 @@ impl HealthExchange {
             report: self.report,
             has_stored: cause == ResponseCause::DiskTestPassed,
             is_outpaced: node.core.health().is_outpaced(to),
+            has_corrupt_files: self.has_corrupt_files,
         };
         node.send_probe_to(to, response);
     }

@@ -43,6 +43,7 @@ pub(crate) struct NodeState {
     pub(crate) interruptions: u64,
     pub(crate) is_asleep: bool,
     pub(crate) is_disk_full: bool,
+    pub(crate) has_corrupt_files: bool,
     pub(crate) stop_reason: Option<StopReason>,
 }
 
@@ -71,6 +72,7 @@ impl NodeState {
             interruptions: 0,
             is_asleep: false,
             is_disk_full: false,
+            has_corrupt_files: false,
             stop_reason: None,
         }
     }

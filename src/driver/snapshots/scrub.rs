@@ -90,16 +90,22 @@ impl Snapshots {
         if !is_corrupt {
             self.upkeep.reports_corruption = false;
             self.schedule.was_readable();
-            node.shared.show(|status| status.has_corrupt_files = false);
+            node.shared.status.publish(|state, status| {
+                state.has_corrupt_files = false;
+                status.has_corrupt_files = false;
+                true
+            });
             node.shared.record(EventKind::CorruptionHealed);
         }
     }
 
     fn report_finding(&mut self, node: &NodeContext, error: &StorageError) {
         self.upkeep.reports_corruption = true;
-        node.shared.show(|status| {
+        node.shared.status.publish(|state, status| {
+            state.has_corrupt_files = true;
             status.has_corrupt_files = true;
             status.counters.corrupt_files += 1;
+            true
         });
         node.shared.record(EventKind::CorruptionFound { reason: Chain(error).to_string() });
     }

@@ -18,6 +18,7 @@ use crate::membership::{
 };
 use crate::results::may_stop::MayStopError;
 use crate::runtime::LONGEST;
+use crate::transport::health::SurveyRequest;
 
 impl Raft {
     /// Checks whether this server may be stopped now without quorum loss. Repeats the check for up
@@ -36,6 +37,8 @@ impl Raft {
     /// A learner may stop, unless its promotion is pending and would leave no redundancy. So may a
     /// node that has stopped, was removed, or is not part of a cluster. For a host, use
     /// [`Host::may_stop`](crate::Host::may_stop).
+    ///
+    /// No running member may stop while it has [corrupt files](MayStopError::CorruptFiles).
     ///
     /// **The check reserves nothing.** Two servers that ask at the same time can both get `Ok`, so
     /// check and stop one server at a time. A disk that is low on space passes, and can fill up
@@ -102,8 +105,43 @@ impl Raft {
         !is_outside_cluster(&self.node_state())
     }
 
-    /// Checks once whether the cluster keeps a working quorum if `server` stops now.
+    /// Checks once whether `server` may stop now.
     pub(crate) async fn check_stop(&self, server: NodeId) -> Result<(), MayStopError> {
+        // Corruption comes first, because the error for missing redundancy suggests a restart.
+        if server == self.id() {
+            self.check_own_files()?;
+        }
+        self.check_quorum_without(server).await?;
+
+        // That check has taken some time, and has requested new reports from the members.
+        self.check_files(server).await
+    }
+
+    /// Fails if this node is a member that may be unable to start again.
+    pub(crate) fn check_own_files(&self) -> Result<(), MayStopError> {
+        if self.with_state(|node| node.has_corrupt_files && !is_outside_cluster(node)) {
+            return Err(MayStopError::CorruptFiles);
+        }
+        Ok(())
+    }
+
+    /// Like [`check_own_files`](Self::check_own_files), for any member.
+    async fn check_files(&self, server: NodeId) -> Result<(), MayStopError> {
+        if server == self.id() {
+            return self.check_own_files();
+        }
+
+        let deadline = self.runtime().now() + self.election_timeout();
+        let survey = self.survey(&SurveyRequest::default(), deadline).await;
+        let survey = survey.ok_or(MayStopError::NoLeader)?;
+        if survey.corrupt.contains(&server.to_raft()) {
+            return Err(MayStopError::CorruptFiles);
+        }
+        Ok(())
+    }
+
+    /// Checks once whether the cluster keeps a working quorum if `server` stops now.
+    async fn check_quorum_without(&self, server: NodeId) -> Result<(), MayStopError> {
         // Fail early if the local membership has too few other voters, even if all of them work.
         self.check_redundancy(server)?;
 

@@ -85,6 +85,12 @@ impl Host {
             }
         }
 
+        // Corruption comes first, because the error for missing redundancy suggests a restart.
+        self.raft().check_own_files()?;
+        for (group, raft) in &running {
+            raft.check_own_files().map_err(|error| self.group_error(group, error))?;
+        }
+
         // Fail early if a group has too few voters to do without this one.
         self.check_redundancy(&running)?;
 

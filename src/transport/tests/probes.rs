@@ -58,12 +58,14 @@ fn all_probes() -> Vec<Probe> {
             report,
             tests_disk: true,
             peers: vec![RaftId(3)],
+            has_corrupt_files: false,
         }),
         Probe::Health(HealthMessage::Response {
             stamp: 1,
             report,
             has_stored: true,
             is_outpaced: false,
+            has_corrupt_files: false,
         }),
         Probe::Health(HealthMessage::Reached { stamp: 1, peer: RaftId(3) }),
         Probe::Check(CheckMessage::Survey { number: 1, request }),
@@ -131,6 +133,7 @@ fn encoding_of_surveys_does_not_change() {
         commit_wait,
         is_log_full: false,
         members: vec![member],
+        corrupt: Vec::new(),
     };
     let fixtures = "
         0100000000000000 0200000000000000 0300000000000000 00 01000000

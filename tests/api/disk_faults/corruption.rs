@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kontiki::host::Kind;
-use kontiki::{Chain, Config, EventKind, GroupId, Raft};
+use kontiki::{Chain, Config, EventKind, GroupId, MayStopError, Raft};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{Notes, events, group, read, refusal, write};
@@ -169,6 +169,7 @@ fn corrupt_segment_stays_until_a_snapshot_is_durable() {
         machines.flip(1, "log", "+first").await;
         machines.pause(LIMIT).await;
         assert!(node.status().has_corrupt_files);
+        assert_eq!(node.may_stop(Duration::ZERO).await, Err(MayStopError::CorruptFiles));
         let reason = refusal(machines.notes(1).single_server()).await;
         assert!(reason.contains("is corrupt"), "{reason}");
     });
@@ -197,6 +198,8 @@ fn gauge_counts_the_groups_that_cannot_replace_a_corrupt_snapshot() {
             machines.sim.set_free_disk_bytes(1, free_bytes);
             machines.pause(LIMIT).await;
             assert_eq!(gauge(), corrupt);
+            let reason = Chain(&host.may_stop(Duration::ZERO).await.unwrap_err()).to_string();
+            assert_eq!(reason.contains("corrupt files"), corrupt == "1", "{reason}");
         }
     };
     metrics::with_local_recorder(&recorder, || run(test));
