@@ -30,7 +30,7 @@ pub enum StopReason {
     /// deterministic, or the memory or the disk of this server is corrupt.
     #[error(
         "the state at position {at} differs from that of a majority; \
-         delete the data directory and join again as a new server"
+         run `kontiki data reset`, and join again as a new server"
     )]
     DifferentState {
         /// The index of the log entry after which the states were compared.
@@ -147,11 +147,11 @@ const LASTING: &str = "; there has been none for a minute. \
 
 /// This server was removed from the cluster and rejects all requests. The request had no effect.
 ///
-/// To use the machine again, delete the data directory and join as a new server.
+/// To use the machine again, stop the server, run `kontiki data reset`, and join as a new server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
     "this server was removed from the cluster by log entry {index}{}; \
-     delete its data directory and join again as a new server",
+     stop it, run `kontiki data reset`, and join again as a new server",
     if *.by_autopilot { ", because it had not responded" } else { "" }
 )]
 #[non_exhaustive]

@@ -165,7 +165,7 @@ fn removed_server_prints_instructions() {
         let mut n2 = start("n2", &own, &["--join", &n1.peer]).await;
         n2.program.line("members: 2, voters: 2").await;
         remove(&n1.http, "Address", &n2.peer).await;
-        let advice = "delete its data directory and join again as a new server";
+        let advice = "run `kontiki data reset`, and join again as a new server";
         n2.program.line(advice).await;
         let (status, _, body) = request(&n2.http, "PUT", "/kv/a", b"lost").await;
         let body = String::from_utf8(body).unwrap();
