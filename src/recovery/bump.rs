@@ -55,12 +55,16 @@ impl StoppedServer {
 
     /// Returns the entries that take the skipped positions.
     pub(super) fn empty_entries(&self, term: u64) -> Vec<Entry> {
+        if self.bump.positions == 0 {
+            return Vec::new();
+        }
+
         let last = self.positions().entry(self.last().index + self.bump.positions);
         let empty = |index| Entry {
             kind: EntryKind::Empty,
             ..Entry::application(LogId { term, index }, &[])
         };
-        (self.recovered.last.index + 1..=last.0).map(empty).collect()
+        (self.recovered.last.index + 1..=last.0 + MARKER_ENTRIES).map(empty).collect()
     }
 }
 
@@ -68,3 +72,6 @@ impl StoppedServer {
 const MAX_POSITIONS: u64 = 1 << 48;
 /// The empty entries are written at once, so that an interrupted recovery changes nothing.
 const MAX_EMPTY_ENTRIES: u64 = 1 << 20;
+/// Nodes recognize a skip by two empty entries of one term, and then end older subscriptions. These
+/// entries follow the skipped positions, so that a node also sees them after a snapshot in between.
+const MARKER_ENTRIES: u64 = 2;

@@ -9,8 +9,8 @@ pub enum SubscriptionError {
     /// This server does not have all events after the position of the subscriber. Read the state
     /// again, and subscribe after its position.
     ///
-    /// Either the subscriber was too slow, or this server knows these commands only from a snapshot
-    /// or a backup.
+    /// The subscriber was too slow, this server knows these commands only from a snapshot or a
+    /// backup, or a disaster recovery has skipped positions since.
     #[error("the events after position {after} are incomplete; read the state again")]
     MissingEvents {
         /// The position of the subscriber.

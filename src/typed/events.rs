@@ -49,7 +49,7 @@ impl EventLog {
             && let Some((position, events)) = retained.commands.pop_front()
         {
             retained.count -= events.len();
-            retained.complete_after = position;
+            retained.complete_after = retained.complete_after.max(position);
             dropped.push(events);
         }
         drop(retained);
@@ -65,6 +65,18 @@ impl EventLog {
         let old = std::mem::replace(&mut *lock(&self.retained), new);
         self.has_changed.store(true, Ordering::Relaxed);
         drop(old);
+    }
+
+    /// Ends the subscriptions that are before `position`. Later events stay available.
+    pub(super) fn invalidate_before(&self, position: u64) {
+        let mut retained = lock(&self.retained);
+        if position <= retained.complete_after {
+            return;
+        }
+        retained.complete_after = position;
+        drop(retained);
+
+        self.changes.notify();
     }
 
     /// Notifies the subscribers, if there is something new.
@@ -132,6 +144,16 @@ mod tests {
         assert_eq!(next(&log, 4), Err(Incomplete));
         let last = Ok(Some((6, vec![5, 6, 7, 8])));
         assert_eq!(next(&log, 5), last, "the last command is retained in any case");
+    }
+
+    #[test]
+    fn skipped_positions_stay_invalid_when_older_events_are_dropped() {
+        let log = EventLog::default();
+        append(&log, 2, &[1, 2]);
+        log.invalidate_before(7);
+        append(&log, 9, &[3, 4]);
+        assert_eq!(next(&log, 6), Err(Incomplete));
+        assert_eq!(next(&log, 7), Ok(Some((9, vec![3, 4]))));
     }
 
     #[test]

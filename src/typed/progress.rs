@@ -8,6 +8,7 @@ use super::changes::Changes;
 use super::events::EventLog;
 use super::publish;
 use crate::common::id::LogId;
+use crate::driver::shared::skipped_positions::SkipListener;
 
 /// The position of a state, its events, and the callers that wait for a change.
 #[derive(Debug, Default)]
@@ -50,5 +51,11 @@ impl StateProgress {
     /// Call this while the state is locked.
     pub(super) fn position(&self) -> u64 {
         self.position.load(Ordering::Relaxed)
+    }
+}
+
+impl SkipListener for StateProgress {
+    fn handle_skip(&self, last: u64) {
+        self.events.invalidate_before(last);
     }
 }

@@ -38,6 +38,8 @@ pub struct Subscription<E> {
     watch: ChangeWatch,
     /// The position up to which the subscriber has received all events.
     after: u64,
+    /// Whether that position may belong to a command that a recovery has lost.
+    may_be_lost: bool,
     has_ended: bool,
     event: PhantomData<fn() -> E>,
 }
@@ -55,7 +57,8 @@ impl<S: Publish> Node<S> {
     /// position.
     ///
     /// Positions belong to one [cluster](crate::Status::cluster). A cluster that is created from a
-    /// backup, or recovered, may use the positions of lost commands again.
+    /// backup, or recovered, may use the positions of lost commands again. If it
+    /// [skips them](crate::recovery::Bump), all positions of the old cluster get `MissingEvents`.
     ///
     /// ```no_run
     /// # use std::collections::BTreeMap;
@@ -94,8 +97,16 @@ impl<S: Publish> Node<S> {
 
 impl<E: Clone + 'static> Subscription<E> {
     pub(super) fn new(progress: Arc<StateProgress>, raft: &Raft, after: u64) -> Self {
+        let skipped = &raft.shared().skipped_positions;
+        let listener = Arc::downgrade(&progress);
+        let last_skipped = skipped.listen(listener);
+        progress.events.invalidate_before(last_skipped);
+
+        // The checkpoint of a database may be later than its last command, and hide a skip.
+        let may_be_lost = progress.events.complete_after() < after && after < skipped.start();
+
         let watch = progress.events.changes.watch(raft);
-        Self { progress, watch, after, has_ended: false, event: PhantomData }
+        Self { progress, watch, after, may_be_lost, has_ended: false, event: PhantomData }
     }
 
     /// Waits for the events of the next command that publishes some. Returns `None` after an error.
@@ -115,6 +126,10 @@ impl<E: Clone + 'static> Subscription<E> {
         }
 
         let error = loop {
+            if self.may_be_lost {
+                break SubscriptionError::MissingEvents { after: self.after };
+            }
+
             match self.progress.events.next(self.after) {
                 Ok(Some((position, untyped_events))) => {
                     self.after = position;

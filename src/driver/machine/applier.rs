@@ -54,6 +54,7 @@ impl Applier {
         // unknown, the task checks and warns before a snapshot overwrites the state.
         let may_be_unreplicated = is_new_server && env.existing_data == ExistingData::Unknown;
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
+        shared.skipped_positions.set_start(core.snapshot().map_or(0, |meta| meta.log_id.index));
 
         Self {
             machine: MachineLock::new(machine),

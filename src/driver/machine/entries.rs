@@ -156,8 +156,13 @@ impl Applier {
                         self.membership_changed(position, membership).await?;
                     }
                 }
-                // An empty entry has no effect. The envelope kinds only occur inside of a batch.
-                EntryKind::Empty | EntryKind::Envelope | EntryKind::SessionEnvelope => {}
+                EntryKind::Empty => {
+                    if self.progress.note_empty(numbering.entry(position.index), position.term) {
+                        self.node.shared.skipped_positions.record(position.index);
+                    }
+                }
+                // These kinds only occur inside of a batch.
+                EntryKind::Envelope | EntryKind::SessionEnvelope => {}
             }
 
             self.progress.count(position, command_count);

@@ -23,6 +23,8 @@ pub(super) struct Progress {
     /// The positions whose commands this task applies. A state on disk can contain the beginning of
     /// an entry, which must not be repeated.
     range: Range<u64>,
+    /// The last empty entry, and its term.
+    last_empty: Option<(EntryIndex, u64)>,
     work: Work,
 }
 
@@ -43,6 +45,7 @@ impl Progress {
             applied: positions.entry(core.applied().index),
             last_at_start: positions.entry(core.last().index),
             range: 0..u64::MAX,
+            last_empty: None,
             work: Work::default(),
         }
     }
@@ -57,6 +60,13 @@ impl Progress {
         if self.should_apply(position) {
             self.work.count += commands;
         }
+    }
+
+    /// Records an empty entry, and returns whether a disaster recovery has appended it to skip
+    /// positions. A leader begins its term with only one empty entry, and a recovery with several.
+    pub(super) fn note_empty(&mut self, entry: EntryIndex, term: u64) -> bool {
+        let previous = self.last_empty.replace((entry, term));
+        previous.is_some_and(|(last, last_term)| last.next() == entry && last_term == term)
     }
 
     pub(super) fn add_bytes(&mut self, bytes: usize) {

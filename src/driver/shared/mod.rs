@@ -14,6 +14,7 @@ pub(super) mod mailbox;
 pub(super) mod node_state;
 pub(crate) mod queries;
 pub(super) mod reception;
+pub(crate) mod skipped_positions;
 pub(super) mod status_cell;
 pub(super) mod time_estimate;
 
@@ -23,6 +24,7 @@ use self::mailbox::Mailbox;
 use self::node_state::NodeState;
 use self::queries::PendingQueries;
 use self::reception::SnapshotReception;
+use self::skipped_positions::SkippedPositions;
 use self::status_cell::StatusCell;
 use self::time_estimate::TimeEstimate;
 use super::messages::{Budget, Call, Inbound, JobDone};
@@ -70,6 +72,7 @@ pub(crate) struct SharedNode {
     decoder: Option<Arc<dyn Decoder>>,
     pub(crate) companion: Option<Arc<dyn Companion>>,
     pub(crate) queries: PendingQueries,
+    pub(crate) skipped_positions: SkippedPositions,
     pub(super) reception: SnapshotReception,
     config: Mutex<SharedConfig>,
     /// Held while an application changes the settings. Protects no value, so that foreign code may
@@ -157,6 +160,7 @@ impl SharedNode {
             decoder,
             companion: None,
             queries: PendingQueries::default(),
+            skipped_positions: SkippedPositions::default(),
             reception: SnapshotReception::default(),
             config: Mutex::new(SharedConfig { current: config.clone(), is_changed: false }),
             configuring: Mutex::default(),

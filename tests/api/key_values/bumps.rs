@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use kontiki::recovery::{Bump, RecoveryError, StoppedServer};
-use kontiki::{ClusterId, LogId};
+use kontiki::transport::Bound;
+use kontiki::{ClusterId, LogId, Node, Publish, Raft, State, SubscriptionError};
 
 use super::{Server, back_up, ready};
+use crate::harness::address;
 use crate::logs;
-use crate::machines::{Machines, run};
+use crate::machines::{Machines, run, start};
 
 /// Checks that the next command follows `min`, also after a restart and on a server that joins.
 async fn assert_continues_after(machines: &Machines, server: &Server, min: LogId) {
@@ -84,5 +86,89 @@ fn restore_into_a_younger_cluster_warns() {
         let young = ready(Server::default().builder(&machines, 2).single_server()).await;
         young.restore(back_up(&old).await).await.unwrap();
         assert!(logs::take_warnings().contains("fencing tokens"));
+    });
+}
+
+/// Recovers a stopped server, and returns the last of the `positions` that it has skipped.
+async fn recover(server: &Server, positions: u64) -> u64 {
+    let log = Box::new(server.log.clone());
+    let mut stopped = StoppedServer::new(log, Arc::new(server.snapshots.clone())).await.unwrap();
+    let last_skipped = stopped.last().index + positions;
+    stopped.bump(Bump::new(positions, 0).unwrap()).unwrap();
+    stopped.recover(ClusterId::from_random(1, 2)).await.unwrap();
+    last_skipped
+}
+
+async fn assert_cannot_resume(server: &Server, raft: &Raft, after: u64) {
+    let next = server.events.subscribe(raft, after).next().await;
+    assert_eq!(next, Some(Err(SubscriptionError::MissingEvents { after })));
+}
+
+#[test]
+fn subscriber_notices_skipped_positions_after_a_checkpoint_and_on_a_new_server() {
+    run(|machines| async move {
+        let server = Server::default();
+        let raft = server.single(&machines).await;
+        raft.propose("kept").await.unwrap();
+        raft.shutdown().await.unwrap();
+        let lost = recover(&server, 1 << 16).await;
+
+        let raft = server.single(&machines).await;
+        assert_cannot_resume(&server, &raft, lost).await;
+        raft.snapshot().await.unwrap();
+        raft.shutdown().await.unwrap();
+
+        let raft = server.single(&machines).await;
+        assert_cannot_resume(&server, &raft, lost).await;
+
+        let other = Server::default();
+        let joined = ready(other.member(&machines, 2)).await;
+        assert_cannot_resume(&other, &joined, lost).await;
+    });
+}
+
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Echo;
+
+impl State for Echo {
+    type Command = u8;
+    type Response = ();
+
+    fn apply(&mut self, _: LogId, number: u8) {
+        Self::publish(number);
+    }
+}
+
+impl Publish for Echo {
+    type Event = u8;
+}
+
+#[test]
+fn typed_subscriber_notices_the_smallest_skip_but_no_election() {
+    run(|machines| async move {
+        let server = Server::default();
+        let builder = || {
+            Node::builder(machines.sim.process(1), Echo)
+                .transport(Bound::new(machines.network.endpoint(address(1)), address(1)))
+                .log_store(Box::new(server.log.clone()))
+                .snapshot_store(Arc::new(server.snapshots.clone()))
+                .single_server()
+        };
+        start(builder()).await.shutdown().await.unwrap();
+        let after = recover(&server, 1).await;
+
+        // Each start applies the skip again, and adds the empty entry of an election.
+        let mut positions = Vec::new();
+        for _ in 0..3 {
+            let node = builder().start().await.unwrap();
+            let next = node.subscribe(after).next().await;
+            assert_eq!(next, Some(Err(SubscriptionError::MissingEvents { after })));
+            positions.push(node.read_with_position(|_| ()).await.unwrap().1);
+            node.shutdown().await.unwrap();
+        }
+
+        let node = start(builder()).await;
+        node.propose(&7).await.unwrap();
+        assert_eq!(node.subscribe(positions[0]).next().await.unwrap().unwrap().events, [7]);
     });
 }
