@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use bytes::Bytes;
 use kontiki::runtime::ByteReader;
-use kontiki::storage::SnapshotMeta;
+use kontiki::storage::{SnapshotMeta, StorageError};
 use kontiki::{BoxError, Chain, Command, LogId, Snapshot, StateMachine};
 
 use crate::machine::Registers;
@@ -50,6 +50,10 @@ pub(crate) fn is_injected(error: &(dyn Error + 'static)) -> bool {
     ["injected", "the snapshot is damaged", "the file is in use"]
         .iter()
         .any(|cause| text.contains(cause))
+}
+
+pub(crate) fn is_full(error: &StorageError) -> bool {
+    matches!(error, StorageError::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull)
 }
 
 /// Registers in a database, whose disk can be full.

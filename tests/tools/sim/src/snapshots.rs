@@ -17,7 +17,7 @@ use kontiki::{LogId, NodeId};
 
 use crate::application::check_readable;
 use crate::checker::Checker;
-use crate::failing_disk::DiskFailures;
+use crate::failing_disk::{DiskFailures, is_full};
 use crate::own_id::OwnId;
 
 pub(crate) struct WatchedSnapshots {
@@ -65,9 +65,11 @@ impl fmt::Debug for WatchedSnapshots {
 #[async_trait]
 impl SnapshotStore for WatchedSnapshots {
     async fn create(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotSink>, StorageError> {
+        let log_id = meta.log_id;
         let inner = self.inner.create(meta).await?;
         Ok(Box::new(WatchedSink {
             inner,
+            log_id,
             written: Vec::new(),
             id: self.id.get(),
             checker: self.checker.clone(),
@@ -104,6 +106,7 @@ impl SnapshotStore for WatchedSnapshots {
 
 struct WatchedSink {
     inner: Box<dyn SnapshotSink>,
+    log_id: LogId,
     written: Vec<u8>,
     id: NodeId,
     checker: Checker,
@@ -114,8 +117,14 @@ struct WatchedSink {
 #[async_trait]
 impl SnapshotSink for WatchedSink {
     async fn commit(self: Box<Self>) -> Result<SnapshotMeta, StorageError> {
-        let Self { inner, written, id, checker, failures, knows_marks } = *self;
-        let meta = inner.commit().await?;
+        let Self { inner, log_id, written, id, checker, failures, knows_marks } = *self;
+        checker.file_commit_begun(id, log_id);
+        let result = inner.commit().await;
+        if result.as_ref().is_err_and(is_full) {
+            checker.file_did_not_fit(id, log_id);
+        }
+
+        let meta = result?;
         failures.written(meta.log_id);
         checker.stored_file(id, meta.log_id, &written, knows_marks);
         if let Some(content) = SnapshotContent::read(&meta, &written) {

@@ -233,6 +233,7 @@ impl Checker {
         state.check_pending_changes(id, batch);
         state.record_entries(batch);
         state.check_time_entries(id, batch);
+        state.check_compaction(id, batch);
         state.check_log_precedes_checkpoint(id, batch);
 
         let disk = state.disks.entry(id).or_default();

@@ -115,6 +115,20 @@ impl Checker {
         if let Some(reason) = &status.stop_reason {
             state.check_stop_reason(id, reason, disk_failed);
         }
+        drop(state);
+
+        // The loop of the guide sets the data of such a server aside at once.
+        if status.removed.is_some_and(|removed| removed.by_autopilot) {
+            self.vote_given_up(id);
+        }
+    }
+
+    /// Checks that the other voters can elect a leader without a server that gives up its data.
+    pub(crate) fn vote_given_up(&self, id: NodeId) {
+        let holds = self.may_delete_removed(id);
+        self.lock().check(Invariant::VoteKept, holds, || {
+            format!("server {id} gives up its vote before a quorum knows of its removal")
+        });
     }
 
     /// Checks a membership change that was reported as successful. Its commit must survive a

@@ -15,6 +15,7 @@ use crate::sometimes::is_known;
 
 mod autopilot;
 mod commands;
+mod compaction;
 mod disk;
 mod envelopes;
 mod images;
@@ -91,7 +92,8 @@ pub enum Invariant {
     /// A snapshot or a backup contains the state at its log index.
     SnapshotIsPrefix = 10,
     /// Snapshot index <= applied index <= commit index <= last index. A server applies only entries
-    /// that are on its disk. Its log reaches back to the mark before the newest one.
+    /// that are on its disk. Its log reaches back to a snapshot on its own disk, and to the mark
+    /// before the newest one.
     IndexesInOrder = 11,
     /// The history of the clients is linearizable.
     Linearizable = 12,
@@ -189,6 +191,9 @@ pub enum Invariant {
     /// After a spike or an outage, the cluster serves promptly again if the new load is below its
     /// capacity, although the clients continue and retry.
     Recovers = 49,
+    /// No server gives up a vote that a quorum still needs. A server learns of its automatic
+    /// removal, and a host deletes a moved replica, only after a quorum has stored the commit.
+    VoteKept = 50,
 }
 
 /// A violation of an invariant.
@@ -284,6 +289,8 @@ pub(crate) struct State {
     damaged: BTreeSet<NodeId>,
     /// The newest snapshot or checkpoint of each server.
     newest_files: BTreeMap<NodeId, SnapshotFile>,
+    /// The positions of all snapshots and checkpoints that each server may have stored.
+    file_positions: BTreeMap<NodeId, Vec<u64>>,
     /// The run has databases, but no mark yet. Its log is too short for other snapshots.
     waits_for_marks: bool,
     has_full_disks: bool,
@@ -384,6 +391,7 @@ impl Checker {
             failed_commands: BTreeSet::new(),
             damaged: BTreeSet::new(),
             newest_files: BTreeMap::new(),
+            file_positions: BTreeMap::new(),
             has_full_disks: options.has_full_disks(),
             // A run with databases begins without a checkpoint (a mark).
             waits_for_marks: options.database,

@@ -2,7 +2,6 @@
 //! and a list of addresses, and the loop of the guide for a server that the cluster has removed.
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use kontiki::{Chain, Config, NodeId, Raft, StartError, StateMachine, Status, Sto
 
 use super::{Cluster, State, http_address};
 use crate::checker::Invariant;
-use crate::failing_disk::{RegistersOnDisk, is_injected};
+use crate::failing_disk::{RegistersOnDisk, is_full, is_injected};
 use crate::features::witness::Connection;
 use crate::machine::{Durable, Registers};
 use crate::options::DiskKind;
@@ -451,10 +450,6 @@ impl Cluster {
     pub(crate) fn supervisor_has_retried(&self, n: u64) -> bool {
         self.with(n, |server| std::mem::replace(&mut server.was_retried, true))
     }
-}
-
-fn is_full(error: &StorageError) -> bool {
-    matches!(error, StorageError::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull)
 }
 
 /// Longer than any fault lets a state machine or a disk hang.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use kontiki::host::{GroupStatus, Host};
+use kontiki::host::{GroupStatus, Host, ReplicaState};
 use kontiki::{GroupId, NodeId, StopReason};
 
 use crate::cluster::{Cluster, State, Volume};
@@ -62,6 +62,11 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn id(&self) -> GroupId {
         GroupId(self.number)
+    }
+
+    pub(crate) fn has_replica_on(&self, host: &Host) -> bool {
+        let is_here = |status: &GroupStatus| status.replica != ReplicaState::Elsewhere;
+        host.groups().iter().any(|status| status.id == self.id() && is_here(status))
     }
 
     fn is_ending(&self) -> bool {

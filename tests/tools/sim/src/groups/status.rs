@@ -24,7 +24,13 @@ impl Cluster {
             // Check the replicas that have ended before their handles are replaced.
             cluster.observe_status();
             for (n, host) in &hosts {
+                let was_up = cluster.state(*n) == State::Up;
                 cluster.update_replica(*n, host.group(group.id()).ok());
+
+                let has_ended = was_up && cluster.state(*n) == State::Stopped;
+                if has_ended && !group.is_ending() && !group.has_replica_on(host) {
+                    cluster.checker.vote_given_up(cluster.id(*n));
+                }
             }
         }
         self.collect_violations();
