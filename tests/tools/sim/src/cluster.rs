@@ -7,6 +7,7 @@ mod images;
 mod network;
 mod parts;
 mod program;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};

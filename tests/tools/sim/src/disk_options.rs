@@ -73,12 +73,16 @@ impl Options {
 
     /// Returns the size of the volumes, if it is limited. The state always fits.
     pub(crate) fn volume_bytes(&self) -> Option<u64> {
-        let sessions = self.sessions.map_or(0, |sessions| 2 * sessions.max_response_bytes + 5_000);
-        let snapshot = self.state_bytes as u64 + sessions + 3_000;
         let is_limited =
             self.disks.is_small && self.disk == DiskKind::Bytes && self.snapshot_after > 0;
         // The third copy is a backup on its way through the log.
-        is_limited.then_some((3 + self.groups) * snapshot + 150_000)
+        is_limited.then_some((3 + self.groups) * self.max_snapshot_bytes() + 150_000)
+    }
+
+    /// Returns the largest size of a snapshot that the usual clients cause.
+    pub(crate) fn max_snapshot_bytes(&self) -> u64 {
+        let sessions = self.sessions.map_or(0, |sessions| 2 * sessions.max_response_bytes + 5_000);
+        self.state_bytes as u64 + sessions + 3_000
     }
 
     /// Returns whether a server may lack space for its log.

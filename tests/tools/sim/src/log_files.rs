@@ -75,7 +75,7 @@ impl LogFiles {
 
         let segment = segments.max().unwrap_or(1) + rng.u64(..5);
         let sequence = self.watermark(n) % (1 << 32) + rng.u64(2..150);
-        let record = [record(segment, sequence, &[7; 8]), vec![0]].concat();
+        let record = [record(segment, sequence, &LOOKALIKE_PAYLOAD), vec![0]].concat();
         record.into_iter().cycle().take(len).collect()
     }
 
@@ -109,6 +109,14 @@ pub(crate) async fn create_old_log(files: &SimFiles, segment_bytes: u64) -> io::
     written
 }
 
+/// If an error names a valid record after a corrupt one, returns the bytes with which a lookalike
+/// of that record ends.
+pub(crate) fn reported_lookalike(error: &str) -> Option<Vec<u8>> {
+    let (_, rest) = error.split_once("but the later record ")?;
+    let sequence: u64 = rest.split(' ').next()?.parse().ok()?;
+    Some([sequence.to_le_bytes(), LOOKALIKE_PAYLOAD].concat())
+}
+
 fn record(segment: u64, sequence: u64, payload: &[u8]) -> Vec<u8> {
     let len = (payload.len() as u32).to_le_bytes();
     let sequence = sequence.to_le_bytes();
@@ -121,3 +129,5 @@ fn watermark(files: &SimFiles) -> Option<u64> {
     let (number, sum) = content.split_first_chunk()?;
     (sum == crc32c::crc32c(number).to_le_bytes()).then(|| u64::from_le_bytes(*number))
 }
+
+const LOOKALIKE_PAYLOAD: [u8; 8] = [7; 8];

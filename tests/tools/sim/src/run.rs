@@ -96,8 +96,8 @@ pub fn run_with_events(options: &Options, plan: &Plan) -> (Report, Vec<String>) 
 pub fn run_with_histories(options: &Options, plan: &Plan) -> (Report, Vec<History>) {
     let cluster = Cluster::new(options.clone(), None);
     let report = run_cluster(&cluster, plan);
-    if cluster.checker.has_second_cluster() || cluster.checker.has_lost_quorum() {
-        // The clients have used both clusters, as the guide admits, or have not finished.
+    if cluster.checker.has_second_cluster() {
+        // The clients have used both clusters, as the guide admits.
         return (report, Vec::new());
     }
 
@@ -401,7 +401,7 @@ impl Run {
             self.replace(n);
         }
 
-        cluster.observe_status();
+        cluster.observe_status(&cluster);
         self.readmit_failed_servers();
         for plugin in self.plugins.clone() {
             (plugin.check)(self);
@@ -496,13 +496,16 @@ impl Cluster {
         statuses.into_iter().find(|(_, status)| leads(status)).map(|(n, _)| n)
     }
 
-    /// Checks the status of all nodes.
-    pub(crate) fn observe_status(&self) {
+    /// Checks the status of all nodes. `machines` is the cluster of the run, which has the disks.
+    pub(crate) fn observe_status(&self, machines: &Self) {
         let mut leaders = 0;
         for n in self.numbers(|state| state == State::Up) {
             let Some(raft) = self.raft(n) else { continue };
             let status = raft.status();
             self.record_situations(&status);
+            if status.can_serve && machines.log_exceeds_room(n, &status) {
+                self.checker.leader_lacks_room(status.log_bytes);
+            }
             if status.role == RaftRole::Leader {
                 leaders += 1;
             }
@@ -538,7 +541,6 @@ impl Cluster {
         if status.disk_space == DiskSpace::Full {
             self.checker.disk_is_full(status.id);
         }
-        self.checker.observe_space(status, self.options.volume_bytes());
         if status.disk_stalled_since.is_some() {
             self.checker.sometimes("a stalled disk was detected");
         }

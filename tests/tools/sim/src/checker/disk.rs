@@ -365,6 +365,14 @@ impl Checker {
         self.lock().disks.get(&id).is_some_and(Disk::is_writing)
     }
 
+    /// Returns whether an entry of the write that was never acknowledged contains `bytes`.
+    pub(crate) fn torn_write_contains(&self, id: NodeId, bytes: &[u8]) -> bool {
+        let state = self.lock();
+        let torn = state.disks.get(&id).and_then(|disk| disk.in_flight.as_ref());
+        let mut entries = torn.into_iter().flat_map(|batch| &batch.entries);
+        entries.any(|entry| entry.payload().windows(bytes.len()).any(|part| part == bytes))
+    }
+
     pub(crate) fn is_damaged(&self, id: NodeId) -> bool {
         self.lock().damaged.contains(&id)
     }

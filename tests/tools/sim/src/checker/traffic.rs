@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kontiki::NodeId;
 use kontiki::transport::MessageSummary;
-use kontiki::{DiskSpace, NodeId, Status};
 
 use super::{Checker, Invariant, State};
 use crate::requests::Request;
@@ -74,13 +74,9 @@ impl Checker {
 
     /// Excuses the repeated snapshots of a leader that has no room for the entries of lagging
     /// followers ("When the disk is full" in the guide).
-    pub(crate) fn observe_space(&self, status: &Status, volume_bytes: Option<u64>) {
-        let log_bytes = status.log_bytes;
-        let is_tight = volume_bytes.is_some_and(|volume| 3 * log_bytes > volume);
-        if status.can_serve && (is_tight || status.disk_space != DiskSpace::Enough) {
-            self.note(|| format!("the leader's log has {log_bytes} of {volume_bytes:?} bytes"));
-            self.lock().traffic.snapshots.clear();
-        }
+    pub(crate) fn leader_lacks_room(&self, log_bytes: u64) {
+        self.note(|| format!("the leader has no room to keep its log of {log_bytes} bytes"));
+        self.lock().traffic.snapshots.clear();
     }
 
     /// Records a proposal that server `from` forwards to the leader, and checks that the server

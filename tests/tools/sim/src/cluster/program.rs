@@ -19,6 +19,7 @@ use super::{Cluster, State, http_address};
 use crate::checker::Invariant;
 use crate::failing_disk::{RegistersOnDisk, is_full, is_injected};
 use crate::features::witness::Connection;
+use crate::log_files::reported_lookalike;
 use crate::machine::{Durable, Registers};
 use crate::options::DiskKind;
 use crate::own_id::OwnId;
@@ -392,7 +393,7 @@ impl Cluster {
             // A documented limit of logs that were created by release 0.1.3 or earlier: a torn
             // write is mistaken for corruption if a command in it looks like a log record. This may
             // hit any number of servers, so the run ends without a violation.
-            self.checker.admit_second_cluster();
+            self.end_with_quorum_loss();
         } else if self.is_transient_failure(n, error) {
             self.request_restart(n);
         } else if self.checker.is_damaged(id) {
@@ -431,13 +432,13 @@ impl Cluster {
             || self.disk_failures(n).has_damaged_snapshot()
     }
 
-    /// Returns whether a torn write to an old log contains a command that looks like a record.
+    /// Returns whether a torn write to an old log contains the record that `error` names.
     fn is_torn_lookalike(&self, n: u64, error: &StartError) -> bool {
+        let Some(lookalike) = reported_lookalike(&Chain(error).to_string()) else { return false };
+        let id = self.id(n);
         self.has_old_log(n)
-            && self.options.disks.has_lookalikes
-            && self.checker.is_writing(self.id(n))
-            && !self.checker.is_damaged(self.id(n))
-            && Chain(error).to_string().contains("but the later record")
+            && !self.checker.is_damaged(id)
+            && self.checker.torn_write_contains(id, &lookalike)
     }
 
     /// Lets an operator replace a server that cannot start, after the supervisor has tried again.

@@ -22,7 +22,7 @@ impl Cluster {
                 cluster.copy_disk_failure(n, self.disk_failed(n));
             }
             // Check the replicas that have ended before their handles are replaced.
-            cluster.observe_status();
+            cluster.observe_status(self);
             for (n, host) in &hosts {
                 let was_up = cluster.state(*n) == State::Up;
                 cluster.update_replica(*n, host.group(group.id()).ok());

@@ -608,6 +608,12 @@ impl Cluster {
         }
     }
 
+    /// Ends the run after a loss that the guide admits. It excuses nothing that happened before.
+    pub(crate) fn end_with_quorum_loss(&self) {
+        self.check_history();
+        self.checker.admit_quorum_loss();
+    }
+
     /// Checks that the requests of the clients are linearizable.
     pub(crate) fn check_history(&self) {
         let history = self.checked_history();

@@ -43,7 +43,7 @@ fn check(run: &mut Run) {
     if cluster.has_lost_only_copy() {
         // The server that committed alone has lost its data, which ends the run without a
         // violation.
-        return cluster.checker.admit_quorum_loss();
+        return cluster.end_with_quorum_loss();
     }
 
     for n in cluster.numbers(|state| state == State::Up) {
