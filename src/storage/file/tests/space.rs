@@ -54,6 +54,29 @@ fn log_takes_the_space_of_an_unfinished_snapshot() {
     });
 }
 
+#[test]
+fn power_failure_does_not_take_back_the_unused_ends_of_segments() {
+    let sim = Sim::new(1);
+    sim.set_free_disk_bytes(1, Some(45_000));
+    let process = sim.process(1);
+    let shortened = in_sim(&sim, async move {
+        let (mut log, _snapshots) = stores(&process).await;
+        for index in 1..12 {
+            log.write(entries(vec![entry(1, index, 2_100)])).await.unwrap();
+        }
+        let mut files = log.writer.files.list().await.unwrap();
+        files.retain(|(name, len)| name.starts_with("log-") && *len < 3_000);
+        files
+    });
+    assert!(shortened.len() >= 5, "{shortened:?}");
+
+    sim.kill(1);
+
+    let files = sim.process(1).files("log");
+    let after = in_sim(&sim, async move { files.list().await.unwrap() });
+    assert!(shortened.iter().all(|file| after.contains(file)), "{after:?}");
+}
+
 /// Writes entries that need a segment each, and compacts the log up to the last but one.
 async fn free_segments(log: &mut FileLogStore, indexes: std::ops::Range<u64>) {
     for index in indexes.clone() {

@@ -39,7 +39,7 @@ impl SegmentWriter {
                 // On a tight disk or for a large payload, free the preallocated space that is left
                 // at the end of the current segment.
                 if must_free_unused_end {
-                    self.truncate_after_last_record().await;
+                    return self.free_unused_end(spare).await.map(Some);
                 }
                 return Ok(Some(spare));
             }
@@ -67,8 +67,21 @@ impl SegmentWriter {
         self.publish_usage();
 
         let Some(spare) = self.rename_spare().await else { return Ok(None) };
+        self.free_unused_end(spare).await.map(Some)
+    }
+
+    /// Frees the preallocated space of the segment that ends, and returns the `next` one.
+    async fn free_unused_end(&mut self, next: SpareSegment) -> Result<SpareSegment, StorageError> {
         self.truncate_after_last_record().await;
-        Ok(Some(spare))
+
+        // No later write fsyncs this file. A power failure could give many segments their old
+        // lengths back, which would take the space of the snapshot that frees them.
+        let synced = self.files.run(vec![FileOp::SyncData { file: self.current.file }]).await;
+        if synced.is_err() {
+            self.files.close(next.file);
+        }
+        synced.map_err(StorageError::io("shortening a segment"))?;
+        Ok(next)
     }
 
     /// Extends the current segment, if possible, so that `bytes` more fit.
