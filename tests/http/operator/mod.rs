@@ -16,8 +16,11 @@ use kontiki_transport_memory::Network;
 mod agent;
 mod autopilot;
 mod cases;
+mod cleanup;
 mod console;
 mod descriptors;
+#[cfg(feature = "slow-tests")]
+mod disk_faults;
 mod forwarding;
 #[cfg(feature = "slow-tests")]
 mod groups;

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use http::Request;
+use kontiki::http::Body;
 use kontiki::{Change, Health, MayStopError, MembershipError};
 use serde_json::{Value, json};
 
 mod cluster;
 
 use self::cluster::{Cluster, FOREVER, Faults, run};
-use super::{address, id};
+use super::stops::api;
+use super::{address, cleanup, id, response};
 
 const NOW: Duration = Duration::ZERO;
 
@@ -184,6 +187,17 @@ fn servers_stay_ready_and_can_be_replaced_while_all_disks_are_full() {
         }
         cluster.pause(5_000).await;
         assert!(cluster.write(4).await);
+    });
+}
+
+/// Like a leader with 0.1.4, this one sends heartbeats, but does not respond to the request.
+#[test]
+fn cleanup_fails_with_advice_if_the_leader_ignores_it() {
+    run(3, async |cluster| {
+        cluster.set(&[2], |it| it.blocked = vec![1]);
+        let request = Request::post(cleanup::PATH).body(Body::empty()).unwrap();
+        let failure = response(&api(cluster.raft(2)), request).await;
+        assert!(failure.status == 500 && failure.body.contains("0.1.4"), "{}", failure.body);
     });
 }
 
