@@ -310,7 +310,10 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
         }
         last_bind_result =
             Box::new(tcp).bind(runtime.clone(), runtime.clone()).await.map_err(|error| {
-                format!("{error}, to ask the other members for a leader; see --listen")
+                format!(
+                    "cannot ask the other members for a leader (see --listen): {}",
+                    Chain(&error)
+                )
             });
         if last_bind_result.is_ok() {
             break;
