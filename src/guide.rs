@@ -64,6 +64,7 @@ pub mod tasks {
     pages! {
         add_server => "tasks/add.md",
         back_up => "tasks/back_up.md",
+        full_disk => "tasks/full_disk.md",
         move_server => "tasks/move.md",
         recover => "tasks/recover.md",
         remove_server => "tasks/remove.md",

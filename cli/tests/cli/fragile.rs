@@ -125,6 +125,11 @@ impl Server {
         if release == Release::Corrected {
             command.env(CORRECTED, "1");
         }
+        Self::spawn(command)
+    }
+
+    /// Starts a program that reads requests from its input, and responds with [`say`].
+    pub(crate) fn spawn(mut command: Command) -> Self {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().unwrap();
         let input = child.stdin.take().unwrap();
@@ -179,7 +184,7 @@ impl Server {
         }
     }
 
-    async fn request(&mut self, line: &str) -> String {
+    pub(crate) async fn request(&mut self, line: &str) -> String {
         self.send(line).await;
         self.line().await
     }
@@ -270,7 +275,7 @@ async fn answer(node: &Node<Journal>) -> Result<String, kontiki::Error> {
     Ok("the input has ended".to_owned())
 }
 
-fn say(line: &str) {
+pub(crate) fn say(line: &str) {
     // The test harness may have begun a line.
     let mut output = std::io::stdout().lock();
     let _ = write!(output, "\n{PROMPT}{line}\n");

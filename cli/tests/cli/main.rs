@@ -9,6 +9,9 @@ mod data;
 mod failures;
 #[cfg(unix)]
 mod fragile;
+#[cfg(target_os = "linux")]
+#[cfg(feature = "slow-tests")]
+mod full_disk;
 mod groups;
 mod guide;
 mod live;

@@ -12,7 +12,7 @@ use crate::fragile::{DEADLOCK, POISON, Release, Server, Settings};
 use crate::ports;
 
 /// Runs a test in real time, and fails it if it does not end within ten minutes.
-fn with_timeout(test: impl Future<Output = ()>) {
+pub(crate) fn with_timeout(test: impl Future<Output = ()>) {
     smol::block_on(smol::future::or(test, async {
         smol::Timer::after(Duration::from_secs(600)).await;
         panic!("the test timed out");

@@ -271,7 +271,10 @@ impl fmt::Display for DiskSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Enough => "the disk has enough space again",
-            Self::Full => "the disk is full, so this server stores no commands until it has space",
+            Self::Full => {
+                "the disk is full, so this server stores no commands until it has space; \
+                 see kontiki::guide::tasks::full_disk"
+            }
             Self::Low => "the disk is nearly full; enlarge it, or delete data",
         })
     }
