@@ -312,7 +312,7 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
             Box::new(tcp).bind(runtime.clone(), runtime.clone()).await.map_err(|error| {
                 format!(
                     "cannot ask the other members for a leader (see --listen): {}",
-                    Chain(&error)
+                    kontiki::Chain(&error)
                 )
             });
         if last_bind_result.is_ok() {
