@@ -64,8 +64,13 @@ async fn routes(raft: Raft, store: Store, request: Request) -> HttpResult {
         ("POST", ["put"]) => put(&raft, &read_json(request).await?).await,
         ("GET", ["scan"]) => {
             let Scan { prefix, after } = read_json(request).await?;
-            raft.ensure_linearizable().await?;
-            json(&smol::unblock(move || store.scan(&prefix, &after, MAX_PAGE_ENTRIES)).await?)
+            let applied = raft.ensure_linearizable().await?;
+            let scan = move || store.scan(&prefix, &after, MAX_PAGE_ENTRIES);
+            let mut page = smol::unblock(scan).await?;
+
+            // After a disaster recovery, no watch can begin at the last change of the store.
+            page.position = page.position.max(applied);
+            json(&page)
         }
         ("GET", ["watch", after]) => {
             watch(&raft, &store, after.parse().map_err(HttpError::bad_request)?).await
