@@ -14,7 +14,7 @@ use crate::checker::{CommandResult, command_name};
 use crate::cluster::Cluster;
 use crate::dropped_calls::OrderedSession;
 use crate::history::{Call, Done, OperationId, Request, Response};
-use crate::machine::{Registers, Write, previous_value, with_number};
+use crate::machine::{BALLAST_KEY, Registers, Write, previous_value, with_number};
 use crate::numbering::add_number;
 use crate::random::{Stream, pick, stream};
 use crate::releases::{draw_needs, needs, with_needs};
@@ -166,6 +166,23 @@ impl Client {
     pub(crate) async fn write(&mut self, raft: &Raft) -> bool {
         let command = self.prepare();
         self.propose(raft, command).await
+    }
+
+    /// Sets the size of the state's ballast, with a command of `command_bytes`.
+    pub(crate) async fn set_ballast(
+        &mut self,
+        raft: &Raft,
+        bytes: u64,
+        command_bytes: usize,
+    ) -> bool {
+        let write = Write::Put { key: BALLAST_KEY, value: bytes };
+        let prepared = Prepared { command: write.encode(), call: None, ..self.prepare() };
+        let (pending, command) = self.begin(raft, prepared);
+        let mut command = command.to_vec();
+        command.resize(command_bytes, 0);
+
+        let result = self.cluster.call(raft.id(), "propose", raft.propose(command)).await;
+        self.finish(raft, &pending, self.check_result(pending.number, result))
     }
 
     /// Proposes many commands at once, so that they fill the queues.

@@ -25,6 +25,7 @@ use kontiki_transport_memory::{Faults, Network};
 pub(crate) use self::databases::Volume;
 pub(crate) use self::images::{Image, MemoryStores};
 pub(crate) use self::parts::Stores;
+use self::volumes::Space;
 use crate::application::{Application, ApplyTime};
 use crate::checker::Checker;
 use crate::database::Database;
@@ -119,6 +120,7 @@ struct Server {
     disk_failed: bool,
     /// `true` while the disk has little or no space.
     disk_is_full: bool,
+    space: Space,
     /// Whether the log cannot remove some of its files.
     has_files_in_use: bool,
     /// The id that has stopped with `DataLoss`, and has stored this.
@@ -149,6 +151,7 @@ impl Cluster {
         options.drop_impossible_features();
         if let Some(workload) = &workload {
             options.disks.is_small = false;
+            options.outgrowth = None;
             if workload.database().is_none() {
                 options.database = false;
             }
@@ -275,9 +278,7 @@ impl Cluster {
     }
 
     fn limit_resources(&self, n: u64) {
-        if let Some(bytes) = self.options.volume_bytes() {
-            self.sim.set_volume_bytes(n, bytes);
-        }
+        self.limit_volume(n);
         if let Some(max) = self.options.max_descriptors() {
             self.sim.set_max_descriptors(n, max);
         }
@@ -632,6 +633,7 @@ impl Server {
             disk_failures: Arc::default(),
             disk_failed: false,
             disk_is_full: false,
+            space: Space::default(),
             has_files_in_use: false,
             marked: None,
             was_retried: false,

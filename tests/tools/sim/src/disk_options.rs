@@ -71,7 +71,7 @@ impl Options {
         }
     }
 
-    /// Returns the size of the volumes, if it is limited. The state always fits.
+    /// Returns the size of a small volume, if the run has any. Only an outgrowth exceeds it.
     pub(crate) fn volume_bytes(&self) -> Option<u64> {
         let is_limited =
             self.disks.is_small && self.disk == DiskKind::Bytes && self.snapshot_after > 0;

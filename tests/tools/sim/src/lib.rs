@@ -58,6 +58,7 @@ mod machine;
 mod numbering;
 mod operator;
 mod options;
+mod outgrowth;
 mod overload;
 mod own_id;
 mod pairs;
@@ -95,6 +96,7 @@ pub use self::{
     features::{Combination, Feature},
     half_broken::{Defect, HalfBroken},
     options::{DiskKind, Kind, NetworkKind, Options},
+    outgrowth::{Outgrowth, Remedy},
     overload::{Overload, Trigger},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},

@@ -16,7 +16,7 @@ use kontiki::{
     StateMachine,
 };
 
-pub(crate) use self::registers::{Registers, Values, Write, previous_value};
+pub(crate) use self::registers::{BALLAST_KEY, Registers, Values, Write, previous_value};
 use crate::application::{Application, ApplyTime, StateDecoder, UNREADABLE, check_readable};
 use crate::checker::{Checker, Invariant, hash};
 use crate::database::Database;
@@ -295,6 +295,7 @@ impl WatchedMachine {
             leases: self.leases.as_ref().map(Leases::encode).unwrap_or_default(),
             is_readable,
             size,
+            is_database: self.real_database.is_some() || self.database().is_some(),
             database_head_bytes: self.real_database.is_some().then_some(head_bytes),
             watch: self.watch.clone(),
         }
@@ -677,6 +678,7 @@ struct WatchedSnapshot {
     leases: Vec<u8>,
     is_readable: bool,
     size: Option<u64>,
+    is_database: bool,
     /// The bytes before the state of a real database, which knows its own size.
     database_head_bytes: Option<u64>,
     watch: Watch,
@@ -690,6 +692,7 @@ impl Snapshot for WatchedSnapshot {
             self.size = self.inner.size().await?.map(|size| head + size);
         }
         self.watch.checker.sometimes(match self.size {
+            _ if !self.is_database => "a state without a database was streamed",
             Some(_) => "a state was read from a database",
             None => "a database was copied to a file",
         });

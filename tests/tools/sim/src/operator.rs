@@ -579,7 +579,7 @@ impl Cluster {
 
     /// Returns a random running server. Half of the time, selects one that reports itself as the
     /// leader.
-    fn any_server(&self) -> Option<Raft> {
+    pub(crate) fn any_server(&self) -> Option<Raft> {
         let up = self.numbers(|state| state == State::Up);
         let mut rafts: Vec<Raft> = up.into_iter().filter_map(|n| self.raft(n)).collect();
 

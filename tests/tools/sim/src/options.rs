@@ -15,6 +15,7 @@ use crate::disk_options::DiskOptions;
 use crate::features::lost_disks::LossLimit;
 use crate::features::witness;
 pub use crate::kinds::Kind;
+use crate::outgrowth::Outgrowth;
 use crate::releases::NEWEST_RELEASE;
 use crate::sessions::SessionOptions;
 use crate::trials::Trial;
@@ -58,6 +59,8 @@ pub struct Options {
     pub disk: DiskKind,
     /// The size of the disks, and the settings that concern them.
     pub disks: DiskOptions,
+    /// Set if the state outgrows small disks after the faults. The run ends with the way out.
+    pub outgrowth: Option<Outgrowth>,
     /// The kind of transport.
     pub network: NetworkKind,
     /// `true` if an operator uses the HTTP API of the servers during the run.
@@ -215,6 +218,7 @@ impl Default for Options {
             faults_ms: 60_000,
             disk: DiskKind::Objects,
             disks: DiskOptions::default(),
+            outgrowth: None,
             network: NetworkKind::Messages,
             http: false,
             tick_ms: 50,

@@ -58,6 +58,7 @@ pub(crate) enum Stream {
     OverloadFaults = 65,
     LostResponses = 66,
     MachineLosses = 67,
+    Outgrowth = 68,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

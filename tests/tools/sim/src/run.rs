@@ -18,6 +18,7 @@ use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, Image, State};
 use crate::features::witness::WitnessFault;
 use crate::features::{Plugin, plugins};
+use crate::groups::Group;
 use crate::history::History;
 use crate::kit::Workload;
 use crate::options::{DiskKind, Kind, Options};
@@ -38,6 +39,7 @@ mod lost_response;
 mod minority;
 mod offline_restore;
 mod old_images;
+mod outgrowth;
 mod overload;
 mod recovered;
 mod scenario;
@@ -198,6 +200,8 @@ pub(crate) struct Run {
     stopped: Option<(u64, StoppedServer)>,
     /// The image to which each server will be set back.
     images: BTreeMap<u64, Image>,
+    /// The group of the hosts whose state outgrows the disks.
+    growing_group: Option<Group>,
     /// Tells the clients to stop.
     stop: Arc<AtomicBool>,
     /// The run ends as soon as the healed cluster serves and agrees.
@@ -246,6 +250,7 @@ impl Run {
             moving: None,
             stopped: None,
             images: BTreeMap::new(),
+            growing_group: None,
             stop: Arc::default(),
             is_brief: false,
         }
@@ -278,6 +283,8 @@ impl Run {
         if self.may_lose_quorum() {
             // A quorum may have started without its disks, so check that the data is recoverable.
             self.finish_with_hidden_disks();
+        } else if let Some(outgrowth) = options.outgrowth {
+            self.finish_with_outgrowth(outgrowth);
         } else if options.groups > 0 {
             self.finish_groups();
         } else if self.is_brief {
@@ -401,6 +408,7 @@ impl Run {
             self.replace(n);
         }
 
+        self.charge_databases();
         cluster.observe_status(&cluster);
         self.readmit_failed_servers();
         for plugin in self.plugins.clone() {

@@ -45,6 +45,12 @@ impl Sometimes {
         OF_GROUPS.to_vec()
     }
 
+    /// Returns the situations that must occur in runs whose state outgrows the disks.
+    #[must_use]
+    pub fn of_outgrowth() -> Vec<Self> {
+        OF_OUTGROWTH.to_vec()
+    }
+
     /// Returns the situations that must occur in runs with a witness.
     #[must_use]
     pub fn of_witness() -> Vec<Self> {
@@ -112,6 +118,7 @@ impl Cause {
         // Always disable these features, because they inject faults of their own.
         options.groups = 0;
         options.lost_disks = None;
+        options.outgrowth = None;
         options.witness = false;
 
         // The final checks of a full run crash servers and take a backup. A short run skips them.
@@ -172,8 +179,8 @@ impl Cause {
 
 /// Returns whether the table has a situation with this name.
 pub(crate) fn is_known(name: &str) -> bool {
-    let tables: [&[Sometimes]; 5] =
-        [&SOMETIMES, &OF_GROUPS, &OF_LOST_DISKS, &OF_HIDDEN_DISKS, &OF_WITNESS];
+    let tables: [&[Sometimes]; 6] =
+        [&SOMETIMES, &OF_GROUPS, &OF_LOST_DISKS, &OF_HIDDEN_DISKS, &OF_OUTGROWTH, &OF_WITNESS];
     tables.into_iter().flatten().any(|situation| situation.name == name)
 }
 
@@ -422,6 +429,18 @@ const OF_LOST_DISKS: [Sometimes; 17] = [
 #[rustfmt::skip]
 const OF_HIDDEN_DISKS: [Sometimes; 1] = [
     entry("hidden disks let the servers form another cluster", Load),
+];
+
+#[rustfmt::skip]
+const OF_OUTGROWTH: [Sometimes; 8] = [
+    entry("a group was moved from full hosts", Load),
+    entry("a group was removed from full hosts", Load),
+    entry("a state outgrew a disk", Load),
+    entry("a state without a database was streamed", Load),
+    entry("an operator allowed a cleanup", Load),
+    entry("another program filled a disk for good", Load),
+    entry("data was deleted from full disks", Load),
+    entry("full servers were replaced", Load),
 ];
 
 #[rustfmt::skip]

@@ -194,6 +194,9 @@ pub enum Invariant {
     /// No server gives up a vote that a quorum still needs. A server learns of its automatic
     /// removal, and a host deletes a moved replica, only after a quorum has stored the commit.
     VoteKept = 50,
+    /// A cluster with full disks returns to normal after its operator has deleted data, removed or
+    /// moved a group, or replaced the servers. No disk has to grow.
+    WayOut = 51,
 }
 
 /// A violation of an invariant.

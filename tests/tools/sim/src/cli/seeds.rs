@@ -37,6 +37,10 @@ pub(crate) struct Overrides {
     #[arg(long, value_name = "LIMIT", value_parser = variant::<LossLimit>)]
     #[arg(conflicts_with_all = ["bytes", "groups", "objects", "short"])]
     lost_disks: Option<LossLimit>,
+    /// Let the state outgrow the disks, after a few faults.
+    #[arg(long, conflicts_with_all = ["groups", "lost_disks", "objects", "quick", "short"])]
+    #[arg(conflicts_with = "witness")]
+    outgrown: bool,
     /// Run two servers with a witness.
     #[arg(long, conflicts_with = "voters")]
     #[arg(conflicts_with_all = ["bytes", "groups", "lost_disks", "objects", "short"])]
@@ -61,6 +65,7 @@ impl Overrides {
         short: None,
         quick: false,
         lost_disks: None,
+        outgrown: false,
         witness: false,
         voters: None,
         settings: Vec::new(),
@@ -72,6 +77,7 @@ impl Overrides {
             (Some(kind), _) => Options::short(seed, kind),
             (_, Some(limit)) => Options::for_lost_disks(seed, limit),
             _ if self.groups => Options::for_groups(seed),
+            _ if self.outgrown => Options::outgrown(seed),
             _ if self.quick => Options::quick(seed),
             _ if self.witness => Options::for_witness(seed),
             _ => Options::from_seed(seed),
@@ -117,6 +123,7 @@ impl Overrides {
         match self.lost_disks {
             Some(limit) => Sometimes::of_lost_disks(limit),
             None if self.groups => Sometimes::of_groups(),
+            None if self.outgrown => Sometimes::of_outgrowth(),
             None if self.witness => Sometimes::of_witness(),
             None => Sometimes::all(),
         }
@@ -286,8 +293,8 @@ impl Seeds {
 
     /// Fails if a dangerous pair has not occurred, or a situation that is not rare.
     fn check_coverage(&self, totals: &Totals, missing: &[Sometimes]) -> Result<(), Failed> {
-        let Overrides { groups, lost_disks, witness, .. } = self.overrides;
-        let needs_all_pairs = !groups && !witness && lost_disks.is_none();
+        let Overrides { groups, lost_disks, outgrown, witness, .. } = self.overrides;
+        let needs_all_pairs = !groups && !outgrown && !witness && lost_disks.is_none();
         if needs_all_pairs
             && let Some((pair, _)) = totals.pairs.iter().find(|(_, runs)| **runs == 0)
         {

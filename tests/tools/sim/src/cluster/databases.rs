@@ -135,6 +135,12 @@ impl Cluster {
         database.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Returns the space that the database of a server takes. Only its ballast counts.
+    pub(crate) fn database_bytes(&self, n: u64) -> u64 {
+        let database = self.with(n, |server| Arc::clone(&server.database));
+        database.lock().unwrap_or_else(PoisonError::into_inner).current().values.ballast_bytes()
+    }
+
     /// Gives a machine another durable state, and returns the previous one. A running server
     /// continues with the previous one.
     pub(crate) fn replace_volume(&self, n: u64, volume: Volume) -> Volume {

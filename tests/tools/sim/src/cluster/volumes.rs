@@ -6,7 +6,50 @@ use kontiki::{DiskSpace, Status};
 
 use super::Cluster;
 
+/// What decides the space that the stores of a server have on their volume.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Space {
+    /// The machine has replaced one with a small volume.
+    is_replacement: bool,
+    database_bytes: u64,
+    /// The files of other programs.
+    foreign_bytes: u64,
+}
+
 impl Cluster {
+    /// Puts a new machine with a large volume in the place of one that is no member.
+    pub(crate) fn install_large_machine(&self, n: u64) {
+        self.kill(n);
+        self.wipe(n);
+        self.with(n, |server| server.space.is_replacement = true);
+    }
+
+    /// Lets another program take the free space of a server for good.
+    pub(crate) fn fill_volume(&self, n: u64) {
+        let free_bytes = self.free_bytes(n).unwrap_or(0);
+        self.with(n, |server| server.space.foreign_bytes += free_bytes);
+        self.limit_volume(n);
+    }
+
+    pub(crate) fn set_database_bytes(&self, n: u64, bytes: u64) {
+        self.with(n, |server| server.space.database_bytes = bytes);
+        self.limit_volume(n);
+    }
+
+    pub(super) fn limit_volume(&self, n: u64) {
+        let Some(small_bytes) = self.options.volume_bytes() else { return };
+        let size = if self.has_small_volume(n) { small_bytes } else { LARGE_VOLUME_BYTES };
+        let space = self.with(n, |server| server.space);
+        let taken_bytes = space.database_bytes + space.foreign_bytes;
+        self.sim.set_volume_bytes(n, size.saturating_sub(taken_bytes));
+    }
+
+    pub(crate) fn has_small_volume(&self, n: u64) -> bool {
+        let only_small = self.options.outgrowth.and_then(|outgrowth| outgrowth.only_small);
+        let is_replacement = self.with(n, |server| server.space.is_replacement);
+        !is_replacement && only_small.is_none_or(|small| small == n)
+    }
+
     /// Returns whether the entries of a node on server `n` exceed its share of the free space.
     pub(crate) fn log_exceeds_room(&self, n: u64, status: &Status) -> bool {
         let options = &self.options;
@@ -19,8 +62,18 @@ impl Cluster {
 
         // The next snapshot comes first, and each entry may add its size to that snapshot.
         let margin = (options.segment_bytes / 8).max(MIN_MARGIN_BYTES);
-        let room = free_bytes.saturating_sub(options.max_snapshot_bytes() + log_bytes + margin);
+        let snapshot_bytes = options.max_snapshot_bytes() + self.registers(n).ballast_bytes();
+        let room = free_bytes.saturating_sub(snapshot_bytes + log_bytes + margin);
         log_bytes >= room / (1 + options.groups)
+    }
+
+    pub(crate) fn describe_volume(&self, n: u64) -> String {
+        let [log, snapshots] = self.directories(n, &self.sim.process(n)).map(|files| {
+            let listed = files.list().now_or_never().and_then(Result::ok).unwrap_or_default();
+            listed.into_iter().map(|(_, bytes)| bytes).collect::<Vec<_>>()
+        });
+        let free = self.free_bytes(n).unwrap_or(u64::MAX);
+        format!("server {n} has {free} bytes free, log files {log:?}, snapshots {snapshots:?}")
     }
 
     /// Returns the free space of a server, if it is limited.
@@ -32,3 +85,4 @@ impl Cluster {
 
 /// The space that a log leaves free for the errors of its estimates.
 const MIN_MARGIN_BYTES: u64 = 16 << 10;
+const LARGE_VOLUME_BYTES: u64 = 1 << 30;

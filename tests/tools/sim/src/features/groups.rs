@@ -155,7 +155,7 @@ impl Run {
         }
     }
 
-    fn has_idle_operators(&self) -> bool {
+    pub(crate) fn has_idle_operators(&self) -> bool {
         self.cluster.operators.load(Ordering::Relaxed) == 0
     }
 }

@@ -174,6 +174,10 @@ impl Options {
             self.lost_disks = Some(LossLimit::Minority);
         }
 
+        if self.volume_bytes().is_none() {
+            self.outgrowth = None;
+        }
+
         self.database &= self.batches;
         self.companions &= self.batches;
     }

@@ -144,7 +144,11 @@ impl Cluster {
         }
     }
 
-    async fn place_group(&self, group: u64, servers: &[u64]) -> Option<Result<(), GroupError>> {
+    pub(crate) async fn place_group(
+        &self,
+        group: u64,
+        servers: &[u64],
+    ) -> Option<Result<(), GroupError>> {
         let host = self.any_host()?;
         self.groups.change(group, GroupChange::Move);
         let servers = self.ids(servers);

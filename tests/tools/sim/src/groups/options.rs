@@ -18,6 +18,7 @@ impl Options {
         options.spares = u64::from(options.has(Kind::Membership));
         options.draw_features(&Feature::OF_STATE);
         options.draw_overload();
+        options.draw_outgrowth();
         options
     }
 

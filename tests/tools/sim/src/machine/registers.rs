@@ -24,6 +24,10 @@ pub(crate) struct Values {
 }
 
 impl Values {
+    pub(crate) fn ballast_bytes(&self) -> u64 {
+        self.values.get(&BALLAST_KEY).copied().unwrap_or(0)
+    }
+
     /// Executes a write, and returns the previous value of its register.
     fn apply(&mut self, write: Write) -> Option<u64> {
         match write {
@@ -111,9 +115,14 @@ impl Registers {
         *self.lock() == other
     }
 
-    /// Returns the size of a snapshot: a log index, and a key and a value for each register.
+    pub(crate) fn ballast_bytes(&self) -> u64 {
+        self.lock().ballast_bytes()
+    }
+
+    /// Returns the size of a snapshot: a log index, all keys and values, and the ballast.
     pub(super) fn snapshot_bytes(&self) -> u64 {
-        8 + 16 * self.lock().values.len() as u64
+        let values = self.lock();
+        8 + 16 * values.values.len() as u64 + values.ballast_bytes()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Values> {
@@ -168,6 +177,9 @@ impl StateMachine for Registers {
             let key = bytes.try_get_u64_le()?;
             let value = bytes.try_get_u64_le()?;
             restored.values.insert(key, value);
+            if key == BALLAST_KEY {
+                bytes.try_copy_to_slice(&mut vec![0; usize::try_from(value)?])?;
+            }
         }
 
         if meta.system.is_empty() {
@@ -189,7 +201,14 @@ impl Snapshot for Values {
         for (key, value) in self.values {
             sink.write_all(&key.to_le_bytes()).await?;
             sink.write_all(&value.to_le_bytes()).await?;
+            if key == BALLAST_KEY {
+                sink.write_all(&vec![0; usize::try_from(value)?]).await?;
+            }
         }
         Ok(())
     }
 }
+
+/// The value of this register is a number of bytes that each snapshot has in addition. The state
+/// can thus grow and shrink on the disks without taking memory.
+pub(crate) const BALLAST_KEY: u64 = u64::MAX - 1;

@@ -20,7 +20,10 @@ impl Options {
         if one_in(&mut stream(seed, Stream::Overload), 32) {
             return Self::overloaded(seed);
         }
-        Self::with_features(seed, &Feature::ALL)
+
+        let mut options = Self::with_features(seed, &Feature::ALL);
+        options.draw_outgrowth();
+        options
     }
 
     /// Draws the options of a short run with all features and kinds of faults. The long checks of
@@ -34,6 +37,7 @@ impl Options {
         options.think_ms = options.think_ms.max(timeout / 4);
         options.max_lease_ms = options.max_lease_ms.min(10 * timeout);
         options.snapshot_after = options.snapshot_after.min(20);
+        options.draw_outgrowth();
         Self { is_short: true, ..options }
     }
 

@@ -226,7 +226,7 @@ impl Run {
     }
 
     /// Checks that all members have the same state and belong to the same cluster.
-    fn check_states(&self) {
+    pub(super) fn check_states(&self) {
         if let Some((first, second)) = self.cluster.different_states() {
             let what = format!("the states of servers {first} and {second} differ");
             self.violated(Invariant::StateMachineSafety, &what);

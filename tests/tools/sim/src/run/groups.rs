@@ -110,7 +110,8 @@ impl Run {
             Self::check_histories,
         ];
 
-        let steps = if self.cluster.options.is_short { short_steps } else { all_steps };
+        let is_short = self.cluster.options.is_short || self.cluster.options.outgrowth.is_some();
+        let steps = if is_short { short_steps } else { all_steps };
         for step in steps {
             if self.is_over() {
                 return;
@@ -224,7 +225,7 @@ impl Run {
         }
     }
 
-    fn check_group_states(&mut self) {
+    pub(super) fn check_group_states(&mut self) {
         for Group { number, cluster, .. } in self.cluster.current_groups() {
             if let Some((first, second)) = cluster.different_states() {
                 let what =
@@ -375,7 +376,7 @@ impl Run {
         }
     }
 
-    fn check_histories(&mut self) {
+    pub(super) fn check_histories(&mut self) {
         for group in self.cluster.groups.all() {
             group.cluster.check_history();
         }

@@ -249,7 +249,7 @@ impl Run {
     }
 
     /// Returns the clusters that accept the commands of clients.
-    fn client_groups(&self) -> Vec<Arc<Cluster>> {
+    pub(super) fn client_groups(&self) -> Vec<Arc<Cluster>> {
         match self.cluster.options.groups {
             0 => vec![Arc::clone(&self.cluster)],
             _ => self.cluster.current_groups().into_iter().map(|group| group.cluster).collect(),
@@ -316,7 +316,7 @@ impl Cluster {
         }
     }
 
-    fn statuses(&self) -> impl Iterator<Item = Status> {
+    pub(super) fn statuses(&self) -> impl Iterator<Item = Status> {
         self.running_members().into_iter().filter_map(|n| Some(self.raft(n)?.status()))
     }
 }
