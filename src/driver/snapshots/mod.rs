@@ -361,6 +361,10 @@ impl Snapshots {
         self.schedule.costs = Costs::default();
         self.upkeep.snapshot_restored();
         self.schedule.store_succeeded();
+        // Without further commands, no snapshot of this server would end the error of its store.
+        if matches!(self.problem, Some(SaveError::Store(_))) {
+            self.clear_problem(node);
+        }
         self.complete_requests(node);
     }
 
