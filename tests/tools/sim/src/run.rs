@@ -367,7 +367,7 @@ impl Run {
 
         let next = self.schedule.first_key_value().map_or(u64::MAX, |((ms, _), _)| *ms);
         let observe_every_ms = match self.cluster.options.groups {
-            0 if !self.is_brief => OBSERVE_EVERY_MS,
+            0 if !self.is_brief && self.cluster.options.outgrowth.is_none() => OBSERVE_EVERY_MS,
             _ => OBSERVE_RARELY_EVERY_MS,
         };
         let until = next.min(end_ms).min(now + observe_every_ms).max(now + 1);
@@ -612,7 +612,7 @@ fn describe_status(status: &Status) -> String {
 const DEFAULT_DOWN_MS: u64 = 500;
 /// The interval in which the status of all servers is checked, in milliseconds.
 const OBSERVE_EVERY_MS: u64 = 25;
-/// The same, if each server has many groups, or if the run is brief.
+/// The same, if each server has many groups, if the run is brief, or if it waits on full disks.
 const OBSERVE_RARELY_EVERY_MS: u64 = 100;
 /// The maximum duration of a run, in milliseconds of virtual time.
 const MAX_RUN_MS: u64 = 10_000_000;

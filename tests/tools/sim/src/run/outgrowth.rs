@@ -86,8 +86,10 @@ impl Run {
 
             self.cluster.checker.sometimes("another program filled a disk for good");
             for n in self.small_members(growing) {
-                self.cluster.fill_volume(n);
+                self.cluster.fill_volume(n, outgrowth.left_bytes);
             }
+            // A command that no quorum can store would block all membership changes behind it.
+            self.run_for(TIME_TO_NOTICE);
         }
 
         self.complete("the growth", grow_to(volume_bytes + volume_bytes / 4));
@@ -194,5 +196,7 @@ impl Run {
 }
 
 /// A server may need a minute to notice a smaller state, and its follower another one.
-const MAX_STEP_TIME: Duration = Duration::from_secs(300);
+const MAX_STEP_TIME: Duration = Duration::from_secs(200);
+/// The time in which each server measures its disk, and informs its leader.
+const TIME_TO_NOTICE: Duration = Duration::from_secs(3);
 const DOWN_MS: u64 = 10;
