@@ -84,6 +84,11 @@ impl LiveTransfers {
             transfer.expires_at = node.now + RESUME_TIMEOUT;
         }
 
+        // This state may never fit on a full follower, but one from after a deletion does.
+        if node.core.health().full_disk(to).is_some_and(|disk| disk.is_lasting) {
+            transfer.expires_at = transfer.expires_at.min(node.now + FULL_DISK_TIMEOUT);
+        }
+
         if !arrived && !transfer.state.cannot_resume() && node.now < transfer.expires_at {
             transfer.is_paused = true;
             node.core.keep_log_for(to, transfer.meta.log_id.index);
@@ -148,6 +153,8 @@ impl LiveTransfers {
 
 /// The time for which an interrupted transfer can continue.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same, if the disk of the follower is full.
+const FULL_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of transfers that read the database at the same time. Each may occupy a
 /// thread, and keeps up to `max_resent_bytes` in memory.
 const MAX_TRANSFERS: usize = 2;
