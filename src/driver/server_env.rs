@@ -50,6 +50,12 @@ pub(crate) trait Groups: Send + Sync {
     /// Returns whether a group has waited long for the disk since the last call.
     fn take_slow_disk(&self) -> bool;
 
+    /// Returns some of the replicas on `server` that belong to no group any more.
+    fn discarded_on(&self, server: NodeId) -> Vec<NodeId>;
+
+    /// Deletes replicas that the leader reports as discarded, ahead of the local catalog.
+    fn discard_early(&self, replicas: Vec<NodeId>);
+
     /// Begins to check whether these groups can do without `server`. The result is the response to
     /// the query with this requester and number.
     fn check_stop_for(self: Arc<Self>, query: (NodeId, u64), server: NodeId, groups: Vec<GroupId>);

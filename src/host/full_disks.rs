@@ -2,9 +2,14 @@
 //!
 //! The leader of the catalog refuses all commands on full disks, like any other leader. This keeps
 //! new groups from taking the last space. A command that frees space asks for a cleanup first.
+//!
+//! A host without any free byte may be unable to catch up with the catalog before it has deleted a
+//! replica. The leader therefore also names the discarded replicas outside of the log.
 
-use super::catalog::{CatalogCommand, CatalogRejection};
+use super::catalog::{Catalog, CatalogCommand, CatalogRejection};
 use super::shared::SharedHost;
+use crate::common::id::NodeId;
+use crate::common::lock::lock;
 use crate::results::operations::ProposeError;
 
 impl SharedHost {
@@ -34,6 +39,41 @@ impl SharedHost {
         self.catalog.raft().with_state(|node| node.is_disk_full)
     }
 
+    pub(super) fn list_discarded(&self, server: NodeId) -> Vec<NodeId> {
+        self.catalog.read_stale(|catalog| {
+            let replicas = catalog.discarded.iter().filter(|replica| replica.server == server);
+            replicas.map(|replica| replica.id).take(MAX_LISTED).collect()
+        })
+    }
+
+    /// Records discarded replicas. A late message does no harm, because ids are never used again.
+    pub(super) fn note_discarded(&self, replicas: Vec<NodeId>) {
+        lock(&self.discarded_early).extend(replicas.into_iter().take(MAX_LISTED));
+        self.work.set();
+    }
+
+    /// Discards the noted replicas in a copy of the local catalog, which then lacks their groups.
+    ///
+    /// A replica stays noted for as long as the catalog lists it. Otherwise, it would be opened
+    /// again without its votes. After a restart, `safe_to_open` prevents that.
+    pub(super) fn apply_early_discards(&self, catalog: &mut Catalog) {
+        let mut noted = lock(&self.discarded_early);
+        if noted.is_empty() {
+            return;
+        }
+
+        let this_server = self.id();
+        let candidates = std::mem::take(&mut *noted);
+        catalog.groups.retain(|_, plan| match plan.member_on(this_server) {
+            Some(replica) if candidates.contains(&replica.id) => {
+                noted.insert(replica.id);
+                catalog.discarded.push(*replica);
+                false
+            }
+            _ => true,
+        });
+    }
+
     fn may_free_space(&self, command: &CatalogCommand) -> bool {
         self.catalog.read_stale(|catalog| match command {
             CatalogCommand::Create { .. } => false,
@@ -51,3 +91,5 @@ impl SharedHost {
 const CLEANUP_BYTES: u64 = 16 << 10;
 /// Concurrent commands may use up a cleanup, and a new leader ends it.
 const MAX_CLEANUPS: usize = 3;
+/// The replicas in one message.
+const MAX_LISTED: usize = 64;

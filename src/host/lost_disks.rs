@@ -83,6 +83,14 @@ impl Groups for SharedHost {
             && self.all_groups(|group| group.replicas.len() >= group.size.min(servers))
     }
 
+    fn discarded_on(&self, server: NodeId) -> Vec<NodeId> {
+        self.list_discarded(server)
+    }
+
+    fn discard_early(&self, replicas: Vec<NodeId>) {
+        self.note_discarded(replicas);
+    }
+
     fn take_slow_disk(&self) -> bool {
         self.limits.take_slow_disk()
     }

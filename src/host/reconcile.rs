@@ -147,7 +147,8 @@ impl SharedHost {
         // Read the catalog last, so that it is at least as new as the other two values say.
         let is_current = self.is_current.load(Ordering::Acquire);
         let applied = self.catalog.raft().with_state(|node| node.applied);
-        let catalog = self.catalog.read_stale(Catalog::clone);
+        let mut catalog = self.catalog.read_stale(Catalog::clone);
+        self.apply_early_discards(&mut catalog);
 
         // Every server adjusts its own replicas.
         self.update_servers(&catalog);

@@ -51,6 +51,8 @@ pub(super) struct SharedHost {
     replicas: Mutex<BTreeMap<NodeId, OpenReplica>>,
     /// The replicas on this server that are changing the members of their groups.
     pub(super) settling: Mutex<BTreeSet<NodeId>>,
+    /// The replicas on this server that are discarded, although the local catalog still has them.
+    pub(super) discarded_early: Mutex<BTreeSet<NodeId>>,
     /// The servers of groups that this server is creating, by the number of the call.
     pub(super) creating: Mutex<BTreeMap<u64, Vec<NodeId>>>,
     pub(super) creations: AtomicU64,
@@ -143,6 +145,7 @@ impl SharedHost {
             work: Flag::default(),
             replicas: Mutex::default(),
             settling: Mutex::default(),
+            discarded_early: Mutex::default(),
             creating: Mutex::default(),
             creations: AtomicU64::new(0),
             servers: Mutex::default(),

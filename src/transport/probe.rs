@@ -147,6 +147,8 @@ probes! {
         /// To the leader: it should accept some commands despite full disks. It responds with a
         /// [`QueryMessage::Response`], which has the granted bytes.
         [27, since 9, Extensible] Cleanup { request: CleanupRequest },
+        /// From the leader of a catalog to a full host that lags behind: it may delete `replicas`.
+        [28, since 9, Extensible] Discarded { replicas: Vec<NodeId> },
     }
 
     /// Feeds the model of health. Responses repeat the `stamp`, which is the time of the request.

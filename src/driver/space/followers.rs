@@ -81,6 +81,21 @@ pub(super) fn complete_log(node: &mut NodeContext, follower: NodeId, spare_bytes
     }
 }
 
+/// Tells a full host that lags behind this catalog which replicas it can delete.
+pub(super) fn name_discarded_replicas(node: &mut NodeContext, follower: NodeId) {
+    let core = &node.core;
+    let id = follower.to_raft();
+    let is_stuck = core.can_serve()
+        && core.health().full_disk(id).is_some_and(|disk| disk.is_lasting)
+        && core.progress(id).is_some_and(|known| known.matched < core.applied().index);
+    let Some(groups) = node.env.server.groups().filter(|_| is_stuck) else { return };
+
+    let replicas = groups.discarded_on(follower);
+    if !replicas.is_empty() {
+        node.send_probe(follower, SpaceMessage::Discarded { replicas });
+    }
+}
+
 /// Calls [`complete_log`] for each full follower, without waiting for its next report.
 pub(super) fn complete_all_logs(node: &mut NodeContext) {
     let members: Vec<NodeId> =

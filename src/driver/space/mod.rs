@@ -261,9 +261,17 @@ impl Space {
                     self.allow_cleanup(node, from, request);
                 }
             }
+            SpaceMessage::Discarded { replicas } => {
+                if node.core.leader() == Some(from.to_raft())
+                    && let Some(groups) = node.env.server.groups()
+                {
+                    groups.discard_early(replicas);
+                }
+            }
             SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes } => {
                 let details = DiskDetails { is_compacting, spare_bytes, snapshot_bytes };
                 node.core.observe().handle_disk_full(from.to_raft(), details);
+                followers::name_discarded_replicas(node, from);
 
                 let leader = if self.shortage.is_some() { Leader::Full } else { Leader::HasSpace };
                 if !followers::quorum_has_space(node, leader) {

@@ -78,6 +78,7 @@ fn all_probes() -> Vec<Probe> {
         Probe::Space(SpaceMessage::Cleanup {
             request: CleanupRequest { number: 1, max_bytes: 2, duration: Duration::from_nanos(3) },
         }),
+        Probe::Space(SpaceMessage::Discarded { replicas: vec![old] }),
     ]
 }
 
@@ -108,7 +109,8 @@ fn encoding_of_probes_does_not_change() {
         18 0400000000000000 0300000000000000 0900000000000000 01 00;
         19 0100000000000000 0200000000000000;
         1a 0100000000000000 0200000000000000 0300000000000000;
-        1b 0100000000000000 0200000000000000 0300000000000000;";
+        1b 0100000000000000 0200000000000000 0300000000000000;
+        1c 01000000 00000000000000030000000000000000;";
     fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
 }
 
@@ -161,7 +163,7 @@ fn only_extensible_probes_accept_further_fields() {
     let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
     assert_eq!(
         Vec::from_iter(numbers),
-        [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27]
+        [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28]
     );
 }
 

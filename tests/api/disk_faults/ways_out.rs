@@ -320,3 +320,23 @@ fn full_host_opens_a_new_replica_only_when_it_has_space() {
         write(&group(&hosts[2], 3), "+new").await;
     });
 }
+
+#[test]
+fn host_without_space_for_the_catalog_deletes_a_removed_group() {
+    run(|machines| async move {
+        let hosts = full_hosts(&machines, &[3]).await;
+        limit_disks(&machines, &[3], 0);
+        for _ in 0..40 {
+            hosts[0].create_on(GroupId(3), "notes", &[hosts[0].raft().id()]).await.unwrap();
+            hosts[0].remove(GroupId(3)).await.unwrap();
+            limit_disks(&machines, &[3], 0);
+            machines.pause(SECOND / 4).await;
+        }
+        hosts[2].raft().ensure_linearizable().await.unwrap_err();
+
+        hosts[0].remove(GroupId(1)).await.unwrap();
+        machines.pause(RECOVERY).await;
+        hosts[2].raft().ensure_linearizable().await.unwrap();
+        machines.load(&group(&hosts[2], 2), 50).await.unwrap();
+    });
+}
