@@ -130,7 +130,7 @@ const FULL_RUNS: [(&str, usize); 3] = [("", 100), ("--bytes", 30), ("--groups", 
 /// A report has the hash of every hundredth seed, so the seeds of each preset end with this one.
 const REPEATED_SEED: usize = 100;
 /// The options of the short runs of CI, each with its number of seeds.
-const SHORT_RUNS: [(&str, usize); 8] = [
+const SHORT_RUNS: [(&str, usize); 9] = [
     ("--quick --pairs 1", 1500),
     ("--short AimedCrash", 50),
     ("--short Membership", 50),
@@ -138,5 +138,6 @@ const SHORT_RUNS: [(&str, usize); 8] = [
     ("--short Wipe --set database=true --set batches=true", 200),
     ("--lost-disks Minority --must-see", 400),
     ("--lost-disks OnlyHidden --must-see", 100),
+    ("--outgrown --must-see", 100),
     ("--witness --must-see", 600),
 ];

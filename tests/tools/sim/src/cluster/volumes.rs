@@ -25,8 +25,8 @@ impl Cluster {
     }
 
     /// Lets another program take the free space of a server for good.
-    pub(crate) fn fill_volume(&self, n: u64, left_bytes: u64) {
-        let taken_bytes = self.free_bytes(n).unwrap_or(0).saturating_sub(left_bytes);
+    pub(crate) fn fill_volume(&self, n: u64) {
+        let taken_bytes = self.free_bytes(n).unwrap_or(0);
         self.with(n, |server| server.space.foreign_bytes += taken_bytes);
         self.limit_volume(n);
     }

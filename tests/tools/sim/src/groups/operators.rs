@@ -170,7 +170,7 @@ impl Cluster {
         }
     }
 
-    fn any_host(&self) -> Option<Host> {
+    pub(crate) fn any_host(&self) -> Option<Host> {
         let mut hosts = self.groups.hosts();
         let pick = usize::try_from(self.sim.process(0).random() >> 1).unwrap_or(0);
         if hosts.is_empty() {

@@ -92,9 +92,11 @@ impl Cluster {
             self.remove_group(group).await;
             self.wait_election_timeout().await;
 
-            let hosts = self.groups.hosts();
-            let mut listed = hosts.iter().flat_map(|(_, host)| host.groups());
-            if listed.all(|status| status.id != GroupId(group)) {
+            // A restarted host may not have replayed the creation of the group yet.
+            let Some(host) = self.any_host() else { continue };
+            let read = self.call(host.raft().id(), "read", host.raft().ensure_linearizable()).await;
+            let is_listed = host.groups().iter().any(|status| status.id == GroupId(group));
+            if matches!(read, Some(Ok(_))) && !is_listed {
                 return self.checker.sometimes("a group was removed from full hosts");
             }
         }

@@ -18,8 +18,6 @@ pub struct Outgrowth {
     pub growth_factor: u64,
     /// Whether another program takes the rest of the small volumes, and never returns it.
     pub has_foreign_files: bool,
-    /// The bytes that this program leaves free.
-    pub left_bytes: u64,
     /// Whether all servers lose their power while the disks are full.
     pub has_power_failure: bool,
     /// The time from the operator's first step to a crash of the leader, in milliseconds.
@@ -79,6 +77,12 @@ impl Options {
         self.disks.is_small = true;
         self.segment_bytes = self.segment_bytes.min(64 << 10);
         self.command_bytes = self.command_bytes.min(2_000);
+
+        // Without any free byte, the way out depends on the reserve of the log. That of a tiny
+        // segment holds only two membership changes.
+        if outgrowth.has_foreign_files || self.database {
+            self.segment_bytes = 128 << 10;
+        }
     }
 
     fn draw_way_out(&self, rng: &mut Rng) -> Outgrowth {
@@ -95,8 +99,6 @@ impl Options {
             growth_factor: pick(rng, &[1, 2]),
             // A deletion needs space for its command, and for the snapshot after it.
             has_foreign_files: remedy != Remedy::Delete && rng.bool(),
-            // A host must store the catalog's snapshot if it has missed the removal of a group.
-            left_bytes: if self.groups > 0 { 14_000 } else { 0 },
             has_power_failure: one_in(rng, 3),
             crash_after_ms: one_in(rng, 4).then(|| rng.u64(..2 * self.election_ms())),
             remedy,

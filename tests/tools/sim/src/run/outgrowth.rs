@@ -86,7 +86,7 @@ impl Run {
 
             self.cluster.checker.sometimes("another program filled a disk for good");
             for n in self.small_members(growing) {
-                self.cluster.fill_volume(n, outgrowth.left_bytes);
+                self.cluster.fill_volume(n);
             }
             // A command that no quorum can store would block all membership changes behind it.
             self.run_for(TIME_TO_NOTICE);
