@@ -1,10 +1,15 @@
 //! Lets hosts with full disks remove and move groups.
 //!
 //! The leader of the catalog refuses all commands on full disks, like any other leader. This keeps
-//! new groups from taking the last space. A command that frees space asks for a cleanup first.
+//! new groups from taking the last space. A command that frees space asks for a cleanup.
 //!
 //! A host without any free byte may be unable to catch up with the catalog before it has deleted a
 //! replica. The leader therefore also names the discarded replicas outside of the log.
+
+use std::convert::Infallible;
+use std::pin::pin;
+
+use futures::future::{Either, select};
 
 use super::catalog::{Catalog, CatalogCommand, CatalogRejection};
 use super::shared::SharedHost;
@@ -18,20 +23,21 @@ impl SharedHost {
         &self,
         command: &CatalogCommand,
     ) -> Result<Result<(), CatalogRejection>, ProposeError> {
-        let mut result = self.catalog.propose(command).await;
-
-        for _ in 0..MAX_CLEANUPS {
-            if result != Err(ProposeError::StorageFull) || !self.may_free_space(command) {
-                break;
-            }
-
-            let duration = self.config.election_timeout;
-            if self.catalog.raft().allow_cleanup(CLEANUP_BYTES, duration).await.is_err() {
-                break;
-            }
-            result = self.catalog.propose(command).await;
+        if !self.may_free_space(command) {
+            return self.catalog.propose(command).await;
         }
-        result
+
+        let proposal = async {
+            match self.catalog.propose(command).await {
+                // The leader refuses all waiting commands together, perhaps before the cleanup.
+                Err(ProposeError::StorageFull) => self.catalog.propose(command).await,
+                result => result,
+            }
+        };
+        match select(pin!(proposal), pin!(self.keep_allowing_cleanup())).await {
+            Either::Left((result, _)) => result,
+            Either::Right((never, _)) => match never {},
+        }
     }
 
     /// Returns whether this server must not begin to store a further replica.
@@ -74,6 +80,17 @@ impl SharedHost {
         });
     }
 
+    /// Requests cleanups for a command that takes unusually long. One may not be enough: concurrent
+    /// commands can use it up, and a new leader ends it.
+    async fn keep_allowing_cleanup(&self) -> Infallible {
+        let duration = self.config.election_timeout;
+        loop {
+            self.runtime.timer(self.runtime.now() + duration / 2).await;
+            // Without a leader, the command itself reports the error.
+            let _ = self.catalog.raft().allow_cleanup(CLEANUP_BYTES, duration).await;
+        }
+    }
+
     fn may_free_space(&self, command: &CatalogCommand) -> bool {
         self.catalog.read_stale(|catalog| match command {
             CatalogCommand::Create { .. } => false,
@@ -89,7 +106,5 @@ impl SharedHost {
 
 /// Enough for the longest command.
 const CLEANUP_BYTES: u64 = 16 << 10;
-/// Concurrent commands may use up a cleanup, and a new leader ends it.
-const MAX_CLEANUPS: usize = 3;
 /// The replicas in one message.
 const MAX_LISTED: usize = 64;

@@ -43,7 +43,11 @@ impl Cleanup {
         let duration = request.duration.min(CleanupRequest::MAX_DURATION);
         let expires_at = node.now + duration;
         self.grant = Some(Grant { term: node.core.term(), remaining_bytes: bytes, expires_at });
-        tracing::info!(bytes, ?duration, "commands are accepted despite full disks");
+
+        // The catalog of a host requests a cleanup whenever the removal of a group is slow.
+        if node.env.server.groups.is_none() {
+            tracing::info!(bytes, ?duration, "commands are accepted despite full disks");
+        }
         bytes
     }
 
