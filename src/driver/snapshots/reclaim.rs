@@ -91,7 +91,9 @@ impl Snapshots {
         // First remove the older snapshots and the entries that the newest snapshot covers.
         let is_log_corrupt = node.env.maintenance.as_ref().is_some_and(|log| log.blocks_healing());
         self.upkeep.must_compact = is_log_corrupt || shortage == Some(Shortage::UntilCompaction);
-        if self.upkeep.must_compact || self.upkeep.corrupt.is_some() {
+        // Even if the last state was too large, a smaller one may fit instead of older snapshots.
+        let blocks_next = shortage.is_some() && self.upkeep.lacks_space() && self.upkeep.has_older;
+        if self.upkeep.must_compact || self.upkeep.corrupt.is_some() || blocks_next {
             self.drop_older(node);
         }
 
