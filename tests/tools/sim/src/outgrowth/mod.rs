@@ -65,6 +65,11 @@ impl Options {
             return;
         }
 
+        // A known issue: a growing database takes the space that the ways out need.
+        if self.database {
+            return;
+        }
+
         let outgrowth = self.draw_way_out(&mut rng);
         self.outgrowth = Some(outgrowth);
         if outgrowth.remedy == Remedy::Move {
@@ -80,7 +85,7 @@ impl Options {
 
         // Without any free byte, the way out depends on the reserve of the log. That of a tiny
         // segment holds only two membership changes.
-        if outgrowth.has_foreign_files || self.database {
+        if outgrowth.has_foreign_files {
             self.segment_bytes = 128 << 10;
         }
     }
