@@ -40,7 +40,8 @@ where
 
 /// Asserts that no task of a server remains after a test has dropped all its handles.
 pub(crate) fn assert_servers_end(sim: &Sim) {
-    const MACHINES: RangeInclusive<u64> = 1..=9;
+    // Machine 9 runs the proxy of some tests.
+    const MACHINES: RangeInclusive<u64> = 1..=8;
 
     // End the clients, and the faults for which a shutdown would wait.
     sim.exit(0);

@@ -130,7 +130,7 @@ fn gauges_of_peers_have_only_current_values() {
         }
         assert!(!metrics.render().contains("peer=\"0000"), "a peer has two labels");
         assert_eq!((measured(1), silent()), (vec!["n2".into(), "n3".into()], vec![0.0, 0.0]));
-        assert_eq!(measured(2), ["n1"], "the former leader has no contact to server 3");
+        assert_eq!(measured(2), ["n1", "n3"], "voters stay connected to each other");
 
         cluster.raft(3).shutdown().await.unwrap();
         cluster.pause(2_000).await;

@@ -157,6 +157,9 @@ fn only_snapshots_that_hang_exceed_the_limit() {
             }
             machines.pause(Duration::from_secs(30)).await;
             assert_eq!(behaviours[0].captured.load(Ordering::Relaxed), expected, "{pause}");
+
+            // A hanging call of the application outlives its server.
+            machines.sim.exit(1);
         });
     }
 }

@@ -12,7 +12,7 @@ use kontiki::{Change, LogId, Node, State};
 use kontiki_transport_memory::Network;
 
 use super::stops::{api, json, pause, run};
-use super::{address, cleanup, get, id, response};
+use super::{address, cleanup, get, response};
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Padding(String);
@@ -36,14 +36,11 @@ async fn start(sim: &Sim) -> Vec<Node<Padding>> {
             .data_dir("data")
             .store_config(FileStoreConfig { segment_bytes: 64 << 10 })
             .cluster((1..=3).map(address))
-            .configure(|config| {
-                config.id = Some(id(n));
-                config.scrub_every = Duration::from_secs(20);
-            });
+            .configure(|config| config.scrub_every = Duration::from_secs(20));
         nodes.push(builder.start().await.unwrap());
     }
     pause(sim, 10_000).await;
-    nodes[0].raft().transfer_leadership(id(1)).await.unwrap();
+    nodes[0].raft().transfer_leadership(nodes[0].raft().id()).await.unwrap();
 
     nodes[0].propose(&200_000).await.unwrap();
     pause(sim, 1_000).await;
@@ -66,11 +63,14 @@ async fn corrupt_third(sim: &Sim) {
 }
 
 async fn assert_all_report(nodes: &[Node<Padding>], is_corrupt: bool) {
-    let may_stop = format!("/v1/kontiki/may-stop-server?server={}", id(3));
+    let may_stop = format!("/v1/kontiki/may-stop-server?server={}", nodes[2].raft().id());
     for node in nodes {
         let (_, status) = json(&api(node.raft()), "/v1/kontiki/status").await;
-        assert_eq!(status["Servers"][1]["HasCorruptFiles"], false);
-        assert_eq!(status["Servers"][2]["HasCorruptFiles"], is_corrupt);
+        let servers = status["Servers"].as_array().unwrap();
+        assert_eq!(servers.len(), 3);
+        for server in servers {
+            assert_eq!(server["HasCorruptFiles"], is_corrupt && server["Address"] == address(3));
+        }
 
         let (code, verdict) = json(&api(node.raft()), &may_stop).await;
         let expected = if is_corrupt { (503, Some("corrupt-files")) } else { (200, None) };
@@ -97,7 +97,7 @@ fn server_with_corrupt_files_may_stop_after_its_removal() {
         let nodes = start(&sim).await;
         corrupt_third(&sim).await;
 
-        nodes[0].raft().change_membership(Change::Remove(id(3))).await.unwrap();
+        nodes[0].raft().change_membership(Change::Remove(nodes[2].raft().id())).await.unwrap();
         nodes[2].may_stop(Duration::from_secs(10)).await.unwrap();
     });
 }
