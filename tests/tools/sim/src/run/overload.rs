@@ -12,7 +12,8 @@ use crate::overload::{OpenLoop, Overload, Tally, Trigger};
 impl Run {
     /// Makes the state machines of `group` slow, and overloads it with clients in an open loop.
     pub(super) fn overload(&mut self, group: Arc<Cluster>, fault: Overload) {
-        if catch_up_capacity(&group.options) <= u64::from(normal_writes(fault)) {
+        let capacity = catch_up_capacity(&group.options).min(compaction_capacity(&group.options));
+        if capacity <= u64::from(normal_writes(fault)) {
             return;
         }
 
@@ -154,6 +155,14 @@ fn catch_up_capacity(options: &Options) -> u64 {
     let reads = 1_000 * options.election_ms() / options.read_us.max(1);
     let sharing_followers = if options.limits.contains_key("max_fetches") { 2 } else { 1 };
     per_append.saturating_mul(reads) / sharing_followers
+}
+
+/// Returns how many commands a small volume takes in an election timeout, in the long run. Each one
+/// needs twice its size, and keeps that space for two snapshots.
+fn compaction_capacity(options: &Options) -> u64 {
+    let Some(volume_bytes) = options.volume_bytes() else { return u64::MAX };
+    let command_bytes = (options.command_bytes as u64).max(MIN_COMMAND_BYTES);
+    volume_bytes / (4 * command_bytes) * options.election_ms() / options.snapshot_ms.max(1)
 }
 
 fn report(clients: &OpenLoop, invariant: Invariant, what: &str) {
