@@ -343,8 +343,12 @@ async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Err
     let body = Body::Stream(Box::pin(Counted { reader: backup, bar }));
 
     let restored = connection.send(Method::PUT, "/v1/operator/snapshot", body).await;
-    restored.map_err(failed("Failed to get restore snapshot"))?;
+    let response = restored.map_err(failed("Failed to get restore snapshot"))?;
     println!("Snapshot Restored");
+
+    if let Some(notice) = response.headers().get("kontiki-notice") {
+        println!("Note: {}", String::from_utf8_lossy(notice.as_bytes()));
+    }
     Ok(())
 }
 

@@ -53,6 +53,12 @@ struct Status {
     /// Missing in the responses of older releases.
     #[serde(default)]
     migration_error: Option<String>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    pending_migration: Option<String>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
+    busy_with: Option<String>,
     term: u64,
     tolerated_failures: Option<usize>,
     /// Missing in the responses of older releases.
@@ -162,7 +168,10 @@ fn print_text(status: &Status) {
     if let Some(reason) = &status.snapshot_error {
         println!("The server cannot take snapshots, so its log grows: {reason}");
     }
-    if let Some(reason) = &status.migration_error {
+    if let Some(work) = &status.busy_with {
+        println!("Commands wait: {work}");
+    }
+    if let Some(reason) = status.migration_error.as_ref().or(status.pending_migration.as_ref()) {
         println!("The database keeps its old schema: {reason}");
     }
     for server in status.servers.iter().filter(|server| server.has_corrupt_files) {

@@ -170,6 +170,25 @@ impl Peers {
         self.raft.shared().show(|status| status.migration_error = error);
     }
 
+    /// Sets [`Status::pending_migration`](crate::Status::pending_migration).
+    pub fn set_pending_migration(&self, reason: Option<String>) {
+        self.raft.shared().show(|status| status.pending_migration = reason);
+    }
+
+    /// Sets [`Status::busy_with`](crate::Status::busy_with). While there is such work, a command
+    /// that does not end is not reported as a hang, and `/live` keeps succeeding.
+    pub fn set_busy_with(&self, work: Option<String>) {
+        let shared = self.raft.shared();
+        shared.applying.expect_stall(work.is_some());
+        shared.show(|status| status.busy_with = work);
+    }
+
+    /// Sets what the operator API tells the operator after it has restored a backup. Call this in
+    /// each [`StateMachine::check`](crate::StateMachine::check). The text must be one line of ASCII.
+    pub fn set_restore_notice(&self, notice: Option<String>) {
+        self.raft.shared().show(|status| status.restore_notice = notice);
+    }
+
     /// Logs an error, and records it as the event
     /// [`StateMachineProblem`](crate::EventKind::StateMachineProblem).
     pub fn report(&self, reason: String) {

@@ -82,10 +82,10 @@ impl OperatorApi {
             Body::Full(bytes) => Box::pin(futures::io::Cursor::new(bytes)),
             Body::Stream(stream) => stream,
         };
-        match self.raft.restore(backup).await {
-            Ok(_) => Ok(ApiReply::Empty),
-            Err(error) => Err(ApiError::restore(&error)),
-        }
+        self.raft.restore(backup).await.map_err(|error| ApiError::restore(&error))?;
+
+        let notice = self.raft.with_status(|status| status.restore_notice.clone());
+        Ok(notice.map_or(ApiReply::Empty, ApiReply::Notice))
     }
 }
 

@@ -137,6 +137,8 @@ pub(crate) enum ApiReply {
     Console,
     Empty,
     Json(Value),
+    /// An empty body as in Nomad, and a header with a text for the operator.
+    Notice(String),
     /// JSON whose keys have a fixed order.
     Ordered {
         status: StatusCode,

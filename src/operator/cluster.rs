@@ -150,6 +150,8 @@ impl OperatorApi {
             "Witness": witness(&status),
             "Outage": contacts.outage(self, &status),
             "MigrationError": status.migration_error,
+            "PendingMigration": status.pending_migration,
+            "BusyWith": status.busy_with,
             "Overloaded": status.is_overloaded,
         });
 

@@ -13,7 +13,7 @@ impl OperatorApi {
     /// The paths for supervisors, load balancers and Prometheus. They need no token and no leader.
     ///
     /// - `/live` returns 503 if the process needs a restart, because the node has stopped or its
-    ///   state machine hangs.
+    ///   state machine hangs. A long migration of a database is no hang.
     /// - `/ready` returns 200 only if the server can serve requests, and has caught up after a
     ///   restart. The replicas of a host must also have opened and caught up after the start. A
     ///   single group that fails does not affect either path.

@@ -8,11 +8,12 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::time::LogTime;
 use crate::common::id::LogId;
+use crate::common::lock::lock;
 
 /// The progress of the state machine of a node.
 #[derive(Debug, Default)]
@@ -28,16 +29,23 @@ pub(crate) struct Applying {
     has_time: AtomicBool,
     /// The state machine applies its commands on other threads than those of the executor.
     pub(crate) is_offloaded: AtomicBool,
-    /// The last position that [`stalled`](Self::stalled) has seen, and the time of the first call
-    /// that has seen it. The state machine itself therefore needs no clock.
-    seen: Mutex<Option<Stall>>,
+    watch: Mutex<StallWatch>,
+}
+
+#[derive(Debug, Default)]
+struct StallWatch {
+    /// The last position that [`Applying::stalled`] has seen, and the time of the first call that
+    /// has seen it. The state machine itself therefore needs no clock.
+    seen: Option<(LogId, Instant)>,
+    is_expected: bool,
 }
 
 /// A state machine that has not returned from a command for long.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Stall {
     pub(crate) at: LogId,
-    pub(crate) since: Instant,
+    /// Whether the state machine has announced long work, such as a migration. Otherwise, it hangs.
+    pub(crate) is_expected: bool,
 }
 
 /// How far a call of the state machine has come.
@@ -84,20 +92,30 @@ impl Applying {
     /// Returns the current command if it has been the current one for at least `timeout`. The time
     /// begins with the first call that finds it.
     pub(crate) fn stalled(&self, now: Instant, timeout: Duration) -> Option<Stall> {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watch = lock(&self.watch);
         let Some(command) = self.current() else {
-            *seen = None;
+            watch.seen = None;
             return None;
         };
 
-        let stall = match *seen {
-            Some(stall) if stall.at == command => stall,
-            _ => Stall { at: command, since: now },
+        let since = match watch.seen {
+            Some((at, since)) if at == command => since,
+            _ => now,
         };
-        *seen = Some(stall);
+        watch.seen = Some((command, since));
 
-        let duration = now.saturating_duration_since(stall.since);
-        (duration >= timeout).then_some(stall)
+        let stall = Stall { at: command, is_expected: watch.is_expected };
+        (now.saturating_duration_since(since) >= timeout).then_some(stall)
+    }
+
+    /// Records whether the state machine does work that may take any time.
+    pub(crate) fn expect_stall(&self, is_expected: bool) {
+        let mut watch = lock(&self.watch);
+        // The command continues for a moment after its long work, and that is no hang.
+        if watch.is_expected && !is_expected {
+            watch.seen = None;
+        }
+        watch.is_expected = is_expected;
     }
 
     /// Returns whether this thread applies a command of this node.
@@ -175,7 +193,14 @@ mod tests {
             let next = LogId { index: 6, ..first };
             started(next);
             assert_eq!((at(3), at(4)), (None, None));
-            assert_eq!(at(5), Some(Stall { at: next, since: start + 3 * second }));
+            assert_eq!(at(5), Some(Stall { at: next, is_expected: false }));
+
+            applying.expect_stall(true);
+            assert_eq!(at(5), Some(Stall { at: next, is_expected: true }));
+            applying.expect_stall(false);
+            assert_eq!((at(6), at(7)), (None, None));
+            assert_eq!(at(8), Some(Stall { at: next, is_expected: false }));
+
             assert!(applying.is_on_this_thread());
             next
         };

@@ -48,9 +48,18 @@ impl SharedNode {
         let stall = self.applying.stalled(self.now(), timeout);
 
         let stalled_at = stall.map(|stall| stall.at);
-        if self.with_state(|node| node.stalled_at) != stalled_at {
-            self.announce(|node| node.stalled_at = stalled_at);
-            let event = match stalled_at {
+        let hangs_at = stall.filter(|stall| !stall.is_expected).map(|stall| stall.at);
+        let (stalled_before, hung_before) =
+            self.with_state(|node| (node.stalled_at, node.hangs_at));
+
+        if (stalled_before, hung_before) != (stalled_at, hangs_at) {
+            self.announce(|node| {
+                node.stalled_at = stalled_at;
+                node.hangs_at = hangs_at;
+            });
+        }
+        if hung_before != hangs_at {
+            let event = match hangs_at {
                 Some(at) => EventKind::StateMachineStalled { at },
                 None => EventKind::StateMachineWorks,
             };

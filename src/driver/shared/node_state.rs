@@ -29,7 +29,10 @@ pub(crate) struct NodeState {
     /// At most this many commands are committed, but not applied.
     pub(crate) lag: u64,
     pub(crate) snapshot: LogId,
+    /// The command from which the state machine has not returned for long, for whatever reason.
     pub(crate) stalled_at: Option<LogId>,
+    /// The same, unless the state machine has announced long work.
+    pub(crate) hangs_at: Option<LogId>,
     /// On the leader: the members that respond, store and apply.
     pub(crate) working_members: Vec<NodeId>,
     /// The members that have lost their disks, and cannot be replaced before the groups of the host
@@ -63,6 +66,7 @@ impl NodeState {
             lag: 0,
             snapshot: LogId::default(),
             stalled_at: None,
+            hangs_at: None,
             working_members: Vec::new(),
             waiting_for_groups: Vec::new(),
             witness: None,
@@ -133,7 +137,8 @@ impl NodeState {
         status.commit = self.commit;
         status.applied = self.applied;
         status.snapshot = self.snapshot;
-        status.stalled_at = self.stalled_at;
+        status.stalled_at = self.hangs_at;
+        status.is_busy_for_long = self.stalled_at.is_some();
         status.witness.clone_from(&self.witness);
         status.removed = self.removed;
         status.has_joined = self.has_joined;

@@ -38,6 +38,12 @@ pub(crate) fn render(request: &Parts, result: Result<ApiReply, ApiError>) -> Res
         }
         Ok(ApiReply::Empty) => (None, String::new()),
         Ok(ApiReply::Json(value)) => (Some("application/json"), format_json(&value, is_pretty)),
+        Ok(ApiReply::Notice(text)) => {
+            if let Ok(text) = HeaderValue::try_from(text) {
+                response.headers_mut().insert("kontiki-notice", text);
+            }
+            (None, String::new())
+        }
         Ok(ApiReply::Ordered { status, mut json }) => {
             *response.status_mut() = status;
             // This JSON is already serialized, with its fields in a fixed order. As in Nomad,

@@ -75,8 +75,14 @@ pub struct Status {
     /// The reason why the next [migration](crate::guide::databases#migrations) of the database has
     /// failed or is refused. The old schema stays in service.
     pub migration_error: Option<String>,
+    /// What the next migration of the database waits for, such as the end of a rolling upgrade.
+    pub pending_migration: Option<String>,
+    /// The work with which the state machine is busy, if it may take any time. A database names a
+    /// running migration, or its wait for disk space. Commands wait in the meantime.
+    pub busy_with: Option<String>,
     /// The command from which the state machine has not returned for
-    /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout), if any.
+    /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout), unless it is
+    /// [busy](Self::busy_with) with long work.
     pub stalled_at: Option<LogId>,
     /// On the leader: the progress of all members, including itself.
     pub progress: Vec<Progress>,
@@ -115,6 +121,10 @@ pub struct Status {
     pub(crate) is_catching_up: bool,
     pub(crate) impairment: Option<Impairment>,
     pub(crate) has_diverged: bool,
+    /// Whether the state machine has not returned from a command for long, also if it is busy.
+    pub(crate) is_busy_for_long: bool,
+    /// What the state machine has to say about the last backup that it has checked.
+    pub(crate) restore_notice: Option<String>,
     /// Converts between the positions in this status and the entries of the log.
     pub(crate) positions: Positions,
 }
@@ -144,6 +154,8 @@ impl Status {
             snapshot: LogId::default(),
             snapshot_error: None,
             migration_error: None,
+            pending_migration: None,
+            busy_with: None,
             stalled_at: None,
             progress: Vec::new(),
             silent: Vec::new(),
@@ -159,6 +171,8 @@ impl Status {
             is_catching_up: false,
             impairment: None,
             has_diverged: false,
+            is_busy_for_long: false,
+            restore_notice: None,
             positions: Positions::default(),
         }
     }
@@ -191,6 +205,11 @@ impl Status {
         }
         if self.has_diverged {
             return Health::Diverged;
+        }
+        if self.is_busy_for_long
+            && let Some(work) = &self.busy_with
+        {
+            return Health::Busy { work: work.clone() };
         }
 
         if self.member().is_none() || !self.has_joined {
@@ -322,11 +341,19 @@ pub enum Health {
     /// A quorum agrees on a database that
     /// [differs](crate::guide::databases#divergence-and-corruption) from that of this server.
     Diverged,
+    /// The state machine has been [busy](Status::busy_with) with one command for
+    /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout). Do not restart the
+    /// process, because the work would begin again.
+    Busy {
+        /// The description of the work.
+        work: String,
+    },
 }
 
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Busy { work } => f.write_str(work),
             Self::CatchingUp => f.write_str("catching up with the leader"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
             Self::Diverged => f.write_str("the database differs from that of a quorum"),
