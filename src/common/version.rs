@@ -28,7 +28,7 @@ impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
     /// The newest version of kontiki's data that this release can read.
-    pub(crate) const KONTIKI: u32 = Self::MIGRATIONS;
+    pub(crate) const KONTIKI: u32 = Self::SCHEMA_NEEDS;
     /// The first version of kontiki's data in which an entry can contain several commands.
     pub(crate) const BATCHES: u32 = 2;
     /// The first version in which the state has a clock and learns of membership changes, and in
@@ -44,9 +44,10 @@ impl Version {
     /// The first version in which commands can be envelopes. Only a server whose state machine has
     /// a companion supports it, so other clusters can still be downgraded.
     pub(crate) const ENVELOPES: u32 = 7;
-    /// The first version in which `kontiki-sqlite` has a history of migrations. It changes only the
-    /// content of envelopes, so only a server whose companion asks for it supports it.
-    const MIGRATIONS: u32 = 8;
+    /// The first version in which a command of `kontiki-sqlite` names the schema that it needs.
+    /// Like version 8, which has added the history of migrations, it changes only the content of
+    /// envelopes. So only a server whose companion asks for it supports it.
+    const SCHEMA_NEEDS: u32 = 9;
 
     /// Returns the version that a cluster needs for the same data, but without a witness.
     pub(crate) fn without_witness(self) -> Self {

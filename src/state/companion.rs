@@ -54,7 +54,7 @@ pub trait Companion: Debug + Send + Sync {
     fn has_imported_state(&self) -> bool;
 
     /// Returns the newest version of kontiki's data whose envelopes the state machine can apply.
-    /// The default is 7. Version 8 differs only in the envelopes of `kontiki-sqlite`.
+    /// The default is 7. Versions 8 and 9 differ only in the envelopes of `kontiki-sqlite`.
     fn version(&self) -> u32 {
         Version::ENVELOPES
     }
