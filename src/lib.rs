@@ -98,7 +98,7 @@ pub use self::handle::any_error::Error;
 pub use self::handle::builder::Builder;
 #[cfg(feature = "signal")]
 pub use self::handle::signal::{ShutdownSignal, shutdown_signal};
-pub use self::handle::{Leadership, Peers, Raft, Session};
+pub use self::handle::{DatabaseSpace, Leadership, Peers, Raft, Session};
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub use self::host::Host;
 pub use self::membership::{

@@ -68,6 +68,11 @@ impl Core {
         self.engine.log().bytes_after(self.engine.status().committed)
     }
 
+    pub(crate) fn unapplied_bytes(&self) -> u64 {
+        let log = self.engine.log();
+        log.bytes_after(self.applied.index.clamp(log.base().index, log.last()))
+    }
+
     /// Returns the size of the entries that a follower lacks, if the log has all of them.
     pub(crate) fn missing_bytes(&self, peer: RaftId) -> Option<u64> {
         let log = self.engine.log();

@@ -11,6 +11,7 @@ mod backup;
 pub(crate) mod builder;
 mod cleanup;
 mod commands;
+mod database_space;
 mod leadership;
 mod lifecycle;
 mod may_stop;
@@ -29,6 +30,7 @@ mod waiting;
 
 pub use self::commands::Session;
 use self::commands::{AtomicBatchLimits, Envelopes, OwnSession};
+pub use self::database_space::DatabaseSpace;
 pub use self::leadership::Leadership;
 pub use self::peers::Peers;
 use self::reads::LastRead;

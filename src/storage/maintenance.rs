@@ -81,6 +81,8 @@ pub(crate) struct Claim {
     pub(crate) unsaved_bytes: u64,
     /// On a leader: the entries that are not committed.
     pub(crate) uncommitted_bytes: u64,
+    /// What the node's database can spare on its own volume. Negative if its reserve does not fit.
+    pub(crate) database_spare_bytes: Option<i64>,
 }
 
 /// The disk space of a log, in bytes.

@@ -96,6 +96,8 @@ pub(crate) struct SharedNode {
     pub(super) last_tick: Mutex<Option<Instant>>,
     /// The size of the written part of the snapshot that this server is taking.
     pub(super) written_bytes: AtomicU64,
+    /// The space on the volume of the database beyond its reserve, if the application reports it.
+    pub(crate) database_spare_bytes: Mutex<Option<i64>>,
     /// The last position whose effects the state may show, or `u64::MAX` if it shows all applied
     /// entries. Only the event loop uses it.
     max_readable: AtomicU64,
@@ -173,6 +175,7 @@ impl SharedNode {
             local: Mutex::new(local),
             snapshots: Mutex::new(Some(snapshots)),
             written_bytes: AtomicU64::new(0),
+            database_spare_bytes: Mutex::default(),
             // No limit: reads see all applied entries.
             max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),

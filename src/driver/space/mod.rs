@@ -25,6 +25,7 @@ use super::messages::Obstacle;
 use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::common::codec::encode;
 use crate::common::id::{LogId, NodeId};
+use crate::common::lock::lock;
 use crate::core::DiskDetails;
 use crate::membership::Member;
 use crate::results::event::EventKind;
@@ -343,7 +344,7 @@ impl Space {
     /// Returns `None` if nothing is known that limits the log.
     fn claim_room(&mut self, node: &NodeContext) -> Option<Room> {
         let Some(maintenance) = &node.env.maintenance else {
-            return self.is_store_full.then_some(FULL_STORE);
+            return self.is_store_full.then_some(FULL_STORE).or_else(|| full_database(node));
         };
 
         self.claim = self.current_claim(node);
@@ -351,6 +352,7 @@ impl Space {
             None if self.is_store_full => {
                 Some(Room { total: maintenance.allocated_bytes(), ..FULL_STORE })
             }
+            None => full_database(node),
             room => room,
         }
     }
@@ -372,6 +374,7 @@ impl Space {
             pending_bytes: core.pending_disk_bytes(),
             unsaved_bytes: self.written_growth.map_or(0, |written| unsaved.saturating_sub(written)),
             uncommitted_bytes: if can_commit { uncommitted } else { 0 },
+            database_spare_bytes: database_spare_bytes(node),
         }
     }
 
@@ -539,6 +542,25 @@ impl Space {
         let snapshot_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
         SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes }
     }
+}
+
+/// Returns the space by which the database may grow for further commands, if it reports that.
+fn database_spare_bytes(node: &NodeContext) -> Option<i64> {
+    let reported = (*lock(&node.shared.database_spare_bytes))?;
+
+    // A sleeping group cannot renew its claim, which would then limit the others for too long.
+    if node.shared.with_state(|state| state.is_asleep) {
+        return None;
+    }
+
+    // The commands that are in the log must be applied, and each may add its size to the database.
+    Some(reported.saturating_sub_unsigned(node.core.unapplied_bytes()))
+}
+
+/// Returns the room of a log with unknown free space, if the database has none left.
+fn full_database(node: &NodeContext) -> Option<Room> {
+    let is_full = database_spare_bytes(node).is_some_and(|bytes| bytes <= 0);
+    is_full.then_some(Room { log_bytes: 0, ..FULL_STORE })
 }
 
 /// Names the measured space, which omits the blocks that a file system reserves for root.

@@ -2,7 +2,8 @@
 //!
 //! 1. The *reserve* is allocated in the log, so that no other program can take it. Votes, internal
 //!    entries and compactions use it.
-//! 2. The next snapshot. Without it, a full log could never be compacted.
+//! 2. The next snapshot. Without it, a full log could never be compacted. A database reserves space
+//!    for its growth instead.
 //! 3. The *margin*, for commands in flight and for the errors of all estimates.
 //! 4. Commands get the rest, the *slack*.
 //!
@@ -25,6 +26,8 @@ pub(super) struct Space {
     claims: BTreeMap<u64, Claim>,
     /// The claims for snapshots by size, each with its node.
     snapshots: BTreeSet<(u64, u64)>,
+    /// The spare bytes of the databases in ascending order, each with its node.
+    databases: BTreeSet<(i64, u64)>,
     pending_bytes: u64,
     unsaved_bytes: u64,
     uncommitted_bytes: u64,
@@ -71,6 +74,13 @@ impl Space {
             if new.snapshot_bytes > 0 {
                 self.snapshots.insert((new.snapshot_bytes, node));
             }
+        }
+
+        if let Some(spare_bytes) = old.database_spare_bytes {
+            self.databases.remove(&(spare_bytes, node));
+        }
+        if let Some(spare_bytes) = new.database_spare_bytes {
+            self.databases.insert((spare_bytes, node));
         }
     }
 
@@ -143,7 +153,7 @@ impl Space {
         let last_resort_len = self.last_resort_len();
 
         let min_free = if is_saving { min_len } else { last_resort_len };
-        let len = if free.saturating_sub(self.snapshot()) >= usual_len {
+        let len = if free.saturating_sub(self.snapshot() + self.database()) >= usual_len {
             usual_len
         } else if is_urgent && free >= min_free {
             min_len.min(free)
@@ -194,6 +204,16 @@ impl Space {
         (largest + self.unsaved_bytes).saturating_sub(self.free_for_snapshots)
     }
 
+    /// Returns the part of the free space that commands must not use because of a database.
+    ///
+    /// On a shared volume, that is the reserve of the database. If the database has a smaller
+    /// volume of its own, the result limits commands as if the log were there, too.
+    fn database(&self) -> u64 {
+        let Some((spare_bytes, _)) = self.databases.first() else { return 0 };
+        let free = self.free.unwrap_or(0).min(i64::MAX.unsigned_abs());
+        free.saturating_add_signed(-spare_bytes)
+    }
+
     /// Returns the free space and the unused space of the log, less two first records.
     ///
     /// The first record of a segment describes all groups of a host, so it can be long. A
@@ -211,7 +231,8 @@ impl Space {
 
     fn slack(&self) -> Option<i64> {
         let usable = i64::try_from(self.usable()?).unwrap_or(i64::MAX);
-        Some(usable.saturating_sub_unsigned(self.reserve() + self.snapshot() + self.margin()))
+        let for_state = self.snapshot() + self.database();
+        Some(usable.saturating_sub_unsigned(self.reserve() + for_state + self.margin()))
     }
 
     /// Returns a part of the slack, which has no limit if it is unknown.
@@ -257,6 +278,26 @@ mod tests {
             let sizes = self.claims.iter().map(|(node, claim)| (claim.snapshot_bytes, *node));
             assert_eq!(self.snapshots, BTreeSet::from_iter(sizes.filter(|(bytes, _)| *bytes > 0)));
         }
+    }
+
+    #[test]
+    fn commands_get_only_what_the_fullest_database_can_spare() {
+        let mut space = Space::new(64 << 10);
+        space.free = Some(1_000_000);
+        let usual = space.room().unwrap();
+        let claim = |spare| Some(Claim { database_spare_bytes: Some(spare), ..Claim::default() });
+
+        // The first database has a larger volume than the log.
+        for (spare_bytes, lost_bytes) in [(5_000_000, 0), (900_000, 100_000), (-1, 1_000_001)] {
+            space.set_claim(1, claim(spare_bytes));
+            space.set_claim(2, claim(2_000_000));
+            let room = space.room().unwrap();
+            assert_eq!(room.for_commands, usual.for_commands - lost_bytes);
+            assert_eq!((room.total, room.recommended), (usual.total, usual.recommended));
+        }
+
+        space.set_claim(1, None);
+        assert_eq!(space.room().unwrap().for_commands, usual.for_commands);
     }
 
     #[test]
