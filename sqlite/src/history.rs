@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::function_set::FunctionSet;
 use crate::hash::chain;
+use crate::sql::starts_with;
 
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct History {
@@ -41,8 +42,8 @@ pub(crate) struct Agreement {
 
 impl History {
     pub(crate) fn load(connection: &Connection) -> Result<Self> {
-        let select = "SELECT owner FROM main._kontiki WHERE owner GLOB '{*'";
-        let json = connection.query_row(select, [], |row| row.get::<_, String>(0)).optional()?;
+        let select = format!("SELECT owner FROM main._kontiki WHERE {}", starts_with("owner", "{"));
+        let json = connection.query_row(&select, [], |row| row.get::<_, String>(0)).optional()?;
         let Some(json) = json else { return Ok(Self::default()) };
         serde_json::from_str(&json)
             .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Text, error.into()))
@@ -73,7 +74,8 @@ impl History {
     }
 
     pub(crate) fn store(&self, connection: &Connection) -> Result<()> {
-        connection.execute("DELETE FROM main._kontiki WHERE owner GLOB '{*'", [])?;
+        let delete = format!("DELETE FROM main._kontiki WHERE {}", starts_with("owner", "{"));
+        connection.execute(&delete, [])?;
         if *self != Self::default() {
             let json = serde_json::to_string(self).expect("its keys are numbers");
             let insert = "INSERT INTO main._kontiki VALUES (NULL, NULL, ?1, NULL)";

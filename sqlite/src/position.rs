@@ -6,7 +6,7 @@
 //! the file. Its first rowids are 1 and 2, so `VACUUM` and SQL dumps keep them.
 
 use kontiki::{LogId, NodeId};
-use rusqlite::{CachedStatement, Connection, Result};
+use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Result};
 
 use crate::compat::unsigned;
 use crate::history::History;
@@ -23,8 +23,8 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
              (term INTEGER, position INTEGER, owner TEXT, syncs INTEGER);",
     )?;
 
-    let select = "SELECT count(*) = 2 FROM _kontiki WHERE rowid = 1 AND term + syncs NOT NULL
-                      OR rowid = 2 AND term IS NULL AND owner = 'hash'";
+    let select = "SELECT EXISTS (SELECT 1 FROM _kontiki WHERE rowid = 1 AND term + syncs NOT NULL)
+        AND EXISTS (SELECT 1 FROM _kontiki WHERE rowid = 2 AND term IS NULL AND owner = 'hash')";
     let is_intact: bool = connection.query_row(select, [], |row| row.get(0))?;
     if !is_intact {
         rebuild(connection)?;
@@ -42,11 +42,14 @@ fn rebuild(connection: &Connection) -> Result<()> {
 
     // A server that was running during an external `VACUUM` has written later positions to the new
     // row 1, while the owner has moved to row 2. So take each value from its own row.
-    let select = "WITH own AS (SELECT * FROM _kontiki WHERE term NOT NULL ORDER BY rowid)
-                  SELECT coalesce((SELECT term FROM own), 0),
-                         coalesce((SELECT position FROM own), 0), (SELECT max(owner) FROM own)";
-    let position_row: (i64, i64, Option<String>) =
-        connection.query_row(select, [], |row| row.try_into())?;
+    let select = "SELECT term, position FROM _kontiki WHERE term NOT NULL ORDER BY rowid";
+    let stored = connection.query_row(select, [], |row| row.try_into()).optional()?;
+    let (term, index): (i64, Option<i64>) = stored.unwrap_or_default();
+
+    let select = "SELECT owner FROM _kontiki WHERE term NOT NULL ORDER BY owner DESC";
+    let owner: Option<Option<String>> =
+        connection.query_row(select, [], |row| row.get(0)).optional()?;
+    let position_row = (term, index.unwrap_or(0), owner.flatten());
 
     connection.execute("DELETE FROM _kontiki", [])?;
     connection.execute("INSERT INTO _kontiki VALUES (?1, ?2, ?3, 0)", position_row)?;
@@ -93,8 +96,10 @@ pub(crate) fn bind_owner(connection: &Connection, owner: NodeId) -> Result<Strin
 
 /// Returns the running hash of the outcomes. It is 0 before the first envelope.
 pub(crate) fn hash(connection: &Connection) -> Result<u64> {
-    let select = "SELECT coalesce(max(position), 0) FROM _kontiki WHERE owner = 'hash'";
-    connection.query_row(select, [], |row| row.get(0)).map(i64::cast_unsigned)
+    let select = "SELECT position FROM _kontiki WHERE owner = 'hash' AND position NOT NULL
+                  ORDER BY position DESC";
+    let hash = connection.query_row(select, [], |row| unsigned(row, 0)).optional()?;
+    Ok(hash.unwrap_or(0))
 }
 
 pub(crate) fn set_hash(connection: &Connection, hash: u64) -> Result<()> {
@@ -124,7 +129,7 @@ pub(crate) fn add_rejection(connection: &Connection, index: u64) -> Result<()> {
 
 pub(crate) fn remove_oldest_rejection(connection: &Connection) -> Result<()> {
     let delete = "DELETE FROM _kontiki
-                  WHERE rowid = (SELECT min(rowid) FROM _kontiki WHERE owner = 'rejected')";
+        WHERE rowid = (SELECT rowid FROM _kontiki WHERE owner = 'rejected' ORDER BY rowid)";
     connection.prepare_cached(delete)?.execute([]).map(drop)
 }
 
@@ -144,7 +149,9 @@ pub(crate) fn remove_scratch_row(connection: &Connection) -> Result<()> {
 pub(crate) fn sync(connection: &Connection) -> Result<()> {
     connection.pragma_update(None, "synchronous", "full")?;
     // SQLite fsyncs only for a commit that changes something.
-    connection.execute("UPDATE _kontiki SET syncs = coalesce(syncs, 0) + 1 WHERE rowid = 1", [])?;
+    let update = "UPDATE _kontiki SET syncs = CASE WHEN syncs IS NULL THEN 1 ELSE syncs + 1 END
+                  WHERE rowid = 1";
+    connection.execute(update, [])?;
     connection.pragma_update(None, "synchronous", "normal")
 }
 

@@ -6,6 +6,7 @@ use rusqlite::{Connection, Result, Row};
 
 use crate::error::{WRONG_ARGUMENTS, is_deterministic, lacks_extension, message};
 use crate::hash::hash_rows;
+use crate::sql::starts_with;
 
 /// The schema without the tables of kontiki and Litestream.
 #[derive(Debug, Default)]
@@ -132,7 +133,7 @@ impl Definitions {
     fn load(connection: &Connection) -> Result<Self> {
         // A virtual table has no root page.
         let select = format!(
-            "SELECT tbl_name, type = 'table' AND coalesce(rootpage, 0) = 0, sql
+            "SELECT tbl_name, type = 'table' AND (rootpage IS NULL OR rootpage = 0), sql
              FROM main.sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL AND {IS_APP}"
         );
         let mut ordinary_definitions = BTreeMap::<_, Vec<_>>::new();
@@ -202,8 +203,8 @@ fn declared_columns(connection: &Connection, table: &str) -> Result<Vec<Column>>
 
 /// Returns whether the database has a table or a view of the application.
 pub(crate) fn has_tables(connection: &Connection) -> Result<bool> {
-    let select =
-        format!("SELECT 1 FROM main.sqlite_schema WHERE tbl_name NOT GLOB 'sqlite_*' AND {IS_APP}");
+    let is_internal = starts_with("tbl_name", "sqlite_");
+    let select = format!("SELECT 1 FROM main.sqlite_schema WHERE NOT {is_internal} AND {IS_APP}");
     connection.prepare(&select)?.exists([])
 }
 

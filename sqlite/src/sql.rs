@@ -30,6 +30,16 @@ pub(crate) fn may_change_data(sql: &str) -> bool {
     })
 }
 
+/// Returns the SQL condition that `column` starts with `prefix`, which must end in ASCII.
+///
+/// `GLOB` and `LIKE` call functions. kontiki's own queries use none, because an application may
+/// replace any function, and a replacement is unusable while the servers disagree about it.
+pub(crate) fn starts_with(column: &str, prefix: &str) -> String {
+    let (stem, last) = prefix.split_at(prefix.len() - 1);
+    let after_last = char::from(last.as_bytes()[0] + 1);
+    format!("({column} >= '{prefix}' AND {column} < '{stem}{after_last}')")
+}
+
 impl Statement {
     pub(crate) fn words(&self) -> Vec<&str> {
         self.words.iter().map(String::as_str).collect()

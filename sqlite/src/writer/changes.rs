@@ -9,6 +9,7 @@ use super::pure::{NONDETERMINISTIC_MESSAGE, time_calls};
 use crate::error::is_deterministic;
 use crate::hash::{chain, chain_value, hash_rows};
 use crate::schema::{self, Schema, Table, quote};
+use crate::sql;
 
 /// The keys of the rows that the current command has changed, by table name.
 #[derive(Debug, Default)]
@@ -226,7 +227,7 @@ fn key_filter(table: &Table) -> String {
 /// Recreates the temporary triggers that record changes of `WITHOUT ROWID` tables, for which SQLite
 /// calls no update hook. They name only the primary key, so they do not prevent `DROP COLUMN`.
 pub(super) fn install_change_triggers(connection: &Connection, schema: &Schema) -> Result<()> {
-    for name in schema::names(connection, "temp", "name GLOB '_kontiki_*'")? {
+    for name in schema::names(connection, "temp", &sql::starts_with("name", "_kontiki_"))? {
         connection.execute_batch(&format!("DROP TRIGGER temp.{}", quote(&name)))?;
     }
 

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Error, Result, ffi};
 
 use super::rules::is_off;
 use crate::schema::{self, Unusable};
-use crate::sql::statements;
+use crate::sql::{starts_with, statements};
 
 /// A migration that is about to run, with the state before it.
 pub(super) struct Migration<'a> {
@@ -120,7 +120,7 @@ impl<'a> Migration<'a> {
 /// Drops the temporary objects that a migration has left. A restarted server would lack them.
 fn drop_temp_objects(db: &Connection, except: &[String]) -> Result<()> {
     for kind in ["trigger", "view", "table"] {
-        let condition = format!("type = '{kind}' AND name NOT GLOB 'sqlite_*'");
+        let condition = format!("type = '{kind}' AND NOT {}", starts_with("name", "sqlite_"));
         for name in
             schema::names(db, "temp", &condition)?.iter().filter(|name| !except.contains(name))
         {

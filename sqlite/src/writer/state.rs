@@ -13,7 +13,7 @@ use super::changes::install_change_triggers;
 use super::rules::PER_COMMAND_PRAGMAS;
 use super::sandbox::Sandbox;
 use crate::error::{has_code, is_deterministic};
-use crate::schema::Schema;
+use crate::schema::{Schema, text};
 
 /// The values of the settings that a command can change, as they were after `on_connect`.
 pub(super) struct ConnectionSettings {
@@ -159,9 +159,14 @@ pub(super) fn schema_cookie(connection: &Connection) -> Result<i64> {
 }
 
 pub(super) fn has_deferred_keys(connection: &Connection) -> Result<bool> {
-    let select =
-        "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND instr(lower(sql), 'deferred')";
-    connection.prepare_cached(select)?.exists([])
+    let select = "SELECT sql FROM main.sqlite_schema WHERE type = 'table'";
+    let mut select = connection.prepare_cached(select)?;
+    for definition in select.query_map([], |row| text(row, 0))? {
+        if definition?.to_ascii_lowercase().contains("deferred") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The flags that change the result of a statement.
