@@ -21,6 +21,11 @@ pub(crate) fn statements(sql: &str) -> Vec<Statement> {
     tokens(sql).split(|token| &sql[token.clone()] == ";").filter_map(statement).collect()
 }
 
+/// Returns whether a script has nothing but comments and white space.
+pub(crate) fn is_empty(sql: &str) -> bool {
+    statements(sql.trim_start_matches('\u{feff}')).is_empty()
+}
+
 /// Returns whether a second run of a script could change data without an error.
 pub(crate) fn may_change_data(sql: &str) -> bool {
     statements(sql).iter().any(|statement| match &statement.words()[..] {

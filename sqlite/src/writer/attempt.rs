@@ -21,7 +21,7 @@ use crate::progress::IndexedHash;
 use crate::response::{self, Rejection};
 use crate::schema::{self, Schema};
 use crate::server::Server;
-use crate::{Error, position};
+use crate::{Error, position, sql};
 
 /// Executes a command. The last argument says whether the rules of data version 8 apply.
 pub(crate) type ApplyFn =
@@ -465,8 +465,11 @@ impl<'a> Attempt<'a> {
         let max_rowid_tables = self.schema_cache.max_rowid_tables(db)?;
 
         // If SQLite does not enforce the foreign keys, the violations are counted before and after.
-        let checks_keys =
-            inputs.has_foreign_keys && self.checks_keys_afterwards(migration.is_some());
+        // Both counts read whole tables, and an empty migration cannot change them.
+        let is_empty = migration.as_ref().is_some_and(|migration| sql::is_empty(migration.sql));
+        let checks_keys = inputs.has_foreign_keys
+            && self.checks_keys_afterwards(migration.is_some())
+            && !is_empty;
         let violations = if checks_keys { Some(ForeignKeyViolations::count(db)?) } else { None };
         Ok(StateBeforeCommand { is_version_8, max_rowid_tables, migration, violations })
     }
