@@ -280,7 +280,7 @@ impl Database {
 
         // The scripts of this release must match the migrations that have run.
         let progress = server.progress();
-        progress.history.check(&server.options.checksums, progress.schema_version)?;
+        server.options.check_history(&progress.history, progress.schema_version)?;
 
         for fault in unusable {
             // Start despite a fault that the other servers may have, too, because only a running

@@ -83,12 +83,16 @@ pub enum Error {
     /// The list of migrations contradicts the history of the database. Nothing has run.
     #[error(
         "migration {number} of this release differs from the one that has run; restore its script \
-         and its place in the list, and only append new migrations"
+         and its place in the list, or, if you have corrected it on purpose, declare that with \
+         `Options::replaces_migration({number}, {checksum:#018x})`"
     )]
     #[non_exhaustive]
     ChangedMigration {
         /// The number of the first such migration, counted from 1.
         number: u32,
+        /// The checksum of the script that has run, for
+        /// [`Options::replaces_migration`](crate::Options::replaces_migration).
+        checksum: u64,
     },
 }
 

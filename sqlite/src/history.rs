@@ -7,7 +7,6 @@ use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
 use crate::function_set::FunctionSet;
 use crate::hash::chain;
 use crate::sql::starts_with;
@@ -94,17 +93,6 @@ impl History {
 
     pub(crate) fn functions_hash(&self) -> u64 {
         self.functions.as_ref().map_or(0, FunctionSet::hash)
-    }
-
-    /// Returns an error if a release with these checksums has another script for a migration that
-    /// is part of the schema. Its later scripts may then be ones that have run already.
-    pub(crate) fn check(&self, checksums: &[u64], schema_version: u32) -> Result<(), Error> {
-        for (number, checksum) in (1..=schema_version).zip(checksums) {
-            if self.checksums.get(&number).is_some_and(|recorded| recorded != checksum) {
-                return Err(Error::ChangedMigration { number });
-            }
-        }
-        Ok(())
     }
 }
 

@@ -1,12 +1,14 @@
 //! The settings of a database.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::{history, sql};
+use crate::history::{self, History};
+use crate::{Error, sql};
 
 /// The path and the settings of a replicated database.
 ///
@@ -22,6 +24,10 @@ pub struct Options {
     pub(crate) migrations: Vec<String>,
     /// The checksum of each migration.
     pub(crate) checksums: Vec<u64>,
+    /// The number and the checksum of each script that a migration replaces.
+    pub(crate) replaced_scripts: BTreeSet<(u32, u64)>,
+    /// The disk space that migrations need, by their numbers, if it is not to be estimated.
+    pub(crate) migration_bytes: BTreeMap<u32, u64>,
     pub(crate) migrates_unversioned_files: bool,
     pub(crate) on_connect: Arc<OnConnect>,
     pub(crate) has_foreign_keys: bool,
@@ -40,6 +46,8 @@ impl Options {
             path: path.into(),
             migrations: Vec::new(),
             checksums: Vec::new(),
+            replaced_scripts: BTreeSet::new(),
+            migration_bytes: BTreeMap::new(),
             migrates_unversioned_files: false,
             on_connect: Arc::new(|_| Ok(())),
             has_foreign_keys: true,
@@ -51,7 +59,8 @@ impl Options {
 
     /// Sets the SQL scripts that create and change the schema. They are numbered from 1, and a new
     /// release only appends to them. `PRAGMA user_version` has the number of the last one that has
-    /// run. A server does not start if its script for a successful migration has changed.
+    /// run. A server does not start if its script for a successful migration has changed, unless
+    /// the release [declares](Self::replaces_migration) that change.
     ///
     /// The number of migrations is the [version of the application](kontiki::Version). Each
     /// migration runs once for the cluster, in the background, when all servers have a release that
@@ -61,6 +70,24 @@ impl Options {
     pub fn migrations(mut self, scripts: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.migrations = scripts.into_iter().map(Into::into).collect();
         self.checksums = self.migrations.iter().map(|sql| history::checksum(sql)).collect();
+        self
+    }
+
+    /// Declares that the script of migration `number` replaces an earlier one with this `checksum`,
+    /// which [`Error::ChangedMigration`] prints. Call this once for each earlier script.
+    ///
+    /// A database in which the earlier script has succeeded runs nothing again. Any other one gets
+    /// the new script, also after the restore of an older backup. Later migrations and commands
+    /// must therefore work with the results of both.
+    ///
+    /// ```
+    /// let options = kontiki_sqlite::Options::new("data/shop.db")
+    ///     .migrations(["CREATE TABLE users (name, active)", "DELETE FROM users WHERE NOT active"])
+    ///     .replaces_migration(2, 0x5d3c_19a0_7be4_f281);
+    /// ```
+    #[must_use]
+    pub fn replaces_migration(mut self, number: u32, checksum: u64) -> Self {
+        self.replaced_scripts.insert((number, checksum));
         self
     }
 
@@ -132,6 +159,36 @@ impl Options {
     /// Returns the version of the schema after all migrations.
     pub(crate) fn schema_version(&self) -> u32 {
         u32::try_from(self.migrations.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns an error if this release has another script for a migration that is part of the
+    /// schema, and does not declare that. Its later scripts may be ones that have run already.
+    pub(crate) fn check_history(
+        &self,
+        history: &History,
+        schema_version: u32,
+    ) -> Result<(), Error> {
+        for (number, own) in (1..=schema_version).zip(&self.checksums) {
+            let Some(&checksum) = history.checksums.get(&number) else { continue };
+            if checksum != *own && !self.replaced_scripts.contains(&(number, checksum)) {
+                return Err(Error::ChangedMigration { number, checksum });
+            }
+        }
+        Ok(())
+    }
+
+    /// Says which migrations will run on a restored database with this schema, if any.
+    pub(crate) fn describe_pending(&self, schema_version: u32) -> Option<String> {
+        let last = self.schema_version();
+        let pending = match last.saturating_sub(schema_version) {
+            0 => return None,
+            1 => format!("migration {last}"),
+            _ => format!("migrations {} to {last}", schema_version + 1),
+        };
+        Some(format!(
+            "the restored database has schema {schema_version}, so {pending} of this release will \
+             run on it"
+        ))
     }
 
     /// Returns an error if a file with tables and this `user_version` may have lost its real one.

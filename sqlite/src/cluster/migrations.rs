@@ -291,7 +291,7 @@ fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Att
     let progress = server.progress();
     let history = &progress.history;
     let number = progress.schema_version.saturating_add(1);
-    history.check(&server.options.checksums, progress.schema_version)?;
+    server.options.check_history(history, progress.schema_version)?;
     let Some(checksum) = server.options.checksum(number) else { return Ok(None) };
     let attempt = Attempt { number, failed_attempts: history.failed_attempts(number) };
 

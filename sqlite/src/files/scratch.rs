@@ -50,7 +50,7 @@ impl ScratchCopy {
         {
             options.check_version_not_lost(version)?;
         }
-        History::load(&copy)?.check(&options.checksums, version)?;
+        options.check_history(&History::load(&copy)?, version)?;
 
         copy.execute_batch("DROP TABLE _kontiki")?;
         drop(copy);

@@ -164,7 +164,7 @@ impl BlockingMachine {
 
         // A server that joins had no history at its start. It must still halt the rollout.
         let server = &self.files.server;
-        let checked = server.progress().history.check(&server.options.checksums, version);
+        let checked = server.options.check_history(&server.progress().history, version);
         checked.map_err(|error| local_failure(error.to_string()))?;
 
         // If the schema is unreadable, the next command reports that.
@@ -245,11 +245,18 @@ impl BlockingStateMachine for BlockingMachine {
     fn check_backup(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         let files = &self.files;
         files.with_scratch_file(|file, path| {
-            let backup = copy::load(from, file, path, &files.server.options)?;
+            let options = &files.server.options;
+            let backup = copy::load(from, file, path, options)?;
+
             // With such a database, no server of this release could start again.
             let history = History::load(&backup)?;
             let version = schema::user_version(&backup)?;
-            Ok(history.check(&files.server.options.checksums, version)?)
+            options.check_history(&history, version)?;
+
+            if let Ok(peers) = files.server.peers() {
+                peers.set_restore_notice(options.describe_pending(version));
+            }
+            Ok(())
         })
     }
 
@@ -282,6 +289,11 @@ impl BlockingStateMachine for BlockingMachine {
             copy::close(connection)
         });
         replaced.map_err(with_operator_advice)?;
+
+        let schema_version = files.server.progress().schema_version;
+        if let Some(notice) = files.server.options.describe_pending(schema_version) {
+            tracing::info!("{notice}");
+        }
 
         // Earlier divergence checks and the last schema check describe the old content.
         files.server.comparisons.clear(files.server.peers().ok());
