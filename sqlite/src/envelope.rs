@@ -35,6 +35,9 @@ pub(crate) struct ProposerInputs {
     pub(crate) seed: [u8; 32],
     /// The limit for the steps of SQLite's virtual machine, or 0 for none.
     pub(crate) max_steps: u64,
+    /// The schema version without which a command is rejected, or 0 for any. The proposer sets it
+    /// only if data version 9 is active.
+    pub(crate) needs: u32,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -75,6 +78,9 @@ impl<'a> Envelope<'a> {
         let has_foreign_keys = flags & FLAG_FOREIGN_KEYS != 0;
         let is_version_8 = flags & FLAG_VERSION_8 != 0;
 
+        let has_needs = flags & FLAG_NEEDS != 0;
+        let (needs, rest) = if has_needs { rest.split_first_chunk()? } else { (&[0; 4], rest) };
+
         let operation = match (kind, rest) {
             (KIND_COMMAND, command) => Operation::Command(command),
             (KIND_MIGRATE, rest) => {
@@ -101,6 +107,7 @@ impl<'a> Envelope<'a> {
             time: u64::from_le_bytes(*time),
             seed: *seed,
             max_steps: u64::from_le_bytes(*max_steps),
+            needs: u32::from_le_bytes(*needs),
         };
         Some(Self { operation, inputs })
     }
@@ -108,7 +115,7 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log: the kind of the operation, the proposer's inputs, and then
     /// the content of the operation.
     pub(crate) fn encode(&self) -> Bytes {
-        let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps } = &self.inputs;
+        let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps, needs } = &self.inputs;
 
         let no_content: &[u8] = &[];
         let mut migration_fields = Vec::new();
@@ -135,15 +142,21 @@ impl<'a> Envelope<'a> {
             flags |= FLAG_VERSION_8;
         }
 
+        let mut needs_field = Vec::new();
+        if *needs > 0 {
+            flags |= FLAG_NEEDS;
+            needs_field.extend(needs.to_le_bytes());
+        }
+
         let head = [kind, flags];
         let time = &time.to_le_bytes();
         let max_steps = &max_steps.to_le_bytes();
-        [head.as_slice(), time, seed, max_steps, &migration_fields, content].concat().into()
+        [head.as_slice(), time, seed, max_steps, &needs_field, &migration_fields, content].concat().into()
     }
 }
 
 /// The newest version of kontiki's data whose envelopes this release can apply.
-pub(crate) const VERSION: u32 = 8;
+pub(crate) const VERSION: u32 = 9;
 /// The bytes of an envelope before the script of a migration.
 pub(crate) const MIGRATION_HEAD_BYTES: usize = 58;
 
@@ -157,7 +170,8 @@ const KIND_RECORD: u8 = 4;
 // The bits of the second byte.
 const FLAG_FOREIGN_KEYS: u8 = 1;
 const FLAG_VERSION_8: u8 = 2;
-const KNOWN_FLAGS: u8 = FLAG_FOREIGN_KEYS | FLAG_VERSION_8;
+const FLAG_NEEDS: u8 = 4;
+const KNOWN_FLAGS: u8 = FLAG_FOREIGN_KEYS | FLAG_VERSION_8 | FLAG_NEEDS;
 
 #[cfg(test)]
 mod tests {
@@ -179,6 +193,7 @@ mod tests {
             time: 2,
             seed: [3; 32],
             max_steps: 4,
+            needs: 0,
         };
         let fields =
             [&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &[3; 32], &[4, 0, 0, 0, 0, 0, 0, 0]].concat();
@@ -210,5 +225,12 @@ mod tests {
             assert_eq!(Envelope { operation, inputs }.encode(), bytes);
             assert_eq!(Envelope::decode(&bytes), Some(Envelope { operation, inputs }));
         }
+
+        let inputs = ProposerInputs { is_version_8: true, needs: 7, ..inputs };
+        let envelope = Envelope { operation: Operation::Command(b"ab"), inputs };
+        let bytes = [&[0, 7], &fields[1..], b"\x07\0\0\0ab"].concat();
+        assert_eq!(envelope.encode(), bytes);
+        assert_eq!(Envelope::decode(&bytes), Some(envelope));
+        assert_eq!(Envelope::decode(&bytes[..53]), None);
     }
 }

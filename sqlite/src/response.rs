@@ -8,8 +8,7 @@ use crate::{Constraint, Error};
 #[derive(Debug)]
 pub(crate) struct Rejection {
     pub(crate) reason: String,
-    /// SQLite's extended result code, a negative code from `writer/failure.rs`, or 0 without a
-    /// code.
+    /// SQLite's extended result code, a negative code of this crate, or 0 without a code.
     pub(crate) code: i32,
 }
 
@@ -18,11 +17,22 @@ impl Rejection {
         Self { reason: reason.into(), code: 0 }
     }
 
+    /// Creates the rejection of a command that `needs` a later migration than the last one.
+    pub(crate) fn for_old_schema(needs: u32, schema_version: u32) -> Self {
+        let reason = format!(
+            "it needs migration {needs}, but the schema has version {schema_version}, as after the \
+             restore of an older backup; propose it as a new command when the migration has run"
+        );
+        Self { reason, code: OLD_SCHEMA_CODE }
+    }
+
     /// Encodes the response. Only the typed API gets [`Error::Constraint`]: applications of the
     /// byte API expect [`Error::Rejected`] for a violated constraint, too.
     pub(crate) fn encode(&self, is_typed: bool) -> Bytes {
         let reason = self.reason.as_bytes();
-        if is_typed && Constraint::from_code(self.code).is_some() {
+        if self.code == OLD_SCHEMA_CODE {
+            [&[OLD_SCHEMA], reason].concat().into()
+        } else if is_typed && Constraint::from_code(self.code).is_some() {
             [&[CONSTRAINT], &self.code.to_le_bytes()[..], reason].concat().into()
         } else {
             [&[REJECTED], reason].concat().into()
@@ -46,7 +56,7 @@ pub fn response(response: Bytes) -> Result<Bytes, Error> {
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     match &response[..] {
         [APPLIED, ..] => Ok(response.slice(1..)),
-        [REJECTED, reason @ ..] => Err(Error::Rejected(text(reason))),
+        [OLD_SCHEMA | REJECTED, reason @ ..] => Err(Error::Rejected(text(reason))),
         &[CONSTRAINT, a, b, c, d, ref message @ ..] => {
             let kind = Constraint::from_code(i32::from_le_bytes([a, b, c, d]));
             Err(Error::Constraint {
@@ -58,7 +68,16 @@ pub fn response(response: Bytes) -> Result<Bytes, Error> {
     }
 }
 
+/// Returns whether a command was rejected because it needs a migration that had not run.
+pub(crate) fn is_old_schema(response: &[u8]) -> bool {
+    response.first() == Some(&OLD_SCHEMA)
+}
+
 /// The first byte of a response.
 const APPLIED: u8 = 0;
 const REJECTED: u8 = 1;
 const CONSTRAINT: u8 = 2;
+const OLD_SCHEMA: u8 = 3;
+
+/// Follows the codes in `writer/failure.rs`.
+const OLD_SCHEMA_CODE: i32 = -4;

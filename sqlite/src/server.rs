@@ -1,7 +1,7 @@
 //! The state that the writer, the readers and the tasks of the node share.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use kontiki::runtime::Runtime;
@@ -23,6 +23,8 @@ pub(crate) struct Server {
     pub(crate) content: ContentHasher,
     pub(crate) comparisons: ComparisonHistory,
     pub(crate) migrations: Migrations,
+    /// Returns the migration that an encoded command needs. Only typed commands name one.
+    pub(crate) needs_of: OnceLock<fn(&[u8]) -> u32>,
     progress: Mutex<ApplyProgress>,
     node: Mutex<NodeHandles>,
     is_corrupt: AtomicBool,
@@ -37,8 +39,8 @@ struct NodeHandles {
     runtime: Option<Arc<dyn Runtime>>,
     peers: Option<Peers>,
     seeds: SeedPool,
-    /// The active version never decreases.
-    is_version_8: bool,
+    /// The last known active version of kontiki's data, which never decreases.
+    data_version: u32,
 }
 
 /// What the tasks that run migrations on this server share.
@@ -60,6 +62,7 @@ impl Server {
             content: ContentHasher::default(),
             comparisons: ComparisonHistory::default(),
             migrations: Migrations::default(),
+            needs_of: OnceLock::new(),
             progress: Mutex::default(),
             node: Mutex::default(),
             is_corrupt: AtomicBool::new(false),
@@ -196,29 +199,31 @@ impl Server {
         max_steps: u64,
     ) -> Result<Bytes, BoxError> {
         let mut node = lock(&self.node);
-        // Use format version 8 once the cluster has activated it. That is final, so it is cached.
-        if !node.is_version_8 {
-            node.is_version_8 = node.peers.as_ref().is_some_and(uses_version_8);
+        // Use each format once the cluster has activated it. The newest one is final.
+        if node.data_version < VERSION {
+            node.data_version = node.peers.as_ref().map_or(0, |peers| peers.version().kontiki);
         }
-        let is_version_8 = node.is_version_8;
+        let data_version = node.data_version;
         let now = node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock();
         let seed = node.seeds.take()?;
         drop(node);
 
+        let needs = match (operation, self.needs_of.get()) {
+            (Operation::Command(command), Some(needs_of)) if data_version >= 9 => needs_of(command),
+            _ => 0,
+        };
+
         let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
         let inputs = ProposerInputs {
             has_foreign_keys: self.options.has_foreign_keys,
-            is_version_8,
+            is_version_8: data_version >= 8,
             time,
             seed,
             max_steps,
+            needs,
         };
         Ok(Envelope { operation, inputs }.encode())
     }
-}
-
-pub(crate) fn uses_version_8(peers: &Peers) -> bool {
-    peers.version().kontiki >= VERSION
 }
 
 /// The delay between attempts to get the write lock. It prevents a busy loop if `on_connect` has

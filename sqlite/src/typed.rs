@@ -16,7 +16,7 @@ use crate::cluster::migrations;
 use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
 use crate::json::{self, Preserve};
-use crate::{Database, Error, Options};
+use crate::{Database, Error, Options, response};
 
 /// A change of the database. It is stored in the log as JSON. A command with a value that JSON
 /// would change is refused, and so is one whose response has a float that is not finite.
@@ -41,7 +41,8 @@ pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
     fn apply(self, db: &Transaction<'_>) -> Result<Self::Response, Error>;
 
     /// Returns the number of the [migration](Options::migrations) that this command needs. The
-    /// command is not proposed until that migration has run. The default is 0.
+    /// command is not proposed until that migration has run, and never runs on an older schema,
+    /// even if an older backup is restored at the same time. The default is 0.
     ///
     /// A release that adds a command must add a migration, if necessary an empty one, and return
     /// its number here. Servers with the previous release could not decode the command.
@@ -82,6 +83,9 @@ impl<C: Command> Sqlite<C> {
         };
 
         let database = Database { is_typed: true, ..Database::checked(options, Arc::new(apply))? };
+        let needs_of = |command: &[u8]| decode::<C>(command).map_or(0, |command| command.needs());
+        database.files.server.needs_of.get_or_init(|| needs_of);
+
         let read_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_READS));
         Ok(database.builder(runtime).map(|raft| Self {
             raft,
@@ -101,8 +105,16 @@ impl<C: Command> Sqlite<C> {
     /// a migration that has not run, the error is [`NotYet`](kontiki::ProposeError::NotYet) or
     /// [`Error::Migration`].
     pub async fn propose(&self, command: &C) -> Result<C::Response, Error> {
+        let needs = command.needs();
         let command = self.prepare(command).await?;
-        let applied = self.raft.propose(command.clone()).await?;
+        let mut applied = self.raft.propose(command.clone()).await?;
+
+        // The restore of an older backup has overtaken the command, which has had no effect.
+        if response::is_old_schema(&applied.response) {
+            Box::pin(self.await_schema_again(needs)).await?;
+            applied = self.raft.propose(command.clone()).await?;
+        }
+
         let reason = match response_of::<C>(applied) {
             Err(Error::Rejected(reason)) => reason,
             result => return result,
@@ -124,7 +136,8 @@ impl<C: Command> Sqlite<C> {
     ///
     /// # Errors
     ///
-    /// See [`propose`](Self::propose).
+    /// See [`propose`](Self::propose). If the restore of an older backup has overtaken the command,
+    /// the error is [`Error::Rejected`]. Like each response, it is final for this id.
     pub async fn propose_once(&self, id: CommandId, command: &C) -> Result<C::Response, Error> {
         let command = self.prepare(command).await?;
         response_of::<C>(self.raft.propose_once(id, command).await?)
@@ -190,6 +203,12 @@ impl<C: Command> Sqlite<C> {
         // file may have a schema that is newer than the release of some servers.
         self.raft.ensure_version(command.needs()).await?;
         Ok(json.into())
+    }
+
+    async fn await_schema_again(&self, needs: u32) -> Result<(), Error> {
+        // This server may not have applied the restore yet.
+        self.raft.ensure_linearizable().await?;
+        migrations::ensure_schema(&self.database.files.server, needs).await
     }
 }
 

@@ -19,7 +19,7 @@ use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
 use crate::options::VERSION_ADVICE;
-use crate::server::{Server, uses_version_8};
+use crate::server::Server;
 
 /// One run of a migration.
 #[derive(Clone, Copy, Eq, PartialEq)]
@@ -260,7 +260,7 @@ async fn propose_attempt(server: &Server, attempt: Attempt) -> Result<(), Error>
 
 /// Returns whether the cluster records migrations and usable functions, which needs data version 8.
 fn keeps_history(peers: &Peers) -> bool {
-    uses_version_8(peers)
+    peers.version().kontiki >= 8
 }
 
 /// Returns the reason why a script is refused.

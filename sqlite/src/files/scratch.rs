@@ -78,6 +78,7 @@ impl ScratchCopy {
             time: u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?,
             seed: SeedPool::default().take()?,
             max_steps: no_step_limit,
+            needs: 0,
         };
         let operation = Operation::Migrate { number, failed_attempts: 0, sql };
         let command =

@@ -324,6 +324,9 @@ impl<'a> Attempt<'a> {
         let unknown_envelope =
             || Error::Encoding("the envelope of the command is unknown".to_owned());
         let envelope = Envelope::decode(&command.data).ok_or_else(unknown_envelope)?;
+        if let Some(rejection) = old_schema_rejection(db, envelope.inputs.needs)? {
+            return Ok(Err(Failure::Rejected(rejection)));
+        }
         let before = self.state_before(db, envelope.operation, &envelope.inputs)?;
 
         let SandboxRun { result, rules, effects, max_steps } =
@@ -656,6 +659,18 @@ impl<'a> Attempt<'a> {
         };
         self.hashes.push(IndexedHash { index, hash: chain(previous_hash, outcome) });
     }
+}
+
+/// Returns a rejection if a command `needs` a migration that has not run.
+///
+/// Its proposer has checked that, but the restore of an older backup may have overtaken the
+/// command. The command cannot wait, because the migration comes after it in the log.
+fn old_schema_rejection(db: &Connection, needs: u32) -> rusqlite::Result<Option<Rejection>> {
+    if needs == 0 {
+        return Ok(None);
+    }
+    let schema_version = schema::user_version(db)?;
+    Ok((schema_version < needs).then(|| Rejection::for_old_schema(needs, schema_version)))
 }
 
 /// Turns the result of the application's `apply` into the command's response, or into the failure
