@@ -258,7 +258,7 @@ impl Database {
             position::reset(&writer.connection, LogId::default())?;
             // The new cluster records the functions of its own releases.
             let history = History::load(&writer.connection)?;
-            History { functions: None, ..history }.store(&writer.connection)?;
+            history.with_members_of(&History::default()).store(&writer.connection)?;
             position::sync(&writer.connection)?;
 
             let failed = |source| Error::Open { path: self.files.path().to_owned(), source };

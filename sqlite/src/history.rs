@@ -1,5 +1,5 @@
 //! What the cluster has decided about its releases: the outcomes of migrations, and the usable
-//! functions. Only envelopes of data version 8 change it. `docs/formats.md` describes the JSON.
+//! functions. Envelopes change it since data version 8. `docs/formats.md` describes the JSON.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +19,24 @@ pub(crate) struct History {
     pub(crate) failure: Option<FailedMigration>,
     /// `None` until the first set is recorded. Each server then uses all functions that it has.
     pub(crate) functions: Option<FunctionSet>,
+    #[serde(default, skip_serializing_if = "SeenScripts::is_empty")]
+    pub(crate) seen_scripts: SeenScripts,
+}
+
+/// The scripts with which the members were last seen, for as long as they differ. Only data
+/// version 9 records them.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct SeenScripts {
+    /// The number of migrations that the hashes cover.
+    pub(crate) count: u32,
+    /// The hash of the scripts of each member, by its id.
+    pub(crate) hashes: BTreeMap<String, u64>,
+}
+
+impl SeenScripts {
+    fn is_empty(&self) -> bool {
+        self.hashes.is_empty()
+    }
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -37,6 +55,8 @@ pub(crate) struct Agreement {
     /// The checksums of the first migrations, for a database that has got them without a history.
     pub(crate) checksums: Vec<u64>,
     pub(crate) functions: Option<FunctionSet>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) seen_scripts: Option<SeenScripts>,
 }
 
 impl History {
@@ -70,6 +90,16 @@ impl History {
         if let Some(functions) = agreement.functions {
             self.functions = Some(functions);
         }
+        if let Some(seen_scripts) = agreement.seen_scripts {
+            self.seen_scripts = seen_scripts;
+        }
+    }
+
+    /// Takes over what `cluster` says about its members. That depends on the software which they
+    /// run, and not on the content of the database.
+    pub(crate) fn with_members_of(self, cluster: &Self) -> Self {
+        let functions = cluster.functions.clone();
+        Self { functions, seen_scripts: cluster.seen_scripts.clone(), ..self }
     }
 
     pub(crate) fn store(&self, connection: &Connection) -> Result<()> {

@@ -8,7 +8,7 @@ use super::queries::{self, Query, Release};
 use crate::Error;
 use crate::envelope::Operation;
 use crate::function_set::{Function, FunctionSet};
-use crate::history::Agreement;
+use crate::history::{Agreement, SeenScripts};
 use crate::server::Server;
 
 /// The responses to one query.
@@ -16,8 +16,10 @@ pub(super) struct Releases {
     own_id: NodeId,
     /// Includes this server.
     by_member: BTreeMap<NodeId, Release>,
-    /// A member that has not responded, if there is one.
-    unresponsive: Option<NodeId>,
+    /// The members that have not responded.
+    silent: Vec<NodeId>,
+    /// Those of them that the history knows, with the hash of the scripts that they had.
+    scripts_of_silent: BTreeMap<NodeId, u64>,
     /// Whether the responding members can commit without the others.
     is_quorum: bool,
 }
@@ -38,6 +40,16 @@ fn lacks_checksums(server: &Server) -> bool {
     (1..=last).any(|number| !progress.history.checksums.contains_key(&number))
 }
 
+/// Returns the hashes that the history has for the first `count` scripts of these members.
+fn last_seen_scripts(server: &Server, members: &[NodeId], count: u32) -> BTreeMap<NodeId, u64> {
+    let seen = &server.progress().history.seen_scripts;
+    // The count has risen, so each member has announced another release since.
+    if seen.count != count {
+        return BTreeMap::new();
+    }
+    members.iter().filter_map(|id| Some((*id, *seen.hashes.get(&id.to_string())?))).collect()
+}
+
 impl Releases {
     /// Queries the members for their SQL functions and their first `script_count` migration
     /// scripts. Proposes to add what they have in common to the replicated history.
@@ -51,15 +63,17 @@ impl Releases {
         by_member.insert(status.id, Release::of(server, script_count));
 
         let responds = |id| by_member.contains_key(&id);
-        let unresponsive =
-            status.membership.members().map(|member| member.id).find(|id| !responds(*id));
+        let members = status.membership.members().map(|member| member.id);
+        let silent: Vec<NodeId> = members.filter(|id| !responds(*id)).collect();
+        let scripts_of_silent = last_seen_scripts(server, &silent, script_count);
+
         // With a witness as the tiebreaker, a leader may commit without the other server.
         let is_quorum = peers.is_quorum(responds) || status.alone_since.is_some();
-        let releases = Self { own_id: status.id, by_member, unresponsive, is_quorum };
+        let releases = Self { own_id: status.id, by_member, silent, scripts_of_silent, is_quorum };
 
         let agreement = releases.agreement(server, peers, script_count);
         if agreement != Agreement::default() {
-            let json = serde_json::to_vec(&agreement).expect("it has no maps");
+            let json = serde_json::to_vec(&agreement).expect("its keys are strings");
             match server.propose(Operation::Record(&json)).await {
                 // A tiny `max_command_bytes` must not prevent migrations that fit.
                 Ok(_) | Err(Error::Propose(ProposeError::TooLarge { .. })) => {}
@@ -76,6 +90,13 @@ impl Releases {
         if let Some(id) = self.member_with_other_scripts() {
             return Some(format!("server {id} has other scripts"));
         }
+
+        // That member may have the correction of a harmful script, and only restart.
+        let own_scripts = self.by_member[&self.own_id].scripts;
+        let mut silent = self.scripts_of_silent.iter();
+        if let Some((id, _)) = silent.find(|(_, scripts)| **scripts != own_scripts) {
+            return Some(format!("server {id} had other scripts, and does not respond"));
+        }
         if !is_retry {
             return None;
         }
@@ -83,7 +104,7 @@ impl Releases {
         if let Some(id) = self.find(|own, other| own.functions != other.functions) {
             return Some(format!("server {id} has other functions"));
         }
-        self.unresponsive.map(|id| format!("server {id} does not respond"))
+        self.silent.first().map(|id| format!("server {id} does not respond"))
     }
 
     /// Returns the update for the replicated history: the checksums of the first `script_count`
@@ -94,7 +115,7 @@ impl Releases {
 
         // Add missing checksums only if every member has confirmed the same scripts.
         if lacks_checksums(server)
-            && self.unresponsive.is_none()
+            && self.silent.is_empty()
             && self.member_with_other_scripts().is_none()
         {
             agreement.checksums.extend(server.options.checksums.iter().take(script_count as usize));
@@ -105,7 +126,23 @@ impl Releases {
         if self.is_quorum && recorded.as_ref() != Some(&usable) {
             agreement.functions = Some(usable);
         }
+
+        // The history keeps a difference, because a restarted server would forget it.
+        let seen_scripts = self.seen_scripts(script_count);
+        if peers.version().kontiki >= 9 && seen_scripts != server.progress().history.seen_scripts {
+            agreement.seen_scripts = Some(seen_scripts);
+        }
         agreement
+    }
+
+    /// Returns the scripts with which each member was last seen, or nothing if they are equal.
+    fn seen_scripts(&self, count: u32) -> SeenScripts {
+        let responses = self.by_member.iter().map(|(id, release)| (id, &release.scripts));
+        let members = responses.chain(&self.scripts_of_silent);
+        let hashes: BTreeMap<_, _> = members.map(|(id, hash)| (id.to_string(), *hash)).collect();
+
+        let are_equal = hashes.values().min() == hashes.values().max();
+        if are_equal { SeenScripts::default() } else { SeenScripts { count, hashes } }
     }
 
     /// Returns the SQL functions that commands may use from now on. `recorded` has those that were

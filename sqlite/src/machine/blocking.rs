@@ -276,10 +276,10 @@ impl BlockingStateMachine for BlockingMachine {
                 // peer must still apply the commands before the restore, and may query their
                 // outcomes.
                 position::set_rejections(&transaction, &files.server.progress().rejections())?;
-                // Also keep the list of SQL functions that commands may use. It depends on the
-                // software that this cluster runs, not on the content.
-                let functions = files.server.progress().history.functions.clone();
-                History { functions, ..History::load(&transaction)? }.store(&transaction)?;
+                // Also keep the SQL functions that commands may use.
+                let history = History::load(&transaction)?;
+                let history = history.with_members_of(&files.server.progress().history);
+                history.store(&transaction)?;
             }
 
             // Set the position and clear the owner in the new file, so that content, position and
