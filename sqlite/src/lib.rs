@@ -58,6 +58,7 @@
 
 pub use rusqlite::{self, Connection, Transaction};
 
+mod activity;
 mod background;
 mod cancel;
 mod cluster;

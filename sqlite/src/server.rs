@@ -8,6 +8,7 @@ use kontiki::runtime::Runtime;
 use kontiki::{Applied, BoxError, Bytes, Peers, ProposeError, Role};
 use rusqlite::ffi;
 
+use crate::activity::{Activity, LongWork};
 use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
 use crate::content::ContentHasher;
 use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool, VERSION};
@@ -20,6 +21,7 @@ use crate::{Error, Options};
 /// background tasks can hold it without keeping the database locked.
 pub(crate) struct Server {
     pub(crate) options: Options,
+    pub(crate) activity: Activity,
     pub(crate) content: ContentHasher,
     pub(crate) comparisons: ComparisonHistory,
     pub(crate) migrations: Migrations,
@@ -59,6 +61,7 @@ impl Server {
     pub(crate) fn new(options: Options) -> Self {
         Self {
             options,
+            activity: Activity::default(),
             content: ContentHasher::default(),
             comparisons: ComparisonHistory::default(),
             migrations: Migrations::default(),
@@ -72,6 +75,7 @@ impl Server {
     /// Drops the handles of the previous node, before a new node starts with this database.
     pub(crate) fn disconnect(&self) {
         *lock(&self.node) = NodeHandles::default();
+        self.activity.connect(None);
         self.comparisons.clear(None);
         *lock(&self.migrations.published) = None;
     }
@@ -85,6 +89,7 @@ impl Server {
     }
 
     pub(crate) fn connect(&self, peers: Peers) {
+        self.activity.connect(Some(peers.clone()));
         lock(&self.node).peers = Some(peers);
     }
 
@@ -102,6 +107,12 @@ impl Server {
 
     pub(crate) fn runtime(&self) -> Result<Arc<dyn Runtime>, Error> {
         lock(&self.node).runtime.clone().ok_or(Error::NotStarted)
+    }
+
+    /// Announces work during which commands wait. Returns `None` without a node, as in a dry run.
+    pub(crate) fn begin_long_work(&self, name: String) -> Option<LongWork> {
+        let description = format!("{name} is running");
+        Some(self.activity.begin(self.runtime().ok()?, name, description))
     }
 
     /// Proposes anything but a command of the application. Returns its log index.

@@ -146,7 +146,10 @@ impl BlockingMachine {
         // Neither operation changes the content, so a local failure causes no divergence.
         let result = match maintenance {
             Maintenance::CompareContent => hashing::start_hashing(&self.files, index),
-            Maintenance::Vacuum => self.files.vacuum(&writer.connection),
+            Maintenance::Vacuum => {
+                let _work = self.files.server.begin_long_work("a vacuum".to_owned());
+                self.files.vacuum(&writer.connection)
+            }
         };
         match result {
             Ok(()) => Ok(response::applied(&[])),

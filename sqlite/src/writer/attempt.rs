@@ -14,6 +14,7 @@ use super::migration::Migration;
 use super::rules::{Effects, Rules};
 use super::sandbox::Sandbox;
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
+use crate::activity::LongWork;
 use crate::envelope::{Envelope, Operation, ProposerInputs};
 use crate::hash::chain;
 use crate::history::History;
@@ -78,6 +79,8 @@ pub(super) struct Attempt<'a> {
     pub(super) is_version_8_migration: bool,
     /// The history, if the transaction has written it.
     pub(super) history: Option<History>,
+    /// Shows a migration in the status, until its transaction has ended.
+    long_work: Option<LongWork>,
 }
 
 /// The state before a command, which the checks after the command need.
@@ -144,6 +147,7 @@ impl<'a> Attempt<'a> {
             has_migrated: false,
             is_version_8_migration: false,
             history: None,
+            long_work: None,
         }
     }
 
@@ -499,6 +503,7 @@ impl<'a> Attempt<'a> {
             return Ok(None);
         }
 
+        self.long_work = self.server.begin_long_work(format!("migration {number}"));
         self.has_migrated = true;
         self.is_version_8_migration = is_version_8;
 
