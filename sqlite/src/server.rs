@@ -51,10 +51,20 @@ pub(crate) struct Migrations {
     /// Lets one task at a time query the members and propose.
     pub(crate) round: async_lock::Mutex<()>,
     pub(crate) finished_rounds: AtomicU64,
-    /// The migration that the last round has not proposed because of other members, and the reason.
+    /// The migration that the last round has not proposed, and the condition for which it waits.
     pub(crate) obstacle: Mutex<Option<(u32, String)>>,
-    /// The error that the status shows, and the number of failed attempts.
-    pub(crate) published: Mutex<Option<(String, u32)>>,
+    pub(crate) published: Mutex<Explanation>,
+}
+
+/// What the status says about the next migration.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(crate) struct Explanation {
+    /// A problem that needs an operator.
+    pub(crate) error: Option<String>,
+    /// What the migration waits for. That need not be a problem.
+    pub(crate) wait: Option<String>,
+    /// Tells the same error of another attempt apart, so that it is logged again.
+    pub(crate) failed_attempts: u32,
 }
 
 impl Server {
@@ -77,7 +87,7 @@ impl Server {
         *lock(&self.node) = NodeHandles::default();
         self.activity.connect(None);
         self.comparisons.clear(None);
-        *lock(&self.migrations.published) = None;
+        *lock(&self.migrations.published) = Explanation::default();
     }
 
     pub(crate) fn expect_peers(&self) {

@@ -14,19 +14,12 @@ use std::time::Duration;
 
 use kontiki::{Outcome, Peers, ProposeError, ReadError};
 
+use super::next_migration::{self, Attempt, due_attempt, next_attempt, obstacle};
 use super::releases::{self, Releases};
 use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
-use crate::options::VERSION_ADVICE;
 use crate::server::Server;
-
-/// One run of a migration.
-#[derive(Clone, Copy, Eq, PartialEq)]
-struct Attempt {
-    number: u32,
-    failed_attempts: u32,
-}
 
 /// Runs all pending migrations, and retries a failed one. Returns the schema version.
 pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
@@ -105,13 +98,13 @@ pub(super) async fn run_when_possible(server: &Server) -> Result<Infallible, Err
         if !matches!(result, Err(Error::Read(_))) {
             break;
         }
-        publish_error(server, &peers);
+        next_migration::publish(server, &peers);
         server.sleep(POLL_INTERVAL).await?;
     }
     peers.delay_first_commands(false);
 
     loop {
-        publish_error(server, &peers);
+        next_migration::publish(server, &peers);
         let number = runnable_migration(server, &peers);
         if number.is_some() || (keeps_history(&peers) && releases::is_history_outdated(server)) {
             // After an error, the next round tries again.
@@ -173,7 +166,7 @@ async fn round(
 
     let result = propose_due(server, peers, requested).await;
     finished_rounds.fetch_add(1, Ordering::Relaxed);
-    publish_error(server, peers);
+    next_migration::publish(server, peers);
     match result {
         Err(Error::Propose(error)) if error.outcome() != Outcome::NotApplied => Ok(false),
         result => result.map(|()| true),
@@ -234,6 +227,7 @@ fn update_obstacle(
 ) -> Option<String> {
     let is_retry = attempt.failed_attempts > 0;
     let obstacle = releases.and_then(|releases| releases.obstacle(is_retry));
+    let obstacle = obstacle.map(|but| format!("all members have the same release, but {but}"));
     *lock(&server.migrations.obstacle) = obstacle.clone().map(|reason| (attempt.number, reason));
     obstacle
 }
@@ -276,87 +270,6 @@ pub(crate) fn too_large(sql: &str) -> String {
 fn runnable_migration(server: &Server, peers: &Peers) -> Option<u32> {
     let Ok(Some(Attempt { number, .. })) = due_attempt(server, None) else { return None };
     peers.may_use_version(number).then_some(number)
-}
-
-fn next_attempt(server: &Server) -> Attempt {
-    let progress = server.progress();
-    let number = progress.schema_version.saturating_add(1);
-    Attempt { number, failed_attempts: progress.history.failed_attempts(number) }
-}
-
-/// Returns the next migration to propose, or `None` if the schema is up to date. Returns an error
-/// if an earlier script has changed, or if the migration has failed before and is not to be
-/// retried. `requested` is a retry that the application has requested.
-fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Attempt>, Error> {
-    let progress = server.progress();
-    let history = &progress.history;
-    let number = progress.schema_version.saturating_add(1);
-    server.options.check_history(history, progress.schema_version)?;
-    let Some(checksum) = server.options.checksum(number) else { return Ok(None) };
-    let attempt = Attempt { number, failed_attempts: history.failed_attempts(number) };
-
-    // Only this process knows some failures, such as a script that is too large for the log.
-    if let Some((failed_number, reason)) = &progress.unrecorded_failure
-        && *failed_number == number
-    {
-        return Err(Error::Migration { number, reason: reason.clone() });
-    }
-
-    // A failed migration runs again only on request, or with another script or other functions.
-    if let Some(failure) = history.failure_of(number)
-        && requested != Some(attempt)
-        && failure.checksum == checksum
-        && failure.functions == history.functions_hash()
-    {
-        return Err(Error::Migration { number, reason: failure.reason.clone() });
-    }
-    Ok(Some(attempt))
-}
-
-/// Returns the error for a migration that waits for other members.
-fn obstacle(server: &Server) -> Option<Error> {
-    let next = next_attempt(server).number;
-    let (number, obstacle) = lock(&server.migrations.obstacle).clone()?;
-    if number != next {
-        return None;
-    }
-
-    let failure =
-        server.progress().history.failure_of(number).map(|failure| failure.reason.clone() + "; ");
-    let reason = format!(
-        "{}it waits until all members have the same release, but {obstacle}",
-        failure.unwrap_or_default()
-    );
-    Some(Error::Migration { number, reason })
-}
-
-/// Shows in the node's status why the next migration has not run, and logs each failure once.
-fn publish_error(server: &Server, peers: &Peers) {
-    let mut published = lock(&server.migrations.published);
-    let attempt @ Attempt { number, failed_attempts } = next_attempt(server);
-    let failure =
-        server.progress().history.failure_of(number).map(|failure| failure.reason.clone());
-    let failure = failure.map(|reason| Error::Migration { number, reason });
-    let error = due_attempt(server, None).err().or(failure).or_else(|| obstacle(server));
-
-    let current = error.as_ref().map(|error| (error.to_string(), failed_attempts));
-    // Skip an unchanged error. Also skip if an attempt has ended during this call: its error would
-    // be stored with the old count of attempts, so the next call would log it again.
-    if *published == current || attempt != next_attempt(server) {
-        return;
-    }
-    peers.set_migration_error(error.as_ref().map(Error::to_string));
-    *published = current;
-
-    let Some(error) = error else { return };
-    let mut report = error.to_string();
-    if let Error::Migration { reason, .. } = error {
-        report += "; it has changed nothing, so correct it in a new release";
-        if reason.contains("already exists") {
-            report += &format!(", or, if the database began as a plain file, {VERSION_ADVICE}");
-        }
-    }
-    peers.report(report);
 }
 
 /// The application version for a round that waits for no migration. Every cluster has reached it.

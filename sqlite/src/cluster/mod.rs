@@ -4,6 +4,7 @@
 pub(crate) mod ambiguous;
 pub(crate) mod companion;
 pub(crate) mod migrations;
+mod next_migration;
 mod outcomes;
 mod queries;
 mod releases;
