@@ -67,6 +67,7 @@ mod compat;
 mod connect;
 mod content;
 mod database;
+mod disk;
 mod dry_run;
 mod envelope;
 mod error;

@@ -9,8 +9,10 @@ use kontiki::{Applied, BoxError, Bytes, Peers, ProposeError, Role};
 use rusqlite::ffi;
 
 use crate::activity::{Activity, LongWork};
+use crate::background::run_blocking;
 use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
 use crate::content::ContentHasher;
+use crate::disk::{Disk, Usage};
 use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool, VERSION};
 use crate::error::{RESET_ADVICE, has_code};
 use crate::lock::lock;
@@ -24,6 +26,7 @@ pub(crate) struct Server {
     pub(crate) activity: Activity,
     pub(crate) content: ContentHasher,
     pub(crate) comparisons: ComparisonHistory,
+    pub(crate) disk: Disk,
     pub(crate) migrations: Migrations,
     /// Returns the migration that an encoded command needs. Only typed commands name one.
     pub(crate) needs_of: OnceLock<fn(&[u8]) -> u32>,
@@ -74,6 +77,7 @@ impl Server {
             activity: Activity::default(),
             content: ContentHasher::default(),
             comparisons: ComparisonHistory::default(),
+            disk: Disk::default(),
             migrations: Migrations::default(),
             needs_of: OnceLock::new(),
             progress: Mutex::default(),
@@ -117,6 +121,22 @@ impl Server {
 
     pub(crate) fn runtime(&self) -> Result<Arc<dyn Runtime>, Error> {
         lock(&self.node).runtime.clone().ok_or(Error::NotStarted)
+    }
+
+    /// Measures the disk, and reports its space to the node. This call blocks.
+    pub(crate) fn measure_disk(&self) -> Option<Usage> {
+        self.disk.measure(&self.options.path, self.peers().ok().as_ref())
+    }
+
+    pub(crate) async fn measure_disk_in_background(
+        self: &Arc<Self>,
+    ) -> Result<Option<Usage>, Error> {
+        let server = Arc::clone(self);
+        run_blocking(&*self.runtime()?, move |_| Ok(server.measure_disk())).await
+    }
+
+    pub(crate) fn is_disk_exhausted(&self) -> bool {
+        self.measure_disk().is_some_and(|usage| usage.is_exhausted())
     }
 
     /// Announces work during which commands wait. Returns `None` without a node, as in a dry run.

@@ -1,7 +1,9 @@
 //! Connects the database to its node.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use kontiki::{BoxError, Bytes, Companion, Peers, Starting};
 
@@ -27,6 +29,11 @@ impl Companion for ServerCompanion {
         let task_server = Arc::clone(&server);
         peers.raft().spawn(|_| async move {
             let _ = tables::compare_periodically(&task_server).await;
+        });
+
+        let task_server = Arc::clone(&server);
+        peers.raft().spawn(|_| async move {
+            let _ = measure_disk_periodically(&task_server).await;
         });
 
         // Commands that need a new function would be rejected until the history has it.
@@ -85,6 +92,14 @@ impl Companion for ServerCompanion {
     }
 }
 
+/// Notices when other programs take or free space. The writer measures after its own changes.
+async fn measure_disk_periodically(server: &Arc<Server>) -> Result<Infallible, Error> {
+    loop {
+        server.measure_disk_in_background().await?;
+        server.sleep(MEASURE_INTERVAL).await?;
+    }
+}
+
 impl fmt::Debug for ServerCompanion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Database")
@@ -92,3 +107,5 @@ impl fmt::Debug for ServerCompanion {
             .finish()
     }
 }
+
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);

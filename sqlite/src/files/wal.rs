@@ -55,6 +55,18 @@ impl DatabaseFiles {
         Ok(())
     }
 
+    /// Reports the disk space after a change, and empties the WAL if commands lack its space. Call
+    /// this with the writer's connection.
+    pub(crate) fn manage_space(&self, connection: &Connection) -> Result<()> {
+        self.server.disk.count_pages(connection)?;
+        let usage = self.server.measure_disk();
+        if usage.is_some_and(|usage| usage.should_truncate_wal()) && !self.readers.has_scans() {
+            self.try_truncate_wal(connection)?;
+            self.server.measure_disk();
+        }
+        Ok(())
+    }
+
     /// Returns whether an attempt to truncate a WAL of `bytes` is due, and updates the size at
     /// which the next one is.
     fn schedule_truncation(&self, bytes: u64) -> bool {

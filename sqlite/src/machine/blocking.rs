@@ -126,6 +126,7 @@ impl BlockingMachine {
         }
 
         self.files.limit_wal(&writer.connection)?;
+        self.files.manage_space(&writer.connection)?;
         Ok(BatchEnd::Complete)
     }
 

@@ -136,6 +136,7 @@ impl Writer {
         server.retry_while_locked(|| position::create(&connection))?;
         connect::warn_of_wal_reset_bug(&connection)?;
         *server.progress() = ApplyProgress::load(&connection)?;
+        server.disk.count_pages(&connection)?;
         Ok(Self::new(connection, server)?)
     }
 
