@@ -39,8 +39,8 @@ impl Database {
     ///
     /// `apply` executes one command, and returns its response. If it returns an error of SQL, such
     /// as a violated constraint, or [`Error::Rejected`], the command changes nothing, and
-    /// [`response`](crate::response()) returns the reason. An error of the disk stops the node
-    /// instead. So pass on all errors of the database with `?`.
+    /// [`response`](crate::response()) returns the reason. The node waits if the disk is full,
+    /// and stops after other errors of the disk. So pass on all errors of the database with `?`.
     ///
     /// `apply` may run several times for one command, and must have no side effects outside the
     /// database. `random()` and `datetime('now')` have the same result each time, on all servers.

@@ -37,7 +37,7 @@ pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
     /// # Errors
     ///
     /// An error of SQL or [`Error::rejected`] undoes the command, and is returned to the proposer.
-    /// Pass on all errors of the database with `?`: an error of the disk must stop the node.
+    /// Pass on all errors of the database with `?`: an error of the disk is no result.
     fn apply(self, db: &Transaction<'_>) -> Result<Self::Response, Error>;
 
     /// Returns the number of the [migration](Options::migrations) that this command needs. The

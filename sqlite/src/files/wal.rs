@@ -90,7 +90,7 @@ impl DatabaseFiles {
 
     /// Pauses new reads, and tries to checkpoint and truncate the WAL. Returns whether it is empty
     /// now.
-    pub(super) fn try_truncate_wal(&self, connection: &Connection) -> Result<bool> {
+    pub(crate) fn try_truncate_wal(&self, connection: &Connection) -> Result<bool> {
         let Some(_pause) = self.readers.pause(READER_DRAIN_TIMEOUT) else { return Ok(false) };
         // Wait only briefly for other processes. Litestream, for example, always keeps a read
         // transaction open, and runs its own WAL checkpoints.

@@ -9,6 +9,7 @@ use kontiki::storage::{SnapshotMeta, StorageError};
 use kontiki::{BoxError, Bytes, Command, LocalFailure, LogId, Membership, NodeId};
 use rusqlite::ffi;
 
+use super::space::DiskFull;
 use crate::envelope::{Envelope, Operation};
 use crate::error::{extended_code, primary_code};
 use crate::files::copy::{self, PinnedSnapshot};
@@ -42,8 +43,16 @@ pub(super) struct ApplySideChannel {
     pub(super) has_envelopes: bool,
     /// Input: how to treat the first command, which had an ambiguous error in the previous call.
     pub(super) resolution: Option<Resolution>,
-    /// Output: an ambiguous error, and the unapplied commands, beginning with the failed one.
-    pub(super) ambiguous_error: Option<(Rejection, Vec<Command>)>,
+    /// Output: why the call has ended early, and the unapplied commands, of which there are some.
+    pub(super) interruption: Option<(Interruption, Vec<Command>)>,
+}
+
+/// A reason to roll a command back, and to try it again later.
+pub(super) enum Interruption {
+    /// The error may be deterministic or local, so the peers must decide.
+    Ambiguous(Rejection),
+    /// The error is a [`DiskFull`].
+    DiskFull(BoxError),
 }
 
 impl BlockingMachine {
@@ -81,7 +90,24 @@ impl BlockingMachine {
         work: impl FnOnce(&mut Writer) -> Result<T, BoxError>,
     ) -> Result<T, BoxError> {
         self.ensure_not_superseded()?;
-        self.files.with_writer(work).map_err(with_operator_advice)
+        let result = self.files.with_writer(|writer| match work(writer) {
+            Err(error) if self.is_disk_full(&error) && writer.prepare_retry() => {
+                // This fails if the disk has no space for the pages in the WAL, either.
+                let _ = self.files.try_truncate_wal(&writer.connection);
+                Ok(Err(DiskFull::wrap(error)))
+            }
+            result => result.map(Ok),
+        });
+        result.map_err(with_operator_advice)?
+    }
+
+    fn is_disk_full(&self, error: &BoxError) -> bool {
+        match sqlite_error(error).and_then(extended_code) {
+            Some(ffi::SQLITE_FULL) => true,
+            // SQLite has this code for any failure to enlarge the index of the WAL.
+            Some(ffi::SQLITE_IOERR_SHMSIZE) => self.files.server.is_disk_exhausted(),
+            _ => false,
+        }
     }
 
     /// Applies committed commands, and appends their responses. Stops at the first ambiguous error:
@@ -212,14 +238,22 @@ impl BlockingStateMachine for BlockingMachine {
         self.with_writer(|writer| Ok(bind_owner(writer)?.parse()?))
     }
 
-    /// Stops early at a command with an ambiguous error, and leaves the error and the unapplied
-    /// commands in the [`ApplySideChannel`].
+    /// Stops early at a command with an ambiguous error or without space, and leaves the reason and
+    /// the unapplied commands in the [`ApplySideChannel`].
     fn apply(&mut self, mut commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        let end = self.with_writer(|writer| self.apply_batch(writer, &commands, &mut responses))?;
-        if let BatchEnd::Ambiguous(error) = end {
+        let end = self.with_writer(|writer| self.apply_batch(writer, &commands, &mut responses));
+        let interruption = match end {
+            Ok(BatchEnd::Ambiguous(error)) => Some(Interruption::Ambiguous(error)),
+            Ok(BatchEnd::Complete) => None,
+            Err(error) if !DiskFull::is_in(&error) => return Err(error),
+            // Only the WAL checkpoint after the last command has failed.
+            Err(_) if responses.len() == commands.len() => None,
+            Err(error) => Some(Interruption::DiskFull(error)),
+        };
+        if let Some(interruption) = interruption {
             let unapplied = commands.split_off(responses.len());
-            lock(&self.side_channel).ambiguous_error = Some((error, unapplied));
+            lock(&self.side_channel).interruption = Some((interruption, unapplied));
         }
 
         self.check_new_schema()?;
@@ -337,11 +371,7 @@ impl Maintenance {
 /// node would advise skipping a command that is valid. Only disk errors get the advice to repair
 /// the disk.
 fn with_operator_advice(error: BoxError) -> BoxError {
-    let sqlite = match error.downcast_ref() {
-        Some(Error::Sqlite(error)) => Some(error),
-        _ => error.downcast_ref::<rusqlite::Error>(),
-    };
-
+    let sqlite = sqlite_error(&error);
     let advice = match sqlite.and_then(extended_code).map(primary_code) {
         _ if sqlite.is_some_and(is_corruption) => crate::error::RESET_ADVICE,
         Some(ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL) => {
@@ -358,6 +388,13 @@ fn with_operator_advice(error: BoxError) -> BoxError {
         None => return local_failure(error.to_string()),
     };
     local_failure(format!("the database of this server has failed: {error}; {advice}"))
+}
+
+fn sqlite_error(error: &BoxError) -> Option<&rusqlite::Error> {
+    match error.downcast_ref() {
+        Some(Error::Sqlite(error)) => Some(error),
+        _ => error.downcast_ref(),
+    }
 }
 
 /// Returns an error that is local to this server. `reason` must include advice for the operator.

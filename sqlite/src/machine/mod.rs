@@ -1,5 +1,6 @@
-//! The state machine that a node calls. It forwards all calls to `blocking.rs`, and queries the
-//! peers if a command fails with an error that may be local to this server.
+//! The state machine that a node calls. It forwards all calls to `blocking.rs`. It queries the
+//! peers if a command fails with an error that may be local to this server, and waits if the disk
+//! is full.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,14 +12,16 @@ use kontiki::{
 };
 
 mod blocking;
+mod space;
 
-use self::blocking::{ApplySideChannel, BlockingMachine, local_failure};
+use self::blocking::{ApplySideChannel, BlockingMachine, Interruption, local_failure};
+use self::space::SpaceWait;
 use crate::cluster;
 use crate::cluster::companion::ServerCompanion;
 use crate::files::DatabaseFiles;
 use crate::lock::lock;
 use crate::server::Server;
-use crate::writer::ApplyFn;
+use crate::writer::{ApplyFn, Resolution};
 
 pub(crate) struct SqliteMachine {
     blocking: Box<dyn StateMachine>,
@@ -40,8 +43,7 @@ impl SqliteMachine {
         Self { blocking, side_channel, server }
     }
 
-    /// Applies all commands. After an ambiguous error, queries the peers, and resumes with the
-    /// command that has failed.
+    /// Applies all commands. If one is interrupted, removes the cause, and resumes with it.
     async fn apply_all(
         &mut self,
         mut commands: Vec<Command>,
@@ -49,21 +51,50 @@ impl SqliteMachine {
     ) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::new();
         let mut resolution = None;
-        loop {
-            *lock(&self.side_channel) =
-                ApplySideChannel { has_envelopes, resolution, ambiguous_error: None };
-            responses.extend(self.blocking.apply(commands).await?);
+        // The commands that are left out of a retry, which needs less space without them.
+        let mut later = Vec::new();
+        let mut space_wait = SpaceWait::new(&self.server);
 
-            let Some((ambiguous_error, rest)) = lock(&self.side_channel).ambiguous_error.take()
-            else {
-                return Ok(responses);
+        while !commands.is_empty() {
+            let (applied, interruption) =
+                self.apply_some(commands, has_envelopes, resolution.take()).await?;
+            if !applied.is_empty() {
+                space_wait = SpaceWait::new(&self.server);
+            }
+            responses.extend(applied);
+
+            let Some((interruption, mut rest)) = interruption else {
+                commands = std::mem::take(&mut later);
+                continue;
             };
-            let decided =
-                cluster::ambiguous::resolve(&self.server, rest[0].log_id.index, ambiguous_error)
-                    .await;
-            resolution = Some(decided.map_err(local_failure)?);
+            rest.append(&mut later);
+            match interruption {
+                Interruption::Ambiguous(error) => {
+                    let index = rest[0].log_id.index;
+                    let decided = cluster::ambiguous::resolve(&self.server, index, error).await;
+                    resolution = Some(decided.map_err(local_failure)?);
+                }
+                Interruption::DiskFull(error) => {
+                    space_wait.until_retry(error).await?;
+                    later = rest.split_off(1);
+                }
+            }
             commands = rest;
         }
+        Ok(responses)
+    }
+
+    /// Returns the responses of the first commands, and the other ones with their interruption.
+    async fn apply_some(
+        &mut self,
+        commands: Vec<Command>,
+        has_envelopes: bool,
+        resolution: Option<Resolution>,
+    ) -> Result<(Vec<Bytes>, Option<(Interruption, Vec<Command>)>), BoxError> {
+        *lock(&self.side_channel) =
+            ApplySideChannel { has_envelopes, resolution, interruption: None };
+        let responses = self.blocking.apply(commands).await?;
+        Ok((responses, lock(&self.side_channel).interruption.take()))
     }
 }
 
@@ -79,7 +110,13 @@ impl StateMachine for SqliteMachine {
     }
 
     async fn sync(&mut self) -> Result<LogId, BoxError> {
-        self.blocking.sync().await
+        let mut space_wait = SpaceWait::new(&self.server);
+        loop {
+            match self.blocking.sync().await {
+                Ok(position) => return Ok(position),
+                Err(error) => space_wait.until_retry(error).await?,
+            }
+        }
     }
 
     async fn claim(&mut self, owner: NodeId) -> Result<NodeId, BoxError> {
@@ -109,7 +146,11 @@ impl StateMachine for SqliteMachine {
     }
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
-        self.blocking.membership_changed(at, new).await
+        let mut space_wait = SpaceWait::new(&self.server);
+        while let Err(error) = self.blocking.membership_changed(at, new).await {
+            space_wait.until_retry(error).await?;
+        }
+        Ok(())
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {

@@ -28,6 +28,21 @@ pub(super) enum Failure {
     Retry(Retry),
 }
 
+impl Failure {
+    /// Returns whether a lack of disk space could explain this failure, also if `apply` has ignored
+    /// or wrapped the original error.
+    pub(super) fn may_come_from_full_disk(&self) -> bool {
+        match self {
+            Self::Ambiguous(error) => {
+                error.code == ENDED_TRANSACTION || primary_code(error.code) == ffi::SQLITE_ABORT
+            }
+            Self::Full { .. } => true,
+            Self::Rejected(error) => error.reason.contains("database or disk is full"),
+            Self::Retry(_) => false,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Retry {
     /// Retry in a separate transaction, because the commit of a batch has failed, or because the

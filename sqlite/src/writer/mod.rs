@@ -258,6 +258,13 @@ impl Writer {
         failure: Failure,
     ) -> rusqlite::Result<Option<Rejection>> {
         batch.commands[batch.done].started();
+
+        // Equal disks fill at the same command, so even a quorum would not prove that such an
+        // error is deterministic.
+        if failure.may_come_from_full_disk() && self.server.is_disk_exhausted() {
+            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None));
+        }
+
         match failure {
             Failure::Ambiguous(error) => return Ok(Some(error)),
             Failure::Full { error, has_changed_sequence } => {
@@ -288,6 +295,15 @@ impl Writer {
         batch.responses.push(rejection.encode(batch.context.is_typed));
         batch.advance(1);
         Ok(())
+    }
+
+    /// Returns whether a failed write has left no trace, so that it can be repeated. The next
+    /// command then gets a new connection, as after a restart.
+    pub(crate) fn prepare_retry(&mut self) -> bool {
+        self.must_reopen = true;
+        let applied = self.server.progress().applied;
+        self.connection.is_autocommit()
+            && position::get(&self.connection).is_ok_and(|stored| stored.index == applied)
     }
 
     /// Advances the applied position, for a log entry that does not change the content.

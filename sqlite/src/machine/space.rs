@@ -1,0 +1,116 @@
+//! Lets the state machine wait for disk space.
+//!
+//! Servers with equal disks fill them at the same command. If they stopped, no server would even
+//! serve reads. They cannot reject the command either, because another server may have applied it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kontiki::BoxError;
+use kontiki::storage::StorageError;
+
+use crate::activity::LongWork;
+use crate::server::Server;
+
+/// A write has found no space, and was rolled back completely, so it can be repeated.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(super) struct DiskFull(BoxError);
+
+impl DiskFull {
+    /// Wraps an error of SQLite. If it is not retried, the node treats it as any disk failure.
+    pub(super) fn wrap(error: BoxError) -> BoxError {
+        StorageError::Other(Arc::new(Self(error))).into()
+    }
+
+    pub(super) fn is_in(error: &BoxError) -> bool {
+        matches!(error.downcast_ref(), Some(StorageError::Other(inner)) if inner.is::<Self>())
+    }
+}
+
+/// The retries of one write. The status shows the wait until this value is dropped.
+pub(super) struct SpaceWait {
+    server: Arc<Server>,
+    /// The start of the last attempt. `None` until the first retry.
+    retried_at: Option<Instant>,
+    backoff: Duration,
+    work: Option<LongWork>,
+}
+
+impl SpaceWait {
+    pub(super) fn new(server: &Arc<Server>) -> Self {
+        Self { server: Arc::clone(server), retried_at: None, backoff: INITIAL_BACKOFF, work: None }
+    }
+
+    /// Waits until the write that has failed with `error` should be repeated. Returns that error if
+    /// it is no [`DiskFull`], if the node stops, or if there is no node that could end the wait.
+    pub(super) async fn until_retry(&mut self, error: BoxError) -> Result<(), BoxError> {
+        let can_wait = DiskFull::is_in(&error) && self.server.expects_peers();
+        let Some(runtime) = self.server.runtime().ok().filter(|_| can_wait) else {
+            return Err(error);
+        };
+
+        // The first retry follows at once, because the writer has just emptied the WAL.
+        if let Some(retried_at) = self.retried_at {
+            if self.work.is_none() {
+                self.server.disk.set_waiting(true);
+                self.server.report(format!("{WAITING}; see kontiki::guide::tasks::full_disk"));
+                let name = "the wait for disk space".to_owned();
+                let work = self.server.activity.begin(Arc::clone(&runtime), name, WAITING.into());
+                self.work = Some(work);
+            }
+
+            let attempt_time = runtime.now().saturating_duration_since(retried_at);
+            if !self.pause(attempt_time).await? {
+                return Err(error);
+            }
+        }
+        self.retried_at = Some(runtime.now());
+        Ok(())
+    }
+
+    /// Waits until the disk has more space than now, or a backoff has passed. Returns `false` if
+    /// the node stops.
+    ///
+    /// The backoff is for limits that a measurement does not show, such as that of the temporary
+    /// directory. Each attempt may fill the disk again, so it grows with the `attempt_time`.
+    async fn pause(&mut self, attempt_time: Duration) -> Result<bool, crate::Error> {
+        let server = &self.server;
+        let runtime = server.runtime()?;
+        let retry_at = runtime.now() + self.backoff.max(PAUSES_PER_ATTEMPT * attempt_time);
+        self.backoff = MAX_BACKOFF.min(2 * self.backoff);
+
+        let available_bytes = async || {
+            let usage = server.measure_disk_in_background().await?;
+            Ok::<_, crate::Error>(usage.map_or(0, |usage| usage.available_bytes))
+        };
+        let enough_bytes = available_bytes().await? + MIN_GAINED_BYTES;
+        loop {
+            server.sleep(POLL_INTERVAL).await?;
+            if server.peers().is_ok_and(|peers| peers.is_stopping()) {
+                return Ok(false);
+            }
+            if runtime.now() >= retry_at || available_bytes().await? >= enough_bytes {
+                return Ok(true);
+            }
+        }
+    }
+}
+
+impl Drop for SpaceWait {
+    fn drop(&mut self) {
+        // The next measurement reports this to the node.
+        if self.work.is_some() {
+            self.server.disk.set_waiting(false);
+        }
+    }
+}
+
+const WAITING: &str = "the database waits for disk space; free some, or enlarge the disk";
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Without more space, failing attempts get at most this part of the time.
+const PAUSES_PER_ATTEMPT: u32 = 10;
+/// The additional space that justifies an earlier retry.
+const MIN_GAINED_BYTES: u64 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
