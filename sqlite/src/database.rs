@@ -21,6 +21,7 @@ use crate::files::readers::ReaderKind;
 use crate::history::History;
 use crate::machine::SqliteMachine;
 use crate::progress::ApplyProgress;
+use crate::server::Scan;
 use crate::writer::{ApplyFn, Writer};
 use crate::{Comparison, Error, Options, position, schema};
 
@@ -85,7 +86,15 @@ impl Database {
     }
 
     fn new(options: Options, apply: Arc<ApplyFn>) -> Result<Self, Error> {
-        Ok(Self { files: Arc::new(DatabaseFiles::open(options)?), apply, is_typed: false })
+        let files = Arc::new(DatabaseFiles::open(options)?);
+
+        let weak_files = Arc::downgrade(&files);
+        let scanner = move |cancel_token, scan: &Scan<'_>| {
+            let files = weak_files.upgrade().ok_or(Error::Closed)?;
+            Reader::new(&files, ReaderKind::Scan, cancel_token)?.run(scan)
+        };
+        files.server.scanner.get_or_init(|| Arc::new(scanner));
+        Ok(Self { files, apply, is_typed: false })
     }
 
     /// Returns the builder of a node for this database. It sets `exactly_once`, and the number of

@@ -71,6 +71,7 @@ mod disk;
 mod dry_run;
 mod envelope;
 mod error;
+mod estimate;
 mod files;
 mod function_set;
 mod hash;

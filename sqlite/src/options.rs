@@ -91,6 +91,17 @@ impl Options {
         self
     }
 
+    /// Sets the free disk space that migration `number` needs, instead of kontiki's estimate. The
+    /// migration waits while a server has less. With 0, it does not wait.
+    ///
+    /// [`check_migrations`](Self::check_migrations) measures the real need. The setting of any one
+    /// server can start the migration, and if it is too low, commands wait until there is space.
+    #[must_use]
+    pub fn migration_space(mut self, number: u32, bytes: u64) -> Self {
+        self.migration_bytes.insert(number, bytes);
+        self
+    }
+
     /// Confirms that an existing or imported file whose `user_version` is 0 has had no migration.
     ///
     /// A SQL dump loses that number. So by default, such a file is refused if a migration changes

@@ -2,14 +2,15 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kontiki::runtime::Runtime;
 use kontiki::{Applied, BoxError, Bytes, Peers, ProposeError, Role};
-use rusqlite::ffi;
+use rusqlite::{Connection, ffi};
 
 use crate::activity::{Activity, LongWork};
 use crate::background::run_blocking;
+use crate::cancel::CancelToken;
 use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
 use crate::content::ContentHasher;
 use crate::disk::{Disk, Usage};
@@ -30,10 +31,15 @@ pub(crate) struct Server {
     pub(crate) migrations: Migrations,
     /// Returns the migration that an encoded command needs. Only typed commands name one.
     pub(crate) needs_of: OnceLock<fn(&[u8]) -> u32>,
+    pub(crate) scanner: OnceLock<Arc<Scanner>>,
     progress: Mutex<ApplyProgress>,
     node: Mutex<NodeHandles>,
     is_corrupt: AtomicBool,
 }
+
+/// Runs a long query for a background task. It holds the files only during that query.
+pub(crate) type Scanner = dyn Fn(Arc<CancelToken>, &Scan<'_>) -> Result<u64, Error> + Send + Sync;
+pub(crate) type Scan<'a> = dyn Fn(&Connection) -> rusqlite::Result<u64> + 'a;
 
 /// Handles of the Raft node that uses the database. They are set one by one while the node starts.
 #[derive(Default)]
@@ -57,6 +63,15 @@ pub(crate) struct Migrations {
     /// The migration that the last round has not proposed, and the condition for which it waits.
     pub(crate) obstacle: Mutex<Option<(u32, String)>>,
     pub(crate) published: Mutex<Explanation>,
+    pub(crate) estimate: Mutex<Option<Estimate>>,
+}
+
+/// The disk space that a migration probably needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Estimate {
+    pub(crate) number: u32,
+    pub(crate) bytes: u64,
+    pub(crate) expires_at: Instant,
 }
 
 /// What the status says about the next migration.
@@ -80,6 +95,7 @@ impl Server {
             disk: Disk::default(),
             migrations: Migrations::default(),
             needs_of: OnceLock::new(),
+            scanner: OnceLock::new(),
             progress: Mutex::default(),
             node: Mutex::default(),
             is_corrupt: AtomicBool::new(false),

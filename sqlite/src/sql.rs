@@ -21,6 +21,23 @@ pub(crate) fn statements(sql: &str) -> Vec<Statement> {
     tokens(sql).split(|token| &sql[token.clone()] == ";").filter_map(statement).collect()
 }
 
+/// Like [`statements`], but without the definitions of triggers, whose bodies do not run now.
+pub(crate) fn executed_statements(sql: &str) -> Vec<Statement> {
+    let mut is_in_trigger = false;
+    let mut executed = Vec::new();
+    for statement in statements(sql) {
+        match statement.words()[..] {
+            ["create", "trigger", ..] | ["create", "temp" | "temporary", "trigger", ..] => {
+                is_in_trigger = true;
+            }
+            ["end"] if is_in_trigger => is_in_trigger = false,
+            _ if is_in_trigger => {}
+            _ => executed.push(statement),
+        }
+    }
+    executed
+}
+
 /// Returns whether a script has nothing but comments and white space.
 pub(crate) fn is_empty(sql: &str) -> bool {
     statements(sql.trim_start_matches('\u{feff}')).is_empty()

@@ -16,6 +16,7 @@ use kontiki::{Outcome, Peers, ProposeError, ReadError};
 
 use super::next_migration::{self, Attempt, due_attempt, next_attempt, obstacle};
 use super::releases::{self, Releases};
+use super::room;
 use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
@@ -207,9 +208,9 @@ async fn propose_due(
             break;
         }
 
-        // Stop if the members' releases do not permit the migration yet. The reason is stored for
-        // the status.
-        let obstacle = update_obstacle(server, releases.as_ref(), attempt);
+        // Stop if the members do not permit the migration yet. The reason is stored for the status.
+        let obstacle = find_obstacle(server, peers, releases.as_ref(), attempt).await?;
+        *lock(&server.migrations.obstacle) = obstacle.clone().map(|why| (attempt.number, why));
         if obstacle.is_some() {
             break;
         }
@@ -219,17 +220,18 @@ async fn propose_due(
     Ok(())
 }
 
-/// Returns why the members' releases do not permit `attempt` now, and stores that for the status.
-fn update_obstacle(
+/// Returns the condition for which `attempt` must wait: equal releases, or disk space.
+async fn find_obstacle(
     server: &Server,
+    peers: &Peers,
     releases: Option<&Releases>,
     attempt: Attempt,
-) -> Option<String> {
+) -> Result<Option<String>, Error> {
     let is_retry = attempt.failed_attempts > 0;
-    let obstacle = releases.and_then(|releases| releases.obstacle(is_retry));
-    let obstacle = obstacle.map(|but| format!("all members have the same release, but {but}"));
-    *lock(&server.migrations.obstacle) = obstacle.clone().map(|reason| (attempt.number, reason));
-    obstacle
+    match releases.and_then(|releases| releases.obstacle(is_retry)) {
+        Some(fault) => Ok(Some(format!("all members have the same release, but {fault}"))),
+        None => room::awaited_space(server, peers, attempt.number).await,
+    }
 }
 
 /// Proposes one run of a migration. A failure of the script is recorded, and not returned.

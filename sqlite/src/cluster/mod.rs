@@ -8,4 +8,5 @@ mod next_migration;
 mod outcomes;
 mod queries;
 mod releases;
+mod room;
 pub(crate) mod tables;

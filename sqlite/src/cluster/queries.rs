@@ -23,6 +23,8 @@ pub(super) enum Query {
     Outcome(u64),
     /// Requests the [`Release`], with so many migrations.
     Release(u32),
+    /// Requests the disk space for one large transaction, in bytes, if it is known.
+    Room,
     /// Requests the [`RunningHash`].
     RunningHash(u64),
 }
@@ -124,6 +126,7 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
         Query::Content(index) => serde_json::to_vec(&ContentStatus::at_index(server, index)),
         Query::Outcome(index) => serde_json::to_vec(&outcome(server, index)),
         Query::Release(migrations) => serde_json::to_vec(&Release::of(server, migrations)),
+        Query::Room => serde_json::to_vec(&room_bytes(server)),
         Query::RunningHash(index) => {
             let sqlite = rusqlite::version().to_owned();
             let progress = server.progress();
@@ -135,6 +138,10 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
         }
     };
     json.ok().map(Bytes::from)
+}
+
+pub(super) fn room_bytes(server: &Server) -> Option<u64> {
+    server.disk.last_usage().map(|usage| usage.room_bytes())
 }
 
 fn outcome(server: &Server, index: u64) -> Outcome {
@@ -186,5 +193,6 @@ mod tests {
             r#"["Computing",{"Done":{"hash":6,"tables":[7]}},"Pending","Skipped"]]"#
         );
         assert_eq!(serde_json::to_string(&(queries, outcomes, hash, contents)).unwrap(), expected);
+        assert_eq!(serde_json::to_string(&Query::Room).unwrap(), r#""Room""#);
     }
 }

@@ -1,0 +1,141 @@
+//! Estimates the disk space that a migration needs, from the tables that its script names.
+//!
+//! A transaction keeps each page that it changes in the WAL. After the commit, the new pages also
+//! enlarge the file. So a change of a table needs its size once, and a copy needs it twice.
+
+use std::collections::BTreeMap;
+
+use rusqlite::{Connection, Result};
+
+use crate::disk::Pages;
+use crate::schema::text;
+use crate::sql::{executed_statements, tokens};
+
+/// The words in those statements of a script that can write much. Some are names of tables.
+#[derive(Debug, Default)]
+pub(crate) struct Writes(BTreeMap<String, Write>);
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Write {
+    /// Changes or indexes the rows of a table.
+    Change,
+    Copy,
+}
+
+impl Writes {
+    pub(crate) fn of(sql: &str) -> Self {
+        let mut writes = BTreeMap::new();
+        for statement in executed_statements(sql) {
+            let words = words(&sql[statement.range]);
+            let Some(write) = classify(&words) else { continue };
+            for word in words {
+                let largest = writes.entry(word).or_insert(write);
+                *largest = write.max(*largest);
+            }
+        }
+        Self(writes)
+    }
+
+    /// Returns the estimate for the case that the script names all tables.
+    pub(crate) fn max_bytes(&self, pages: Pages) -> u64 {
+        let used_bytes = pages.total_bytes.saturating_sub(pages.free_bytes);
+        match self.0.values().max() {
+            Some(Write::Change) => used_bytes,
+            Some(Write::Copy) => peak_bytes(0, used_bytes, pages),
+            None => 0,
+        }
+    }
+
+    /// Returns the estimate. Reads all pages of the tables that the script names.
+    pub(crate) fn estimate_bytes(&self, db: &Connection, pages: Pages) -> Result<u64> {
+        // A build of SQLite may lack this table.
+        let Ok(mut page_sizes) = db.prepare("SELECT pgsize FROM dbstat WHERE name = ?1") else {
+            return Ok(self.max_bytes(pages));
+        };
+
+        let mut changed_bytes = 0;
+        let mut copied_bytes = 0;
+        let mut objects = db.prepare("SELECT type, name, tbl_name FROM main.sqlite_schema")?;
+        for object in objects.query_map([], |row| Ok([text(row, 0)?, text(row, 1)?, text(row, 2)?]))? {
+            let [kind, name, table] = object?;
+            let Some(write) = self.of_table(&table) else { continue };
+            if kind == "view" {
+                // A view may read any table.
+                return Ok(self.max_bytes(pages));
+            }
+
+            let sizes = page_sizes.query_map([name], |row| row.get::<_, u32>(0).map(u64::from))?;
+            let bytes = sizes.sum::<Result<u64>>()?;
+            match write {
+                Write::Change => changed_bytes += bytes,
+                Write::Copy => copied_bytes += bytes,
+            }
+        }
+        Ok(peak_bytes(changed_bytes, copied_bytes, pages))
+    }
+
+    fn of_table(&self, table: &str) -> Option<Write> {
+        self.0.get(&table.to_lowercase()).copied()
+    }
+}
+
+fn peak_bytes(changed_bytes: u64, copied_bytes: u64, pages: Pages) -> u64 {
+    let wal_bytes = changed_bytes + copied_bytes;
+    let growth_bytes = copied_bytes.saturating_sub(pages.free_bytes);
+    wal_bytes + growth_bytes
+}
+
+/// Returns the tokens of a statement in lower case, and without quotes.
+fn words(statement: &str) -> Vec<String> {
+    let unquoted = |token: &str| token.trim_matches(['"', '\'', '`', '[', ']']).to_lowercase();
+    tokens(statement).into_iter().map(|token| unquoted(&statement[token])).collect()
+}
+
+/// Returns `None` for a statement that writes hardly more than its own text.
+fn classify(words: &[String]) -> Option<Write> {
+    let words: Vec<&str> = words.iter().map(|word| word.trim_start_matches('\u{feff}')).collect();
+    let has_query = words.contains(&"select");
+    match words[..] {
+        ["create", "table", ..] | ["insert" | "replace" | "with", ..] if has_query => {
+            Some(Write::Copy)
+        }
+        ["create", "index", ..] | ["create", "unique", "index", ..] => Some(Write::Change),
+        ["delete" | "reindex" | "update", ..] => Some(Write::Change),
+        ["alter", ..] if words.contains(&"drop") => Some(Write::Change),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_tables_of_statements_that_write_much_count() {
+        let db = Connection::open_in_memory().unwrap();
+        db.execute_batch(
+            "CREATE TABLE Large (n); CREATE TABLE small (n); CREATE VIEW v AS SELECT 1;
+             INSERT INTO large VALUES (zeroblob(1050000))",
+        )
+        .unwrap();
+        let pages = Pages { total_bytes: 5_000_000, free_bytes: 0 };
+
+        let cases = [
+            ("ALTER TABLE large ADD m; INSERT INTO large VALUES (1, 2); DROP TABLE large", 0),
+            ("CREATE TRIGGER t AFTER INSERT ON small BEGIN SELECT 1; DELETE FROM large; END", 0),
+            ("UPDATE small SET n = 1 -- large", 0),
+            ("UPDATE main.\"LARGE\" SET n = 1; CREATE UNIQUE INDEX i ON large (n)", 1),
+            ("\u{feff}DELETE FROM large; ALTER TABLE [large] DROP COLUMN n", 1),
+            ("DELETE FROM large WHERE n; CREATE TABLE new AS SELECT * FROM large", 2),
+            ("INSERT INTO small SELECT * FROM v", 10),
+        ];
+        for (sql, megabytes) in cases {
+            let bytes = Writes::of(sql).estimate_bytes(&db, pages).unwrap();
+            assert_eq!(bytes / 1_000_000, megabytes, "{sql}");
+        }
+
+        // A copy uses the free pages first.
+        let pages = Pages { free_bytes: 3_000_000, ..pages };
+        assert_eq!(Writes::of("INSERT INTO a SELECT * FROM b").max_bytes(pages), 2_000_000);
+    }
+}
