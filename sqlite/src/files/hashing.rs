@@ -45,7 +45,7 @@ pub(crate) fn start_hashing(files: &Arc<DatabaseFiles>, index: u64) -> Result<()
     start().inspect_err(|_| content.finish(index, None))
 }
 
-fn hash_content(connection: &Connection) -> Result<TableHashes> {
+pub(crate) fn hash_content(connection: &Connection) -> Result<TableHashes> {
     let hash = |select: &str| hash_rows(&mut connection.prepare(select)?, []);
     let mut hashes = TableHashes::new();
     let tables = Schema::load(connection)?.tables;

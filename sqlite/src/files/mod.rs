@@ -19,7 +19,7 @@ mod replace;
 mod retired;
 pub(crate) mod scratch;
 mod vacuum;
-mod wal;
+pub(crate) mod wal;
 
 use self::paths::{SCRATCH_SUFFIXES, open_lock_file, path_with_suffix, remove_database};
 use self::readers::ReaderPool;

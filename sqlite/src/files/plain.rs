@@ -103,8 +103,8 @@ impl Import {
         // could not use the new schema.
         let target_version = files.server.progress().schema_version.min(options.schema_version());
         while working_copy.schema_version() < target_version {
-            let now = files.server.runtime()?.wall_clock();
-            working_copy.migrate(now).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
+            let inputs = working_copy.inputs(files.server.runtime()?.wall_clock())?;
+            working_copy.migrate(inputs).map_err(|error| format!("{error}; {VERSION_ADVICE}"))?;
         }
 
         // The schema must work with the functions that the cluster may use.

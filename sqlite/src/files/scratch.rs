@@ -11,7 +11,7 @@ use super::integrity;
 use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
 use crate::history::History;
 use crate::server::Server;
-use crate::writer::{ApplyContext, BatchEnd, Writer};
+use crate::writer::{ApplyContext, BatchEnd, Resolution, Writer};
 use crate::{Error, Options, connect, position, schema};
 
 pub(crate) struct ScratchCopy {
@@ -62,24 +62,41 @@ impl ScratchCopy {
         self.server.progress().schema_version
     }
 
-    /// Runs the next migration on this temporary copy, through the same code that applies commands
-    /// from the log. The migration must exist. Its failure is [`Error::Migration`].
-    pub(crate) fn migrate(&mut self, now: SystemTime) -> Result<(), BoxError> {
-        let options = &self.server.options;
-        let version = self.schema_version();
-        let number = version + 1;
-        let sql = &options.migrations[version as usize];
-
-        // Build the command that a server would propose, in the newest format.
-        let no_step_limit = 0;
-        let inputs = ProposerInputs {
-            has_foreign_keys: options.has_foreign_keys,
+    /// Returns the inputs with which a server would propose a migration, in the newest format.
+    pub(crate) fn inputs(&self, now: SystemTime) -> Result<ProposerInputs, BoxError> {
+        Ok(ProposerInputs {
+            has_foreign_keys: self.server.options.has_foreign_keys,
             is_version_8: true,
             time: u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?,
             seed: SeedPool::default().take()?,
-            max_steps: no_step_limit,
-            needs: 0,
-        };
+            ..ProposerInputs::default()
+        })
+    }
+
+    /// Runs the next migration on this temporary copy, through the same code that applies commands
+    /// from the log. The migration must exist. Its failure is [`Error::Migration`].
+    pub(crate) fn migrate(&mut self, inputs: ProposerInputs) -> Result<(), BoxError> {
+        self.run_next(inputs, None)
+    }
+
+    /// Like [`migrate`](Self::migrate), but treats foreign keys as plain SQLite does.
+    pub(crate) fn migrate_as_plain_sqlite(
+        &mut self,
+        inputs: ProposerInputs,
+    ) -> Result<(), BoxError> {
+        // Plain SQLite does not check the keys at the end.
+        let inputs = ProposerInputs { has_foreign_keys: false, ..inputs };
+        self.run_next(inputs, Some(Resolution::ImitatePlainSqlite))
+    }
+
+    fn run_next(
+        &mut self,
+        inputs: ProposerInputs,
+        resolution: Option<Resolution>,
+    ) -> Result<(), BoxError> {
+        let version = self.schema_version();
+        let number = version + 1;
+        let sql = &self.server.options.migrations[version as usize];
         let operation = Operation::Migrate { number, failed_attempts: 0, sql };
         let command =
             Command { log_id: LogId::default(), data: Envelope { operation, inputs }.encode() };
@@ -90,9 +107,8 @@ impl ScratchCopy {
             is_typed: false,
             has_envelopes: true,
         };
-        let peer_resolution = None;
         let mut responses = Vec::new();
-        let batch_end = self.writer.apply(context, &[command], peer_resolution, &mut responses)?;
+        let batch_end = self.writer.apply(context, &[command], resolution, &mut responses)?;
 
         let failure_reason = match batch_end {
             // A server would ask its peers whether this error is local. The copy has no peers.

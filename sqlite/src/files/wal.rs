@@ -104,7 +104,7 @@ impl DatabaseFiles {
 
 /// Checkpoints the whole WAL, fsyncs the database, and truncates the WAL. Returns `false` if
 /// another connection prevents that.
-pub(super) fn checkpoint_and_truncate(connection: &Connection) -> Result<bool> {
+pub(crate) fn checkpoint_and_truncate(connection: &Connection) -> Result<bool> {
     let is_busy =
         connection.query_row("PRAGMA main.wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
     is_busy.map(|is_busy: bool| !is_busy)

@@ -10,7 +10,7 @@ use super::failure::{
     ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT_EXCEEDED, ambiguous_error, classify,
 };
 use super::foreign_keys::ForeignKeyViolations;
-use super::migration::Migration;
+use super::migration::{Cascades, Migration};
 use super::rules::{Effects, Rules};
 use super::sandbox::Sandbox;
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
@@ -44,8 +44,7 @@ pub(super) struct RetryMode {
     pub(super) has_own_transaction: bool,
     pub(super) ignores_step_limit: bool,
     pub(super) is_without_foreign_keys: bool,
-    /// A migration's `PRAGMA foreign_keys = ON` takes effect, so that its deletes cascade.
-    pub(super) cascades: bool,
+    pub(super) cascades: Cascades,
     pub(super) has_moved_temporary_files: bool,
 }
 
@@ -382,7 +381,8 @@ impl<'a> Attempt<'a> {
     /// and may leave a violation.
     fn needs_cascading_deletes(&self, error: &Error, before: &StateBeforeCommand<'_>) -> bool {
         let Some(migration) = &before.migration else { return false };
-        error.is_constraint() && !self.mode.cascades && migration.asks_for_cascades()
+        let is_first_run = self.mode.cascades == Cascades::Off;
+        error.is_constraint() && is_first_run && migration.asks_for_cascades()
     }
 
     /// Runs a command or a migration with the settings that its proposer has put into `envelope`.

@@ -7,7 +7,18 @@ use rusqlite::{Connection, Error, Result, ffi};
 
 use super::rules::is_off;
 use crate::schema::{self, Unusable};
-use crate::sql::{starts_with, statements};
+use crate::sql::{executed_statements, starts_with, statements};
+
+/// What `PRAGMA foreign_keys = ON` does in a migration.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) enum Cascades {
+    /// It works as in plain SQLite. Only dry runs use this, for a comparison.
+    AsInPlainSqlite,
+    /// Deletes cascade, except those of `DROP TABLE`.
+    ExceptForDrops,
+    #[default]
+    Off,
+}
 
 /// A migration that is about to run, with the state before it.
 pub(super) struct Migration<'a> {
@@ -36,7 +47,12 @@ impl<'a> Migration<'a> {
     /// Foreign keys are off at first, and SQLite ignores `PRAGMA foreign_keys` inside a
     /// transaction. With `cascades`, the pragma is emulated, so that the script's deletes can
     /// cascade.
-    pub(super) fn run(&self, db: &Connection, cascades: bool) -> Result<()> {
+    pub(super) fn run(&self, db: &Connection, cascades: Cascades) -> Result<()> {
+        if cascades == Cascades::AsInPlainSqlite {
+            return self.run_as_in_plain_sqlite(db);
+        }
+        let cascades = cascades == Cascades::ExceptForDrops;
+
         // Returns the new setting.
         let set_foreign_keys =
             |is_on| db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on);
@@ -99,9 +115,34 @@ impl<'a> Migration<'a> {
     }
 
     pub(super) fn asks_for_cascades(&self) -> bool {
-        self.is_version_8 && statements(self.sql).iter().any(|statement| {
-            matches!(statement.words()[..], ["pragma", "foreign_keys", value] if !is_off(value))
-        })
+        self.is_version_8 && enables_foreign_keys(self.sql)
+    }
+
+    /// Like [`run`](Self::run), but follows `PRAGMA foreign_keys` wherever plain SQLite does:
+    /// outside the script's own transactions, and also for `DROP TABLE`.
+    fn run_as_in_plain_sqlite(&self, db: &Connection) -> Result<()> {
+        let mut executed_bytes = 0;
+        let mut is_in_transaction = false;
+        for statement in executed_statements(self.sql) {
+            let pending_text = executed_bytes..statement.range.start;
+            match statement.words()[..] {
+                ["begin", ..] => is_in_transaction = true,
+                ["commit" | "end", ..] => is_in_transaction = false,
+                ["vacuum"] => {
+                    self.execute(db, pending_text)?;
+                    executed_bytes = statement.range.end;
+                }
+                ["pragma", "foreign_keys", value] if !is_in_transaction => {
+                    self.execute(db, pending_text)?;
+                    executed_bytes = statement.range.end;
+                    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, !is_off(value))?;
+                }
+                _ => {}
+            }
+        }
+
+        self.execute(db, executed_bytes..self.sql.len())?;
+        db.pragma_update(None, "user_version", self.number)
     }
 
     fn execute(&self, db: &Connection, part: Range<usize>) -> Result<()> {
@@ -115,6 +156,13 @@ impl<'a> Migration<'a> {
             other => other,
         })
     }
+}
+
+/// Returns whether a script contains `PRAGMA foreign_keys = ON`.
+pub(crate) fn enables_foreign_keys(sql: &str) -> bool {
+    statements(sql).iter().any(|statement| {
+        matches!(statement.words()[..], ["pragma", "foreign_keys", value] if !is_off(value))
+    })
 }
 
 /// Drops the temporary objects that a migration has left. A restarted server would lack them.

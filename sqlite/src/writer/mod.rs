@@ -26,6 +26,8 @@ pub(crate) use self::attempt::{ApplyContext, ApplyFn};
 use self::attempt::{Attempt, AttemptOutcome, RetryMode};
 pub(crate) use self::failure::STEP_LIMIT_EXCEEDED;
 use self::failure::{Failure, Retry};
+use self::migration::Cascades;
+pub(crate) use self::migration::enables_foreign_keys;
 use self::sandbox::Sandbox;
 use self::state::{ConnectionSettings, SchemaCache};
 use crate::envelope::{Envelope, Operation};
@@ -57,9 +59,12 @@ pub(crate) struct Writer {
     must_reopen: bool,
 }
 
-/// How to continue with a command that had an ambiguous error, given the outcomes of the peers.
+/// How to treat the first command of a batch. Usually, the peers have decided that after its
+/// ambiguous error.
 #[derive(Debug)]
 pub(crate) enum Resolution {
+    /// Run a migration as plain SQLite would. Only dry runs do that.
+    ImitatePlainSqlite,
     /// Run the command without the step limit, because a peer has finished it within the limit.
     IgnoreStepLimit,
     /// Reject the command, because a quorum has the same error.
@@ -225,6 +230,10 @@ impl Writer {
         resolution: Resolution,
     ) -> rusqlite::Result<()> {
         match resolution {
+            Resolution::ImitatePlainSqlite => {
+                batch.mode.cascades = Cascades::AsInPlainSqlite;
+                Ok(())
+            }
             Resolution::IgnoreStepLimit => {
                 batch.mode.has_own_transaction = true;
                 batch.mode.ignores_step_limit = true;
@@ -548,7 +557,7 @@ impl RetryMode {
         match retry {
             Retry::AloneInTransaction => alone,
             Retry::FirstInTransaction => self,
-            Retry::WithCascades => Self { cascades: true, ..alone },
+            Retry::WithCascades => Self { cascades: Cascades::ExceptForDrops, ..alone },
             Retry::WithoutForeignKeys => Self { is_without_foreign_keys: true, ..alone },
         }
     }
