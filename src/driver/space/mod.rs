@@ -27,7 +27,7 @@ use crate::common::codec::encode;
 use crate::common::id::{LogId, NodeId};
 use crate::common::lock::lock;
 use crate::core::DiskDetails;
-use crate::membership::Member;
+use crate::membership::{Member, Role};
 use crate::results::event::EventKind;
 use crate::results::status::DiskSpace;
 use crate::storage::{Claim, Room};
@@ -515,8 +515,14 @@ impl Space {
         };
 
         self.next_report = node.now + node.env.config.heartbeat_interval;
+
+        // Any voter may be the next leader. Unless it knows, it appends its waiting commands at
+        // once, and one that no quorum can store blocks the membership changes behind it.
+        let informs_voters = self.level == DiskSpace::Full;
         let leader = node.core.leader();
-        node.send_probes(message, |member| leader == Some(member.id.to_raft()));
+        node.send_probes(message, |member| {
+            leader == Some(member.id.to_raft()) || (informs_voters && member.role == Role::Voter)
+        });
     }
 
     /// Returns the report of a full disk, which may offer space for entries that the leader needs.

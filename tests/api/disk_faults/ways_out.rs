@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::io::Cursor;
 use kontiki::host::{GroupError, Host};
 use kontiki::runtime::Files as _;
@@ -212,6 +212,26 @@ fn larger_servers_replace_those_that_have_no_space_for_a_snapshot() {
 
         write(&new[1], "+new").await;
         assert_eq!(read(&new[2]).await, "+kept+new");
+    });
+}
+
+#[test]
+fn new_leader_with_space_accepts_no_command_that_its_full_followers_cannot_store() {
+    run(|machines| async move {
+        let old = full_cluster(&machines, 30_000).await;
+        let new = start(machines.notes_of_three(4)).await;
+        let raft = new.raft();
+        raft.wait_until(RECOVERY, |status| status.membership.is_voter(raft.id())).await.unwrap();
+        machines.pause(SECOND).await;
+
+        // The command waits for the election.
+        let large = "x".repeat(DISK_BYTES as usize);
+        let (refused, transferred) =
+            join(new.propose(&large), old[0].raft().transfer_leadership(raft.id())).await;
+        transferred.unwrap();
+        assert_eq!(refused, FULL);
+
+        raft.change_membership(Change::Remove(old[0].raft().id())).await.unwrap();
     });
 }
 
