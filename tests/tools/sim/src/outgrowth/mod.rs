@@ -65,11 +65,6 @@ impl Options {
             return;
         }
 
-        // A known issue: a growing database takes the space that the ways out need.
-        if self.database {
-            return;
-        }
-
         let outgrowth = self.draw_way_out(&mut rng);
         self.outgrowth = Some(outgrowth);
         if outgrowth.remedy == Remedy::Move {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::{DiskSpace, Status};
+use kontiki::{DatabaseSpace, DiskSpace, Status};
 
 use super::{Action, Run};
 use crate::checker::Invariant;
@@ -44,7 +44,7 @@ impl Run {
         self.check_data();
     }
 
-    /// Lets a growing database take its space from the volume of the log.
+    /// Lets a growing database take its space from the volume of the log, and report what is left.
     pub(super) fn charge_databases(&self) {
         let cluster = &self.cluster;
         if !cluster.options.database || cluster.options.outgrowth.is_none() {
@@ -61,6 +61,12 @@ impl Run {
                 (Some(_), None) => continue,
             };
             cluster.set_database_bytes(n, bytes);
+
+            let growing = self.growing_group.as_ref().map_or(cluster, |group| &group.cluster);
+            if let (Some(raft), Some(available_bytes)) = (growing.raft(n), cluster.free_bytes(n)) {
+                let reserved_bytes = DATABASE_RESERVE_BYTES;
+                raft.set_database_space(DatabaseSpace { available_bytes, reserved_bytes });
+            }
         }
     }
 
@@ -200,3 +206,5 @@ const MAX_STEP_TIME: Duration = Duration::from_secs(200);
 /// The time in which each server measures its disk, and informs its leader.
 const TIME_TO_NOTICE: Duration = Duration::from_secs(3);
 const DOWN_MS: u64 = 10;
+/// The growth of a few commands.
+const DATABASE_RESERVE_BYTES: u64 = 16 << 10;
