@@ -113,6 +113,7 @@ const TESTED_THROUGH_CALLERS: &[&str] = &[
     "delay_first_commands",
     "set_diverged",
     "set_migration_error",
+    "set_restore_notice",
     // The transports and `ServerOptions`.
     "frame_head",
     "message_stream",

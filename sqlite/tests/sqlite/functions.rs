@@ -1,7 +1,7 @@
 //! Releases with different functions and collations.
 
 use kontiki_sqlite::{Error, Options};
-use rusqlite::functions::FunctionFlags;
+use rusqlite::functions::{Context, FunctionFlags};
 
 use crate::errors::with_slug;
 use crate::run;
@@ -53,6 +53,47 @@ fn last_server_with_a_removed_function_rejects_it_too() {
         servers.roll(&[1, 0], |options| options).await;
         servers.rejection("INSERT INTO t VALUES (slug('A'))").await;
         assert!(servers.content().await["t"].is_empty());
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn replacements_of_built_in_functions_can_be_rolled_out_and_back() {
+    const SCHEMA: &str = "CREATE TABLE t (id PRIMARY KEY) WITHOUT ROWID";
+    let plain = |options: Options| options.migrations([SCHEMA]);
+    let replaced = |options: Options| {
+        plain(options).on_connect(|db| {
+            let functions = [
+                ("coalesce", 2),
+                ("count", 0),
+                ("glob", 2),
+                ("instr", 2),
+                ("like", 2),
+                ("lower", 1),
+                ("max", 1),
+                ("min", 1),
+            ];
+            for (name, arguments) in functions {
+                let fail = |_: &Context<'_>| Err::<i64, _>(rusqlite::Error::InvalidQuery);
+                db.create_scalar_function(name, arguments, FunctionFlags::SQLITE_UTF8, fail)?;
+            }
+            Ok(())
+        })
+    };
+
+    run(async |runtime| {
+        let mut servers = Servers::start_all(runtime, 3, plain).await;
+        let mut rows = 0;
+        for release in [&replaced as &dyn Fn(Options) -> Options, &plain] {
+            for n in 0..3 {
+                servers.roll(&[n], release).await;
+                rows += 1;
+                servers.propose(n, &format!("INSERT INTO t VALUES ({rows})")).await.unwrap();
+                let backup = servers.backup(n).await;
+                servers.restore(n, &backup).await;
+            }
+        }
+        assert_eq!(servers.content().await["t"].len(), rows);
         servers.stop_all().await;
     });
 }

@@ -18,14 +18,19 @@ mod cluster;
 mod commands;
 mod conformance;
 mod copies;
+mod corrections;
+mod disks;
 mod divergence;
 mod envelopes;
 mod errors;
 mod files;
+#[cfg(feature = "slow-tests")]
+mod full_disks;
 mod functions;
 #[cfg(feature = "slow-tests")]
 mod kill_options;
 mod migrations;
+mod needs;
 mod neighbours;
 mod plain;
 #[cfg(target_os = "linux")]

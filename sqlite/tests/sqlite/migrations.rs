@@ -1,10 +1,14 @@
 //! Migrations that fail, are refused, or are checked in advance.
 
 use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::io::Cursor;
 use kontiki::{Chain, Health};
-use kontiki_sqlite::{Error, Options};
+use kontiki_sqlite::{CheckedMigration, Connection, Error, Options};
+use rusqlite::functions::FunctionFlags;
 
 use crate::servers::Servers;
 use crate::{plain, run};
@@ -173,5 +177,118 @@ fn release_is_checked_on_a_running_database_and_on_a_backup() {
         let error = other[0].raft().restore(Box::pin(Cursor::new(backup))).await.unwrap_err();
         assert!(error.to_string().contains("migration 1 of this release differs"), "{error}");
         other.stop_all().await;
+    });
+}
+
+#[test]
+fn check_reports_the_peak_with_the_wal() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("plain.db");
+    let table = format!("CREATE TABLE t AS {} SELECT zeroblob(4000) FROM s", plain::series(500));
+    plain::execute(&file, &format!("{table}; PRAGMA user_version = 1"));
+
+    let rebuild = "CREATE TABLE new AS SELECT * FROM t; DROP TABLE t";
+    let checked = Options::new("").migrations([&table, rebuild, ""]).check_migrations(&file);
+    let megabytes =
+        |it: CheckedMigration| [it.database_bytes, it.peak_bytes].map(|it| it / 1_000_000);
+    assert_eq!(checked.unwrap().into_iter().map(megabytes).collect::<Vec<_>>(), [[4, 6], [4, 4]]);
+}
+
+#[test]
+fn check_warns_if_plain_sqlite_would_treat_foreign_keys_differently() {
+    const ROLES: &str = "CREATE TABLE roles (id INTEGER PRIMARY KEY, name);
+        CREATE TABLE grants (role REFERENCES roles ON DELETE CASCADE);
+        INSERT INTO roles (name) VALUES ('member'), ('guest'); INSERT INTO grants VALUES (1), (2);
+        PRAGMA user_version = 1";
+    const DELETE: &str = "DELETE FROM roles WHERE name = 'guest'";
+    const REBUILD: &str = "CREATE TABLE new (id INTEGER PRIMARY KEY, name);
+        INSERT INTO new SELECT * FROM roles; DROP TABLE roles; ALTER TABLE new RENAME TO roles";
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("plain.db");
+    plain::execute(&file, ROLES);
+
+    // What follows the pragma, and a part of the warning.
+    let cases = [
+        (
+            format!("ON; {DELETE}; INSERT INTO roles (name) VALUES ('admin')"),
+            "other rows in grants",
+        ),
+        (format!("ON; {REBUILD}"), "other rows in grants"),
+        ("ON; INSERT INTO grants VALUES (3); INSERT INTO roles VALUES (3, 'late')".into(), "fails"),
+        (format!("OFF; BEGIN; PRAGMA foreign_keys = ON; {DELETE}; COMMIT"), "other rows in grants"),
+        (format!("ON; {DELETE}; VACUUM"), ""),
+        (format!("OFF; BEGIN; {REBUILD}; COMMIT; PRAGMA foreign_keys = ON"), ""),
+        ("ON; UPDATE roles SET name = random() || datetime('now', 'subsec')".into(), ""),
+    ];
+    for (rest, expected) in cases {
+        let script = format!("PRAGMA foreign_keys = {rest}");
+        let checked =
+            Options::new("").migrations([ROLES, &script]).check_migrations(&file).unwrap();
+        let warning = checked[0].warnings.concat();
+        let is_expected = warning.contains(expected) && warning.is_empty() == expected.is_empty();
+        assert!(is_expected, "{script}: {warning}");
+    }
+}
+
+#[test]
+fn empty_migration_checks_no_foreign_keys() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("plain.db");
+    let schema = "CREATE TABLE users (name COLLATE counted PRIMARY KEY);
+        CREATE TABLE posts (user REFERENCES users);
+        INSERT INTO users VALUES ('a'); INSERT INTO posts VALUES ('a'); PRAGMA user_version = 1";
+    let plain = Connection::open(&file).unwrap();
+    plain.create_collation("counted", str::cmp).unwrap();
+    plain.execute_batch(schema).unwrap();
+
+    for (script, is_scanned) in [("", false), ("\u{feff}-- New.\r\n;", false), ("SELECT 1", true)] {
+        let has_compared = Arc::new(AtomicBool::new(false));
+        let shared = Arc::clone(&has_compared);
+        let options = Options::new("").migrations([schema, script]).on_connect(move |db| {
+            let has_compared = Arc::clone(&shared);
+            db.create_collation("counted", move |a, b| {
+                has_compared.store(true, Ordering::Relaxed);
+                a.cmp(b)
+            })
+        });
+        options.check_migrations(&file).unwrap();
+        assert_eq!(has_compared.load(Ordering::Relaxed), is_scanned, "{script}");
+    }
+}
+
+#[test]
+fn long_migration_is_named_and_is_no_hang() {
+    run(async |runtime| {
+        let (resume, resumed) = smol::channel::unbounded::<()>();
+        let resumed = Arc::new(Mutex::new(resumed));
+        let slow = move |options: Options| {
+            let resumed = Arc::clone(&resumed);
+            options.migrations([ITEMS, "SELECT pause()"]).on_connect(move |db| {
+                let resumed = Arc::clone(&resumed);
+                db.create_scalar_function("pause", 0, FunctionFlags::SQLITE_UTF8, move |_| {
+                    Ok(resumed.lock().unwrap().recv_blocking().is_ok())
+                })
+            })
+        };
+        let mut servers = Servers::new(runtime, 1);
+        let builder = servers.builder(0, slow).unwrap();
+        let stall_timeout = Duration::from_millis(1);
+        servers.launch(0, builder.configure(|it| it.apply_stall_timeout = stall_timeout)).await;
+
+        let status = || servers[0].raft().status();
+        let expected = Health::Busy { work: "migration 2 is running".to_owned() };
+        servers.until(async || status().health() == expected).await;
+        assert_eq!(status().stalled_at, None);
+
+        // An ordinary command that takes as long is a hang.
+        resume.send(()).await.unwrap();
+        servers.reach_schema(2).await;
+        let hang = async {
+            servers.until(async || status().stalled_at.is_some()).await;
+            assert_eq!(status().busy_with, None);
+            resume.send(()).await.unwrap();
+        };
+        futures::future::join(servers.execute("SELECT pause()"), hang).await;
+        servers.stop_all().await;
     });
 }

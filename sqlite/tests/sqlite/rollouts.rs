@@ -1,11 +1,14 @@
-//! The property test for clusters: generated migrations and commands, with restarts and rolling
-//! releases. The seed determines the steps, but not the timing.
+//! The property test for clusters: generated migrations and commands, with restarts, rolling
+//! releases, corrections, restores and full disks. The seed determines the steps, but not the
+//! timing.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fastrand::Rng;
+use futures::future::{join, join_all};
 use kontiki::runtime::{Runtime as _, Smol};
 use kontiki::wrapper::{self, Apply, Wrapper};
 use kontiki::{BoxResult, Bytes, Outcome, Parts, StateMachine};
@@ -13,18 +16,32 @@ use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Error, Options};
 use rusqlite::functions::FunctionFlags;
 
+use crate::disks;
 use crate::property::{Generator, TABLES, seeds};
-use crate::servers::{LIMIT, Servers};
+use crate::servers::{LIMIT, Servers, Sql};
 
 #[test]
 fn property_no_migration_stops_a_server_or_runs_twice() {
+    let has_disks = match disks::enter_namespace() {
+        Some(true) => true,
+        Some(false) => return,
+        None => false,
+    };
+
     for seed in seeds(3) {
         println!("seed {seed}");
         let runtime = TestRuntime::fast_forward(Smol::new());
         smol::block_on(runtime.run(async {
-            let mut world = World::new(&runtime, seed).await;
+            let mut world = World::new(&runtime, seed, has_disks).await;
             for _ in 0..2 {
+                let backup = world.backup().await;
                 world.add_migration().await;
+                if has_disks && world.rng.bool() {
+                    world.fill_disks().await;
+                }
+                if world.rng.bool() {
+                    world.undo_migration(backup).await;
+                }
             }
             world.check().await;
         }));
@@ -37,6 +54,25 @@ struct Release {
     migrations: Vec<String>,
     /// It has the functions `f1` to this one.
     functions: usize,
+    /// The numbers and the checksums of replaced scripts.
+    replaced: Vec<(u32, u64)>,
+}
+
+/// A backup, and the commands that it contains.
+struct Backup {
+    bytes: Vec<u8>,
+    acknowledged: i64,
+    unknown: i64,
+}
+
+impl Release {
+    /// Sets the migrations of this release.
+    fn options(&self, mut options: Options) -> Options {
+        for &(number, checksum) in &self.replaced {
+            options = options.replaces_migration(number, checksum);
+        }
+        options.migrations(&self.migrations)
+    }
 }
 
 struct World {
@@ -52,16 +88,21 @@ struct World {
 }
 
 impl World {
-    async fn new(runtime: &TestRuntime, seed: u64) -> Self {
+    async fn new(runtime: &TestRuntime, seed: u64, has_disks: bool) -> Self {
         let mut rng = Rng::with_seed(seed);
         let mut generator = Generator { rng: rng.fork(), is_repeatable: false };
         let mut tables: Vec<_> = (0..=TABLES).map(|number| generator.command(number)).collect();
         tables.push(
-            "CREATE TABLE ids (id INTEGER PRIMARY KEY AUTOINCREMENT, n); CREATE TABLE done (n)"
+            "CREATE TABLE ids (id INTEGER PRIMARY KEY AUTOINCREMENT, n); CREATE TABLE done (n);
+             CREATE TABLE early (n); CREATE TABLE ballast (body)"
                 .into(),
         );
-        let newest = Release { migrations: vec![tables.join(";")], functions: 0 };
-        let (servers, installed) = (Servers::new(runtime, 3), [(); 3].map(|()| newest.clone()));
+        let newest = Release { migrations: vec![tables.join(";")], ..Release::default() };
+        let installed = [(); 3].map(|()| newest.clone());
+        let mut servers = Servers::new(runtime, 3);
+        if has_disks {
+            servers.mount_disks(32);
+        }
         let (runs, acknowledged, unknown) = Default::default();
         let mut world =
             Self { servers, generator, rng, newest, installed, runs, acknowledged, unknown };
@@ -107,6 +148,108 @@ impl World {
                 Some(error) if error.contains("no such function") => self.newest.functions += 1,
                 Some(_) => self.newest.migrations[number - 1] = begin.clone(),
             }
+        }
+    }
+
+    async fn backup(&mut self) -> Backup {
+        let bytes = self.servers.backup(self.rng.usize(..3)).await;
+        Backup { bytes, acknowledged: self.acknowledged, unknown: self.unknown }
+    }
+
+    /// Replaces the script of the last migration, and restores a backup from before it under load.
+    async fn undo_migration(&mut self, backup: Backup) {
+        let number = self.newest.migrations.len() as u32;
+        let script = format!("SELECT began({number}); INSERT INTO done VALUES (-{number})");
+        *self.newest.migrations.last_mut().unwrap() = script;
+        let options = self.newest.options(Options::new(self.servers.file("unused.db")));
+        let refusal = options.check_migrations(self.servers.path(0)).unwrap_err();
+        let Error::ChangedMigration { checksum, .. } = refusal else { panic!("{refusal}") };
+        self.newest.replaced.push((number, checksum));
+
+        let mut runs = self.runs.lock().unwrap().clone();
+        self.roll_out().await;
+        assert_eq!(*self.runs.lock().unwrap(), runs, "the correction has run without a restore");
+
+        self.restore_under_load(&backup.bytes, number).await;
+        (self.acknowledged, self.unknown) = (backup.acknowledged, backup.unknown);
+        assert_eq!(self.outcome_after_restore().await, None);
+
+        for n in 0..3 {
+            *runs.get_mut(&(n, number)).unwrap() += 1;
+        }
+        assert_eq!(*self.runs.lock().unwrap(), runs);
+        assert_eq!(self.servers.number(0, "SELECT min(n) FROM done").await, -i64::from(number));
+        assert_eq!(self.servers.number(0, "SELECT count(*) FROM early").await, 0);
+        self.write(0).await;
+    }
+
+    /// Restores a backup while clients propose commands that need the migration `number`. Each one
+    /// leaves a row if it runs without that migration.
+    async fn restore_under_load(&mut self, backup: &[u8], number: u32) {
+        let restoring = self.rng.usize(..3);
+        let servers = &self.servers;
+        let sql =
+            format!("INSERT INTO early SELECT 1 WHERE {number} NOT IN (SELECT abs(n) FROM done)");
+        let command = &Sql(sql, number);
+
+        let is_restored = &AtomicBool::new(false);
+        let write = |n: usize| async move {
+            while !is_restored.load(Ordering::Relaxed) {
+                match servers[n % 3].propose(command).await {
+                    Ok(_) | Err(Error::Propose(_) | Error::Read(_)) => {}
+                    Err(error) => panic!("the command was not proposed again: {error}"),
+                }
+            }
+        };
+        let restore = async {
+            servers.restore(restoring, backup).await;
+            is_restored.store(true, Ordering::Relaxed);
+        };
+        join(restore, join_all((0..6).map(write))).await;
+    }
+
+    async fn outcome_after_restore(&self) -> Option<String> {
+        // This read waits for the restore and for the migration.
+        self.servers.content().await;
+        self.outcome().await
+    }
+
+    /// Lets another program fill some disks just before a large command. No server may stop, and
+    /// the command must not be rejected.
+    async fn fill_disks(&mut self) {
+        let mut full = vec![0, 1, 2];
+        self.rng.shuffle(&mut full);
+        full.truncate(self.rng.usize(1..=3));
+        let proposer = self.rng.usize(..3);
+        let pause = Duration::from_millis(self.rng.u64(..5_000));
+        let servers = &self.servers;
+        let rows_before = servers.number(0, BALLAST_ROWS).await;
+
+        for &n in &full {
+            servers.disks[n].fill();
+        }
+        let result =
+            servers.propose(proposer, "INSERT INTO ballast VALUES (zeroblob(1500000))").await;
+        servers.sleep(pause).await;
+        for &n in &full {
+            let count =
+                servers[n].read_stale(|db| db.query_row(BALLAST_ROWS, [], |row| row.get(0)));
+            assert!(count.await.is_ok_and(|rows: i64| rows <= rows_before + 1));
+            assert_eq!(servers[n].raft().status().stop_reason, None);
+            servers.disks[n].free();
+        }
+
+        for n in 0..3 {
+            servers.until(async || servers.propose(n, "SELECT 1").await.is_ok()).await;
+        }
+        let added = servers.number(0, BALLAST_ROWS).await - rows_before;
+        match result {
+            Ok(_) => assert_eq!(added, 1),
+            Err(error @ Error::Propose(_)) if error.outcome() == Outcome::NotApplied => {
+                assert_eq!(added, 0)
+            }
+            Err(Error::Propose(_)) => assert!(added <= 1),
+            Err(error) => panic!("a full disk has become a result: {error}"),
         }
     }
 
@@ -167,10 +310,11 @@ impl World {
     }
 
     async fn start(&mut self, n: usize) {
-        let Release { migrations, functions } = self.installed[n].clone();
+        let installed = self.installed[n].clone();
+        let functions = installed.functions;
         let release = |options: Options| {
             let runs = Arc::clone(&self.runs);
-            options.migrations(&migrations).on_connect(move |db| {
+            installed.options(options).on_connect(move |db| {
                 let (runs, flags) = (Arc::clone(&runs), FunctionFlags::SQLITE_UTF8);
                 db.create_scalar_function("began", 1, flags, move |call| {
                     *runs.lock().unwrap().entry((n, call.get(0)?)).or_default() += 1;
@@ -228,3 +372,4 @@ impl Wrapper for Slow {
 
 /// The request timeout. A slow migration takes longer.
 const TIMEOUT: Duration = Duration::from_secs(3);
+const BALLAST_ROWS: &str = "SELECT count(*) FROM ballast";

@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::io::Cursor;
 use kontiki::runtime::Runtime as _;
+use kontiki::storage::FileStoreConfig;
 use kontiki::transport::Bound;
 use kontiki::{Builder, EventKind, LogId};
 use kontiki_conformance::TestRuntime;
@@ -12,6 +14,7 @@ use kontiki_transport_memory::Network;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use crate::disks::Disk;
 use crate::plain::{self, Dump};
 
 /// The statements for [`crate::execute`], and the migration that they need.
@@ -34,6 +37,8 @@ pub(crate) struct Servers {
     pub(crate) runtime: TestRuntime,
     pub(crate) network: Network,
     running: Vec<Option<Sqlite<Sql>>>,
+    /// The disk of each server, or none if the servers use the directory.
+    pub(crate) disks: Vec<Disk>,
     directory: TempDir,
 }
 
@@ -44,7 +49,14 @@ impl Servers {
             Network::new(runtime.clone()),
             tempfile::tempdir_in(crate::memory_if_available()).unwrap(),
         );
-        Self { runtime: runtime.clone(), network, running: vec![None; count], directory }
+        let running = vec![None; count];
+        Self { runtime: runtime.clone(), network, running, disks: Vec::new(), directory }
+    }
+
+    /// Gives each server a small disk. Call [`crate::disks::enter_namespace`] first.
+    pub(crate) fn mount_disks(&mut self, mebibytes: u64) {
+        let mount = |n| Disk::mount(self.file(&format!("disk-{n}")), mebibytes);
+        self.disks = (0..self.running.len()).map(mount).collect();
     }
 
     /// Starts a cluster. Its first server is the leader.
@@ -115,16 +127,23 @@ impl Servers {
     ) -> Result<Builder<Sqlite<Sql>>, Error> {
         let builder = Sqlite::builder(self.runtime.clone(), options(Options::new(self.path(n))))?;
         let transport = Bound::new(self.network.endpoint(address(n)), address(n));
-        let builder = builder.data_dir(self.file(&n.to_string())).transport(transport);
+        let builder = match self.disks.get(n) {
+            Some(disk) => builder.data_dir(disk.path().join("data")).store_config(SMALL_STORE),
+            None => builder.data_dir(self.file(&n.to_string())),
+        };
         // The clock does not wait for the threads that copy a database.
         Ok(builder
+            .transport(transport)
             .election_timeout(Duration::from_millis(200))
             .configure(|config| config.request_timeout = LIMIT))
     }
 
     /// Returns the path of a server's database.
     pub(crate) fn path(&self, n: usize) -> PathBuf {
-        self.file(&format!("{n}.db"))
+        match self.disks.get(n) {
+            Some(disk) => disk.path().join("state.db"),
+            None => self.file(&format!("{n}.db")),
+        }
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
@@ -194,6 +213,28 @@ impl Servers {
         self[n].raft().status().migration_error.unwrap()
     }
 
+    /// Waits until the status of a server says that a migration waits for this.
+    pub(crate) async fn pending_migration(&self, n: usize, text: &str) {
+        let reason = || self[n].raft().status().pending_migration.unwrap_or_default();
+        self.until(async || reason().contains(text)).await;
+    }
+
+    /// Waits until all running servers have this schema.
+    pub(crate) async fn reach_schema(&self, version: u32) {
+        let has_it = |server: &Sqlite<Sql>| server.database().schema_version() == version;
+        self.until(async || self.running.iter().flatten().all(has_it)).await;
+    }
+
+    pub(crate) async fn backup(&self, n: usize) -> Vec<u8> {
+        let mut backup = Vec::new();
+        self[n].raft().backup(&mut backup).await.unwrap();
+        backup
+    }
+
+    pub(crate) async fn restore(&self, n: usize, backup: &[u8]) {
+        self[n].raft().restore(Box::pin(Cursor::new(backup.to_vec()))).await.unwrap();
+    }
+
     /// Waits until a server has stopped. Returns the reason.
     pub(crate) async fn stop_reason(&self, n: usize) -> String {
         self.until(async || self[n].raft().status().stop_reason.is_some()).await;
@@ -227,3 +268,4 @@ pub(crate) fn address(n: usize) -> String {
 
 /// A divergence must be reported within this time, too.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+const SMALL_STORE: FileStoreConfig = FileStoreConfig { segment_bytes: 1 << 20 };

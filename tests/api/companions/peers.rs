@@ -1,14 +1,18 @@
 //! What a companion does with its node and with the other servers.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::FutureExt as _;
 use futures::future::{join, join_all};
 use futures::io::Cursor;
+use http::StatusCode;
+use kontiki::http::{Body, Handler as _};
+use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::runtime::ByteReader;
 use kontiki::{
-    BootstrapError, CommandId, DatabaseMismatch, EventKind, Member, ProposeError, StartError,
-    StopReason,
+    BootstrapError, CommandId, DatabaseMismatch, DatabaseSpace, DiskSpace, EventKind, Member,
+    ProposeError, StartError, StopReason,
 };
 
 use super::{Database, builder, leader, member, start, three};
@@ -189,5 +193,67 @@ fn only_a_single_server_begins_with_an_imported_state() {
         let members = [2, 3].map(|n| Member::voter(id(n), address(n))).into();
         let error = fixed.start().await.unwrap().raft.bootstrap(members, "x").await.unwrap_err();
         assert!(matches!(error, BootstrapError::Membership(_)), "{error}");
+    });
+}
+
+#[test]
+fn announced_work_is_no_hang_until_it_ends() {
+    run(|machines| async move {
+        let server = start(builder(&machines, 1, Database::default()).single_server()).await;
+        let raft = server.raft.clone();
+        let api = OperatorApi::new(raft.clone(), Arc::new(AllowAll::new()), ApiConfig::default());
+        let get = async |path: &str| {
+            api.handle(http::Request::get(path).body(Body::empty()).unwrap()).await
+        };
+        let probes = async || (get("/live").await.status(), get("/ready").await.status());
+
+        server.peers().set_busy_with(Some("migration 2 is running".to_owned()));
+        server.peers().set_pending_migration(Some("migration 3 waits".to_owned()));
+        assert_eq!(raft.propose("wait").await, Err(ProposeError::Unknown));
+        assert_eq!(probes().await, (StatusCode::OK, StatusCode::OK));
+
+        machines.pause(100 * SECOND).await;
+        assert_eq!(probes().await, (StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE));
+        let status = get("/v1/kontiki/status").await.into_body().collect(1 << 20).await.unwrap();
+        let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
+        assert_eq!(status["BusyWith"], "migration 2 is running");
+        assert_eq!(status["PendingMigration"], "migration 3 waits");
+        assert!(!status["Events"].to_string().contains("state machine"), "{status}");
+
+        // The time of a hang begins with the end of the work.
+        server.peers().set_busy_with(None);
+        machines.pause(50 * SECOND).await;
+        assert_eq!(probes().await.0, StatusCode::OK);
+        machines.pause(20 * SECOND).await;
+        assert_eq!(probes().await.0, StatusCode::SERVICE_UNAVAILABLE);
+    });
+}
+
+#[test]
+fn full_database_refuses_commands_until_it_has_space_again() {
+    run(|machines| async move {
+        // The log either has a much larger volume, or cannot measure it.
+        for log_bytes in [Some(1 << 40), None] {
+            machines.sim.set_free_disk_bytes(1, log_bytes);
+            let server = start(builder(&machines, 1, Database::default()).single_server()).await;
+            let raft = &server.raft;
+            let report = |available_bytes| {
+                raft.set_database_space(DatabaseSpace { available_bytes, reserved_bytes: 5 << 20 })
+            };
+
+            report(1 << 20);
+            machines.pause(5 * SECOND).await;
+            assert_eq!(raft.status().disk_space, DiskSpace::Full);
+            assert_eq!(raft.propose("grow").await, Err(ProposeError::StorageFull));
+
+            assert!(raft.allow_cleanup(100, 10 * SECOND).await.unwrap() > 0);
+            server.write("delete").await;
+
+            report(100 << 20);
+            machines.pause(20 * SECOND).await;
+            assert_eq!(raft.status().disk_space, DiskSpace::Enough);
+            server.write("grow").await;
+            server.raft.shutdown().await.unwrap();
+        }
     });
 }

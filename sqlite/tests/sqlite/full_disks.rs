@@ -1,0 +1,258 @@
+//! Databases on real disks that become full.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::join;
+use kontiki::{DiskSpace, Health, ProposeError};
+use kontiki_conformance::TestRuntime;
+use kontiki_sqlite::{Error, Options};
+use rusqlite::functions::FunctionFlags;
+
+use crate::disks;
+use crate::plain::series;
+use crate::servers::{LIMIT, Servers};
+
+const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, body)";
+const REBUILD: &str = "CREATE TABLE new (id INTEGER PRIMARY KEY, body NOT NULL);
+    INSERT INTO new SELECT * FROM t; DROP TABLE t; ALTER TABLE new RENAME TO t";
+const COUNT: &str = "SELECT count(*) FROM t";
+
+/// Runs a test with three servers, whose disks have 24 MiB.
+fn run(test: impl AsyncFnOnce(Servers)) {
+    if disks::enter_namespace() != Some(true) {
+        return;
+    }
+    let runtime = TestRuntime::fast_forward(kontiki::runtime::Smol::new());
+    smol::block_on(runtime.run(async {
+        let mut servers = Servers::new(&runtime, 3);
+        servers.mount_disks(24);
+        for n in 0..3 {
+            let builder = servers.builder(n, |options| options.migrations([TABLE])).unwrap();
+            let stall_timeout = Duration::from_secs(1);
+            servers.launch(n, builder.configure(|it| it.apply_stall_timeout = stall_timeout)).await;
+        }
+        servers.content().await;
+        test(servers).await;
+    }));
+}
+
+/// Returns a command that adds rows of 4 kB.
+fn insert(rows: u64) -> String {
+    format!("{} INSERT INTO t (body) SELECT zeroblob(4000) FROM s", series(rows))
+}
+
+/// Adds rows until the cluster keeps refusing them, and returns their number.
+async fn grow_until_full(servers: &Servers) -> i64 {
+    let mut rows = 0;
+    let mut refusals = 0;
+    while refusals < 3 {
+        match servers.propose(0, &insert(25)).await {
+            Ok(_) => (rows, refusals) = (rows + 25, 0),
+            Err(Error::Propose(ProposeError::StorageFull)) => refusals += 1,
+            Err(error) => panic!("{error}"),
+        }
+    }
+    rows
+}
+
+async fn until_all_wait(servers: &Servers) {
+    for n in 0..3 {
+        servers.problem(n, "the database waits for disk space").await;
+    }
+}
+
+async fn until_all_have_space(servers: &Servers) {
+    let has_space = |n: usize| {
+        let status = servers[n].raft().status();
+        status.disk_space != DiskSpace::Full && status.busy_with.is_none()
+    };
+    servers.until(async || (0..3).all(has_space)).await;
+}
+
+async fn stale_count(servers: &Servers, n: usize) -> i64 {
+    servers[n].read_stale(|db| db.query_row(COUNT, [], |row| row.get(0))).await.unwrap()
+}
+
+#[test]
+fn commands_are_refused_in_time_and_a_deletion_ends_that() {
+    const DELETE: &str = "DELETE FROM t WHERE id IN (SELECT id FROM t ORDER BY id LIMIT 150)";
+    run(async |servers| {
+        let mut rows = 0;
+        for _ in 0..3 {
+            rows += grow_until_full(&servers).await;
+            assert!(rows > 4_000, "only {rows} rows have fitted");
+            assert_eq!(servers.number(0, COUNT).await, rows);
+
+            for _ in 0..10 {
+                let delete = async || {
+                    servers[0].raft().allow_cleanup(1_000, LIMIT).await.unwrap();
+                    servers.propose(0, DELETE).await.is_ok()
+                };
+                servers.until(delete).await;
+                rows -= 150;
+            }
+            servers[0].raft().allow_cleanup(0, LIMIT).await.unwrap();
+
+            // The new rows use the free pages.
+            until_all_have_space(&servers).await;
+            for _ in 0..40 {
+                servers.execute(&insert(25)).await;
+                rows += 25;
+            }
+        }
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn command_that_fills_all_disks_waits_and_is_applied_once() {
+    run(async |servers| wait_and_apply_once(servers, &insert(8_000)).await);
+}
+
+#[test]
+fn full_disks_do_not_pass_as_an_exhausted_counter() {
+    let sql = format!("UPDATE sqlite_sequence SET seq = seq | {}", insert(8_000));
+    run(async |servers| wait_and_apply_once(servers, &sql).await);
+}
+
+#[test]
+fn full_disks_do_not_reject_a_command_that_ignores_the_error() {
+    let sql = format!("ignore {} | SELECT 1", insert(8_000));
+    run(async |servers| wait_and_apply_once(servers, &sql).await);
+}
+
+/// Proposes a command whose 8,000 rows fit on no disk, and then enlarges the disks.
+async fn wait_and_apply_once(servers: Servers, sql: &str) {
+    servers.execute(&insert(1)).await;
+    let enlarge = async {
+        for n in 0..3 {
+            let status = || servers[n].raft().status();
+            servers.until(async || matches!(status().health(), Health::Busy { .. })).await;
+            assert_eq!(status().stalled_at, None);
+            assert_eq!(stale_count(&servers, n).await, 1);
+        }
+        let refused = servers.propose(1, &insert(1)).await;
+        assert!(matches!(refused, Err(Error::Propose(ProposeError::StorageFull))), "{refused:?}");
+
+        for disk in &servers.disks {
+            disk.resize(100);
+        }
+    };
+    join(servers.execute(sql), enlarge).await;
+
+    until_all_have_space(&servers).await;
+    for n in 0..3 {
+        assert_eq!(servers.number(n, COUNT).await, 8_001);
+    }
+    assert!(servers[0].database().compare().await.unwrap().is_equal());
+    servers.stop_all().await;
+}
+
+#[test]
+fn waiting_servers_shut_down_and_continue_after_their_restart() {
+    run(async |mut servers| {
+        let sql = insert(8_000);
+        smol::future::or(async { drop(servers.propose(0, &sql).await) }, until_all_wait(&servers))
+            .await;
+        until_all_wait(&servers).await;
+        for n in 0..3 {
+            servers[n].raft().clone().shutdown().await.unwrap();
+            servers.stop(n).await;
+        }
+
+        for n in 0..3 {
+            servers.start_with(n, |options| options.migrations([TABLE])).await;
+        }
+        until_all_wait(&servers).await;
+        for disk in &servers.disks {
+            disk.resize(100);
+        }
+        assert_eq!(servers.number(0, COUNT).await, 8_000);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn checkpoint_waits_for_space_too() {
+    run(async |mut servers| {
+        // A restart leaves no WAL that could take the next write.
+        servers.roll(&[2], |options| options.migrations([TABLE])).await;
+        servers.execute(&insert(1)).await;
+        servers[2].database().vacuum().await.unwrap();
+        servers.disks[2].fill();
+
+        let free = async {
+            servers.problem(2, "the database waits for disk space").await;
+            servers.disks[2].free();
+        };
+        join(async { drop(servers[2].raft().snapshot().await) }, free).await;
+        until_all_have_space(&servers).await;
+        servers[2].raft().snapshot().await.unwrap();
+        servers.stop_all().await;
+    });
+}
+
+async fn add_ten_megabytes(servers: &Servers) {
+    for _ in 0..10 {
+        servers.execute(&insert(250)).await;
+    }
+}
+
+#[test]
+fn large_migration_waits_until_all_responding_servers_have_space() {
+    const SMALL: &str = "CREATE TABLE settings (n); UPDATE settings SET n = 1; ALTER TABLE t ADD m;
+        INSERT INTO settings SELECT * FROM settings; ALTER TABLE t RENAME m TO n";
+    run(async |mut servers| {
+        add_ten_megabytes(&servers).await;
+        let rebuild = REBUILD.replace('*', "id, body");
+        servers.roll(&[2, 1, 0], |options| options.migrations([TABLE, SMALL, &rebuild])).await;
+        servers.pending_migration(0, "MiB of free disk space").await;
+        assert_eq!(servers[0].database().schema_version(), 2);
+        servers.execute(&insert(1)).await;
+
+        let small = servers[2].raft().id();
+        servers.disks[0].resize(64);
+        servers.disks[1].resize(64);
+        servers.sleep(Duration::from_secs(2)).await;
+        servers.pending_migration(0, &format!("server {small} has about")).await;
+
+        servers.stop(2).await;
+        servers.reach_schema(3).await;
+        assert_eq!(servers.number(0, COUNT).await, 2_501);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn overridden_estimate_starts_the_migration_which_then_waits_for_space() {
+    run(async |mut servers| {
+        add_ten_megabytes(&servers).await;
+        let runs = Arc::new(Mutex::new(0));
+        let release = |options: Options| {
+            let runs = Arc::clone(&runs);
+            let script = format!("SELECT began(); CREATE TABLE copy AS SELECT * FROM t; {REBUILD}");
+            options.migrations([TABLE, &script]).migration_space(2, 0).on_connect(move |db| {
+                let runs = Arc::clone(&runs);
+                db.create_scalar_function("began", 0, FunctionFlags::SQLITE_UTF8, move |_| {
+                    *runs.lock().unwrap() += 1;
+                    Ok(0)
+                })
+            })
+        };
+        servers.roll(&[2, 1, 0], release).await;
+        until_all_wait(&servers).await;
+
+        // The retries become rare.
+        servers.sleep(Duration::from_secs(20)).await;
+        assert!(*runs.lock().unwrap() <= 3 * 8, "{runs:?}");
+
+        for disk in &servers.disks {
+            disk.resize(80);
+        }
+        servers.reach_schema(2).await;
+        assert_eq!(servers.number(0, "SELECT count(*) FROM copy").await, 2_500);
+        assert_eq!(servers[0].raft().status().migration_error, None);
+        servers.stop_all().await;
+    });
+}
