@@ -71,6 +71,7 @@ pub mod tasks {
         replace_server => "tasks/replace.md",
         restore => "tasks/restore.md",
         skip_command => "tasks/skip_command.md",
+        undo_migration => "tasks/undo_migration.md",
         upgrade => "tasks/upgrade.md",
     }
 }

@@ -22,6 +22,8 @@ mod output;
 mod ports;
 #[cfg(unix)]
 mod skip;
+#[cfg(feature = "slow-tests")]
+mod undo_migration;
 mod witness;
 
 use kontiki::runtime::Smol;
