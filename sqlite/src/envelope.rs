@@ -115,7 +115,8 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log: the kind of the operation, the proposer's inputs, and then
     /// the content of the operation.
     pub(crate) fn encode(&self) -> Bytes {
-        let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps, needs } = &self.inputs;
+        let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps, needs } =
+            &self.inputs;
 
         let no_content: &[u8] = &[];
         let mut migration_fields = Vec::new();
@@ -151,7 +152,9 @@ impl<'a> Envelope<'a> {
         let head = [kind, flags];
         let time = &time.to_le_bytes();
         let max_steps = &max_steps.to_le_bytes();
-        [head.as_slice(), time, seed, max_steps, &needs_field, &migration_fields, content].concat().into()
+        [head.as_slice(), time, seed, max_steps, &needs_field, &migration_fields, content]
+            .concat()
+            .into()
     }
 }
 

@@ -56,7 +56,9 @@ impl Writes {
         let mut changed_bytes = 0;
         let mut copied_bytes = 0;
         let mut objects = db.prepare("SELECT type, name, tbl_name FROM main.sqlite_schema")?;
-        for object in objects.query_map([], |row| Ok([text(row, 0)?, text(row, 1)?, text(row, 2)?]))? {
+        for object in
+            objects.query_map([], |row| Ok([text(row, 0)?, text(row, 1)?, text(row, 2)?]))?
+        {
             let [kind, name, table] = object?;
             let Some(write) = self.of_table(&table) else { continue };
             if kind == "view" {

@@ -23,7 +23,10 @@ pub(super) fn next_attempt(server: &Server) -> Attempt {
 /// Returns the next migration to propose, or `None` if the schema is up to date. Returns an error
 /// if an earlier script has changed, or if the migration has failed before and is not to be
 /// retried. `requested` is a retry that the application has requested.
-pub(super) fn due_attempt(server: &Server, requested: Option<Attempt>) -> Result<Option<Attempt>, Error> {
+pub(super) fn due_attempt(
+    server: &Server,
+    requested: Option<Attempt>,
+) -> Result<Option<Attempt>, Error> {
     let progress = server.progress();
     let history = &progress.history;
     let number = progress.schema_version.saturating_add(1);

@@ -75,7 +75,8 @@ async fn estimate(server: &Server, number: u32, writes: Writes) -> Result<u64, E
 
     let now = runtime.now();
     let lifetime = MIN_LIFETIME.max(LIFETIME_PER_SCAN * now.saturating_duration_since(began_at));
-    *lock(&server.migrations.estimate) = Some(Estimate { number, bytes, expires_at: now + lifetime });
+    *lock(&server.migrations.estimate) =
+        Some(Estimate { number, bytes, expires_at: now + lifetime });
     Ok(bytes)
 }
 
