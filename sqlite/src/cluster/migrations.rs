@@ -210,7 +210,8 @@ async fn propose_due(
 
         // Stop if the members do not permit the migration yet. The reason is stored for the status.
         let obstacle = find_obstacle(server, peers, releases.as_ref(), attempt).await?;
-        *lock(&server.migrations.obstacle) = obstacle.clone().map(|why| (attempt.number, why));
+        let shown = obstacle.clone().or_else(|| room::awaited_cleanup(peers));
+        *lock(&server.migrations.obstacle) = shown.map(|condition| (attempt.number, condition));
         if obstacle.is_some() {
             break;
         }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kontiki::{NodeId, Peers};
+use kontiki::{DiskSpace, NodeId, Peers};
 
 use super::queries::{self, Query};
 use crate::Error;
@@ -46,6 +46,13 @@ pub(super) async fn awaited_space(
             round_up(needed_bytes.div_ceil(1 << 20))
         )
     }))
+}
+
+/// Returns why the cluster will probably refuse even a small migration. It is still proposed,
+/// because it may delete data, or precede a new command that does.
+pub(super) fn awaited_cleanup(peers: &Peers) -> Option<String> {
+    let is_full = peers.raft().status().disk_space == DiskSpace::Full;
+    is_full.then(|| "the disks are no longer full, or a cleanup is allowed".to_owned())
 }
 
 /// Returns the responding member with the least space for a transaction, and that space.

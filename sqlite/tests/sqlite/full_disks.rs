@@ -11,7 +11,7 @@ use rusqlite::functions::FunctionFlags;
 
 use crate::disks;
 use crate::plain::series;
-use crate::servers::{LIMIT, Servers};
+use crate::servers::{LIMIT, Servers, Sql};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, body)";
 const REBUILD: &str = "CREATE TABLE new (id INTEGER PRIMARY KEY, body NOT NULL);
@@ -220,6 +220,28 @@ fn large_migration_waits_until_all_responding_servers_have_space() {
         servers.stop(2).await;
         servers.reach_schema(3).await;
         assert_eq!(servers.number(0, COUNT).await, 2_501);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn full_cluster_gets_a_new_command_that_deletes_data() {
+    run(async |mut servers| {
+        grow_until_full(&servers).await;
+        for n in 0..3 {
+            servers.stop(n).await;
+        }
+        for n in 0..3 {
+            servers.start_with(n, |options| options.migrations([TABLE, ""])).await;
+        }
+        servers.pending_migration(0, "or a cleanup is allowed").await;
+
+        let purge = Sql("DELETE FROM t WHERE id < 150".to_owned(), 2);
+        let delete = async || {
+            servers[0].raft().allow_cleanup(2_000, LIMIT).await.unwrap();
+            servers[0].propose(&purge).await.is_ok()
+        };
+        servers.until(delete).await;
         servers.stop_all().await;
     });
 }
