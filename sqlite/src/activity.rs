@@ -25,6 +25,8 @@ struct State {
 pub(crate) struct LongWork {
     activity: Activity,
     name: String,
+    /// The end of the last log line, which may name the result.
+    pub(crate) ending: &'static str,
     runtime: Arc<dyn Runtime>,
     began_at: Instant,
 }
@@ -44,7 +46,8 @@ impl Activity {
     ) -> LongWork {
         tracing::info!("{name} has started");
         self.change(|state| state.work.push(description));
-        LongWork { activity: self.clone(), name, began_at: runtime.now(), runtime }
+        let began_at = runtime.now();
+        LongWork { activity: self.clone(), name, ending: "has ended", began_at, runtime }
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
@@ -59,7 +62,7 @@ impl Activity {
 impl Drop for LongWork {
     fn drop(&mut self) {
         let duration = self.runtime.now().saturating_duration_since(self.began_at);
-        tracing::info!(?duration, "{} has ended", self.name);
+        tracing::info!(?duration, "{} {}", self.name, self.ending);
         self.activity.change(|state| drop(state.work.pop()));
     }
 }

@@ -5,7 +5,7 @@ use kontiki::Bytes;
 use crate::{Constraint, Error};
 
 /// The error that the proposer receives if its command is rejected.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Rejection {
     pub(crate) reason: String,
     /// SQLite's extended result code, a negative code of this crate, or 0 without a code.

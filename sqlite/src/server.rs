@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kontiki::runtime::Runtime;
-use kontiki::{Applied, BoxError, Bytes, Peers, ProposeError, Role};
+use kontiki::{Applied, BoxError, Bytes, LogId, Peers, ProposeError, Role};
 use rusqlite::{Connection, ffi};
 
 use crate::activity::{Activity, LongWork};
@@ -155,9 +155,10 @@ impl Server {
         self.measure_disk().is_some_and(|usage| usage.is_exhausted())
     }
 
-    /// Announces work during which commands wait. Returns `None` without a node, as in a dry run.
-    pub(crate) fn begin_long_work(&self, name: String) -> Option<LongWork> {
-        let description = format!("{name} is running");
+    /// Announces the work for the command `at`. Returns `None` without a node, as in a dry run.
+    pub(crate) fn begin_long_work(&self, name: String, at: LogId) -> Option<LongWork> {
+        // An operator needs the position to skip work that never ends.
+        let description = format!("{name} is running (command {at})");
         Some(self.activity.begin(self.runtime().ok()?, name, description))
     }
 

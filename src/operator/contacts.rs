@@ -108,7 +108,7 @@ impl PeerContacts {
         let is_commit_stuck = survey.commit_wait >= hang_timeout;
         let any_member_applies =
             survey.members.iter().any(|member| member.health.responds && member.health.applies);
-        let is_stalled_here = status.stalled_at.is_some();
+        let is_stalled_here = status.is_busy_for_long;
         let is_apply_stuck = is_stalled_here && !any_member_applies;
         let effect = if is_commit_stuck || disks_prevent_quorum(survey, status) {
             "nothing can commit"

@@ -174,7 +174,8 @@ impl BlockingMachine {
         let result = match maintenance {
             Maintenance::CompareContent => hashing::start_hashing(&self.files, index),
             Maintenance::Vacuum => {
-                let _work = self.files.server.begin_long_work("a vacuum".to_owned());
+                let _work =
+                    self.files.server.begin_long_work("a vacuum".to_owned(), command.log_id);
                 self.files.vacuum(&writer.connection)
             }
         };

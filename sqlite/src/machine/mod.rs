@@ -57,8 +57,10 @@ impl SqliteMachine {
 
         while !commands.is_empty() {
             let (applied, interruption) =
-                self.apply_some(commands, has_envelopes, resolution.take()).await?;
+                self.apply_some(commands, has_envelopes, resolution.clone()).await?;
+            // The decision of the peers holds until its command has found space, too.
             if !applied.is_empty() {
+                resolution = None;
                 space_wait = SpaceWait::new(&self.server);
             }
             responses.extend(applied);
@@ -70,12 +72,13 @@ impl SqliteMachine {
             rest.append(&mut later);
             match interruption {
                 Interruption::Ambiguous(error) => {
+                    space_wait = SpaceWait::new(&self.server);
                     let index = rest[0].log_id.index;
                     let decided = cluster::ambiguous::resolve(&self.server, index, error).await;
                     resolution = Some(decided.map_err(local_failure)?);
                 }
                 Interruption::DiskFull(error) => {
-                    space_wait.until_retry(error).await?;
+                    space_wait.until_retry(error, Some(rest[0].log_id)).await?;
                     later = rest.split_off(1);
                 }
             }
@@ -114,7 +117,9 @@ impl StateMachine for SqliteMachine {
         loop {
             match self.blocking.sync().await {
                 Ok(position) => return Ok(position),
-                Err(error) => space_wait.until_retry(error).await?,
+                // The start of the node waits for this call, and could not be stopped.
+                Err(error) if self.server.peers().is_err() => return Err(error),
+                Err(error) => space_wait.until_retry(error, None).await?,
             }
         }
     }
@@ -148,7 +153,7 @@ impl StateMachine for SqliteMachine {
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
         let mut space_wait = SpaceWait::new(&self.server);
         while let Err(error) = self.blocking.membership_changed(at, new).await {
-            space_wait.until_retry(error).await?;
+            space_wait.until_retry(error, None).await?;
         }
         Ok(())
     }

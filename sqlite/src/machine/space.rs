@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kontiki::BoxError;
+use kontiki::runtime::Runtime;
 use kontiki::storage::StorageError;
+use kontiki::{BoxError, LogId};
 
 use crate::activity::LongWork;
 use crate::server::Server;
@@ -44,7 +45,13 @@ impl SpaceWait {
 
     /// Waits until the write that has failed with `error` should be repeated. Returns that error if
     /// it is no [`DiskFull`], if the node stops, or if there is no node that could end the wait.
-    pub(super) async fn until_retry(&mut self, error: BoxError) -> Result<(), BoxError> {
+    ///
+    /// `command` is the position of the command that the write belongs to, if any.
+    pub(super) async fn until_retry(
+        &mut self,
+        error: BoxError,
+        command: Option<LogId>,
+    ) -> Result<(), BoxError> {
         let can_wait = DiskFull::is_in(&error) && self.server.expects_peers();
         let Some(runtime) = self.server.runtime().ok().filter(|_| can_wait) else {
             return Err(error);
@@ -53,11 +60,7 @@ impl SpaceWait {
         // The first retry follows at once, because the writer has just emptied the WAL.
         if let Some(retried_at) = self.retried_at {
             if self.work.is_none() {
-                self.server.disk.set_waiting(true);
-                self.server.report(format!("{WAITING}; see kontiki::guide::tasks::full_disk"));
-                let name = "the wait for disk space".to_owned();
-                let work = self.server.activity.begin(Arc::clone(&runtime), name, WAITING.into());
-                self.work = Some(work);
+                self.work = Some(self.announce(Arc::clone(&runtime), &error, command));
             }
 
             let attempt_time = runtime.now().saturating_duration_since(retried_at);
@@ -67,6 +70,24 @@ impl SpaceWait {
         }
         self.retried_at = Some(runtime.now());
         Ok(())
+    }
+
+    fn announce(
+        &self,
+        runtime: Arc<dyn Runtime>,
+        error: &BoxError,
+        command: Option<LogId>,
+    ) -> LongWork {
+        let position = command.map(|at| format!(" (command {at})")).unwrap_or_default();
+        let description = format!("the database waits for disk space{position}");
+
+        let server = &self.server;
+        server.disk.set_waiting(true);
+        server.report(format!(
+            "{description}: {error}; free space on its volume or in the temporary directory, see \
+             kontiki::guide::tasks::full_disk"
+        ));
+        server.activity.begin(runtime, "the wait for disk space".to_owned(), description)
     }
 
     /// Waits until the disk has more space than now, or a backoff has passed. Returns `false` if
@@ -106,7 +127,6 @@ impl Drop for SpaceWait {
     }
 }
 
-const WAITING: &str = "the database waits for disk space; free some, or enlarge the disk";
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Without more space, failing attempts get at most this part of the time.

@@ -254,6 +254,8 @@ impl<'a> Attempt<'a> {
             return Ok(self.failed_at(last_offset, failure));
         }
 
+        self.set_ending_of_long_work("has ended, and was committed");
+
         let mut progress = self.server.progress();
         progress.record_commit(commands[last_offset].log_id.index, &self.hashes);
         progress.schema_version = schema_version;
@@ -265,6 +267,12 @@ impl<'a> Attempt<'a> {
             progress.has_tables = has_tables;
         }
         Ok(AttemptOutcome::Committed(responses))
+    }
+
+    fn set_ending_of_long_work(&mut self, ending: &'static str) {
+        if let Some(work) = &mut self.long_work {
+            work.ending = ending;
+        }
     }
 
     fn failed_at(&mut self, offset: usize, failure: Failure) -> AttemptOutcome {
@@ -330,7 +338,7 @@ impl<'a> Attempt<'a> {
         if let Some(rejection) = old_schema_rejection(db, envelope.inputs.needs)? {
             return Ok(Err(Failure::Rejected(rejection)));
         }
-        let before = self.state_before(db, envelope.operation, &envelope.inputs)?;
+        let before = self.state_before(db, command.log_id, envelope.operation, &envelope.inputs)?;
 
         let SandboxRun { result, rules, effects, max_steps } =
             self.run_in_sandbox(db, command.log_id, &envelope, &before)?;
@@ -462,11 +470,12 @@ impl<'a> Attempt<'a> {
     fn state_before<'b>(
         &mut self,
         db: &Connection,
+        log_id: LogId,
         operation: Operation<'b>,
         inputs: &ProposerInputs,
     ) -> rusqlite::Result<StateBeforeCommand<'b>> {
         let is_version_8 = inputs.is_version_8;
-        let migration = self.prepare_migration(db, operation, is_version_8)?;
+        let migration = self.prepare_migration(db, log_id, operation, is_version_8)?;
 
         // Tables that contain the rowid `i64::MAX` get random rowids, so inserts must be rejected.
         let max_rowid_tables = self.schema_cache.max_rowid_tables(db)?;
@@ -486,6 +495,7 @@ impl<'a> Attempt<'a> {
     fn prepare_migration<'b>(
         &mut self,
         db: &Connection,
+        log_id: LogId,
         operation: Operation<'b>,
         is_version_8: bool,
     ) -> rusqlite::Result<Option<Migration<'b>>> {
@@ -503,7 +513,8 @@ impl<'a> Attempt<'a> {
             return Ok(None);
         }
 
-        self.long_work = self.server.begin_long_work(format!("migration {number}"));
+        self.long_work = self.server.begin_long_work(format!("migration {number}"), log_id);
+        self.set_ending_of_long_work("has ended, and was rolled back");
         self.has_migrated = true;
         self.is_version_8_migration = is_version_8;
 

@@ -30,7 +30,8 @@ pub(super) enum Failure {
 
 impl Failure {
     /// Returns whether a lack of disk space could explain this failure, also if `apply` has ignored
-    /// or wrapped the original error.
+    /// or wrapped the original error. The caller can only confirm that for the WAL, because SQLite
+    /// has deleted its temporary files by now.
     pub(super) fn may_come_from_full_disk(&self) -> bool {
         match self {
             Self::Ambiguous(error) => {

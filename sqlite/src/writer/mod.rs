@@ -61,7 +61,7 @@ pub(crate) struct Writer {
 
 /// How to treat the first command of a batch. Usually, the peers have decided that after its
 /// ambiguous error.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Resolution {
     /// Run a migration as plain SQLite would. Only dry runs do that.
     ImitatePlainSqlite,

@@ -276,8 +276,9 @@ fn long_migration_is_named_and_is_no_hang() {
         servers.launch(0, builder.configure(|it| it.apply_stall_timeout = stall_timeout)).await;
 
         let status = || servers[0].raft().status();
-        let expected = Health::Busy { work: "migration 2 is running".to_owned() };
-        servers.until(async || status().health() == expected).await;
+        let is_named = |work: &str| work.starts_with("migration 2 is running (command ");
+        let is_busy = || matches!(status().health(), Health::Busy { work } if is_named(&work));
+        servers.until(async || is_busy()).await;
         assert_eq!(status().stalled_at, None);
 
         // An ordinary command that takes as long is a hang.

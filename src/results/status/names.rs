@@ -20,7 +20,7 @@ impl Status {
             ("raft.disk.isFull", flag(self.disk_space == DiskSpace::Full)),
             ("raft.disk.isLow", flag(self.disk_space != DiskSpace::Enough)),
             ("raft.disk.isStalled", flag(self.disk_stalled_since.is_some())),
-            ("raft.fsm.isStalled", flag(self.stalled_at.is_some())),
+            ("raft.fsm.isStalled", flag(self.is_busy_for_long)),
             ("raft.isOverloaded", flag(self.is_overloaded)),
             ("raft.lostDisks.isVacant", flag(disk_steps().any(|step| step == Vacant))),
             ("raft.lostDisks.keepsOldData", flag(disk_steps().any(|step| step == KeepsOldData))),
