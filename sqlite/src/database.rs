@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::{self, Read as _};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures::TryStreamExt as _;
 use kontiki::runtime::{ByteReader, Net, Runtime};
@@ -11,6 +11,7 @@ use kontiki::{BoxError, Builder, LogId, Raft, StateMachine};
 use rusqlite::{Connection, Transaction};
 
 use crate::background::run_blocking;
+use crate::cancel::CancelToken;
 use crate::cluster::{migrations, tables};
 use crate::envelope::Operation;
 use crate::error::WRONG_ARGUMENTS;
@@ -21,7 +22,7 @@ use crate::files::readers::ReaderKind;
 use crate::history::History;
 use crate::machine::SqliteMachine;
 use crate::progress::ApplyProgress;
-use crate::server::Scan;
+use crate::server::{OpenFiles, Scan};
 use crate::writer::{ApplyFn, Writer};
 use crate::{Comparison, Error, Options, position, schema};
 
@@ -87,13 +88,7 @@ impl Database {
 
     fn new(options: Options, apply: Arc<ApplyFn>) -> Result<Self, Error> {
         let files = Arc::new(DatabaseFiles::open(options)?);
-
-        let weak_files = Arc::downgrade(&files);
-        let scanner = move |cancel_token, scan: &Scan<'_>| {
-            let files = weak_files.upgrade().ok_or(Error::Closed)?;
-            Reader::new(&files, ReaderKind::Scan, cancel_token)?.run(scan)
-        };
-        files.server.scanner.get_or_init(|| Arc::new(scanner));
+        files.server.files.get_or_init(|| Arc::new(Arc::downgrade(&files)));
         Ok(Self { files, apply, is_typed: false })
     }
 
@@ -318,6 +313,19 @@ impl Database {
             Ok(()) => {}
         }
         Ok(())
+    }
+}
+
+impl OpenFiles for Weak<DatabaseFiles> {
+    fn scan(&self, cancel_token: Arc<CancelToken>, query: &Scan<'_>) -> Result<u64, Error> {
+        let files = self.upgrade().ok_or(Error::Closed)?;
+        Reader::new(&files, ReaderKind::Scan, cancel_token)?.run(query)
+    }
+
+    fn free_wal(&self) {
+        if let Some(files) = self.upgrade() {
+            files.free_wal_if_idle();
+        }
     }
 }
 

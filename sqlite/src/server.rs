@@ -31,14 +31,21 @@ pub(crate) struct Server {
     pub(crate) migrations: Migrations,
     /// Returns the migration that an encoded command needs. Only typed commands name one.
     pub(crate) needs_of: OnceLock<fn(&[u8]) -> u32>,
-    pub(crate) scanner: OnceLock<Arc<Scanner>>,
+    pub(crate) files: OnceLock<Arc<dyn OpenFiles>>,
     progress: Mutex<ApplyProgress>,
     node: Mutex<NodeHandles>,
     is_corrupt: AtomicBool,
 }
 
-/// Runs a long query for a background task. It holds the files only during that query.
-pub(crate) type Scanner = dyn Fn(Arc<CancelToken>, &Scan<'_>) -> Result<u64, Error> + Send + Sync;
+/// What background tasks do with the open files. They hold the files only during these calls.
+pub(crate) trait OpenFiles: Send + Sync {
+    /// Runs a query that may read the whole database.
+    fn scan(&self, cancel_token: Arc<CancelToken>, query: &Scan<'_>) -> Result<u64, Error>;
+
+    /// Empties the WAL, unless the writer or a reader is using it.
+    fn free_wal(&self);
+}
+
 pub(crate) type Scan<'a> = dyn Fn(&Connection) -> rusqlite::Result<u64> + 'a;
 
 /// Handles of the Raft node that uses the database. They are set one by one while the node starts.
@@ -95,7 +102,7 @@ impl Server {
             disk: Disk::default(),
             migrations: Migrations::default(),
             needs_of: OnceLock::new(),
-            scanner: OnceLock::new(),
+            files: OnceLock::new(),
             progress: Mutex::default(),
             node: Mutex::default(),
             is_corrupt: AtomicBool::new(false),

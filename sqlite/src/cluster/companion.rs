@@ -9,6 +9,7 @@ use kontiki::{BoxError, Bytes, Companion, Peers, Starting};
 
 use super::{migrations, outcomes, queries, releases, tables};
 use crate::Error;
+use crate::background::run_blocking;
 use crate::envelope::{MIGRATION_HEAD_BYTES, Operation, VERSION};
 use crate::server::Server;
 
@@ -95,7 +96,16 @@ impl Companion for ServerCompanion {
 /// Notices when other programs take or free space. The writer measures after its own changes.
 async fn measure_disk_periodically(server: &Arc<Server>) -> Result<Infallible, Error> {
     loop {
-        server.measure_disk_in_background().await?;
+        let usage = server.measure_disk_in_background().await?;
+        if usage.is_some_and(|usage| usage.should_truncate_wal())
+            && let Some(files) = server.files.get().cloned()
+        {
+            let free_wal = move |_| {
+                files.free_wal();
+                Ok(())
+            };
+            run_blocking(&*server.runtime()?, free_wal).await?;
+        }
         server.sleep(MEASURE_INTERVAL).await?;
     }
 }

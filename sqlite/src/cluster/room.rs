@@ -3,6 +3,7 @@
 //! A migration in the log must be applied, and all commands wait behind it. Before it is proposed,
 //! the old schema can still serve, and the release can be corrected.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki::{DiskSpace, NodeId, Peers};
@@ -75,9 +76,9 @@ async fn estimate(server: &Server, number: u32, writes: Writes) -> Result<u64, E
         return Ok(last.bytes);
     }
 
-    let scan = server.scanner.get().ok_or(Error::NotStarted)?.clone();
+    let files = Arc::clone(server.files.get().ok_or(Error::NotStarted)?);
     let pages = server.disk.pages();
-    let read = move |cancel_token| scan(cancel_token, &|db| writes.estimate_bytes(db, pages));
+    let read = move |cancel_token| files.scan(cancel_token, &|db| writes.estimate_bytes(db, pages));
     let bytes = run_blocking(&*runtime, read).await?;
 
     let now = runtime.now();

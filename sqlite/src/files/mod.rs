@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use fs4::fs_std::FileExt;
@@ -46,6 +46,8 @@ pub(crate) struct DatabaseFiles {
     pub(crate) machine_generation: AtomicU64,
     /// The size of the WAL at which the writer tries again to empty it.
     next_truncation_bytes: AtomicU64,
+    /// Whether a reader has prevented the last attempt to empty the WAL for its space.
+    is_wal_held: AtomicBool,
     _lock: LockFile,
 }
 
@@ -84,6 +86,7 @@ impl DatabaseFiles {
             retired: Mutex::default(),
             machine_generation: AtomicU64::default(),
             next_truncation_bytes: AtomicU64::default(),
+            is_wal_held: AtomicBool::default(),
             _lock: LockFile(lock_file),
         };
 

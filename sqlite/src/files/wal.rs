@@ -60,10 +60,29 @@ impl DatabaseFiles {
     pub(crate) fn manage_space(&self, connection: &Connection) -> Result<()> {
         self.server.disk.count_pages(connection)?;
         let usage = self.server.measure_disk();
-        if usage.is_some_and(|usage| usage.should_truncate_wal()) && !self.readers.has_scans() {
-            self.try_truncate_wal(connection)?;
-            self.server.measure_disk();
+
+        // After a failure, only the background task tries again, because each attempt can take long.
+        let is_due = usage.is_some_and(|usage| usage.should_truncate_wal());
+        if is_due && !self.is_wal_held.load(Ordering::Relaxed) {
+            self.free_wal(connection)?;
         }
+        Ok(())
+    }
+
+    /// Empties the WAL between two commands. A reader may have let it grow until the disk was full,
+    /// and then no command arrives that would empty it.
+    pub(crate) fn free_wal_if_idle(&self) {
+        let Ok(writer) = self.writer.try_lock() else { return };
+        if let Some(writer) = &*writer {
+            // The next command reports a lasting error.
+            let _ = self.free_wal(&writer.connection);
+        }
+    }
+
+    fn free_wal(&self, connection: &Connection) -> Result<()> {
+        let is_empty = !self.readers.has_scans() && self.try_truncate_wal(connection)?;
+        self.is_wal_held.store(!is_empty, Ordering::Relaxed);
+        self.server.measure_disk();
         Ok(())
     }
 

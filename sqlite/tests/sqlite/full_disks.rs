@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join;
 use kontiki::{DiskSpace, Health, ProposeError};
 use kontiki_conformance::TestRuntime;
-use kontiki_sqlite::{Error, Options};
+use kontiki_sqlite::{Connection, Error, Options};
 use rusqlite::functions::FunctionFlags;
 
 use crate::disks;
@@ -101,6 +101,28 @@ fn commands_are_refused_in_time_and_a_deletion_ends_that() {
                 rows += 25;
             }
         }
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn disk_that_the_wal_has_filled_has_space_again_when_its_reader_ends() {
+    run(async |servers| {
+        servers.execute(&insert(150)).await;
+        let begin_read = |n| {
+            let reader = Connection::open(servers.path(n)).unwrap();
+            reader.execute_batch(&format!("BEGIN; {COUNT}")).unwrap();
+            reader
+        };
+        let readers: Vec<_> = (0..3).map(begin_read).collect();
+
+        let update = "UPDATE t SET body = randomblob(4000)";
+        servers.until(async || servers.propose(0, update).await.is_err()).await;
+        servers.until(async || servers[0].raft().status().disk_space == DiskSpace::Full).await;
+
+        drop(readers);
+        until_all_have_space(&servers).await;
+        servers.execute(update).await;
         servers.stop_all().await;
     });
 }
