@@ -3,7 +3,7 @@
 //! A transaction keeps each page that it changes in the WAL. After the commit, the new pages also
 //! enlarge the file. So a change of a table needs its size once, and a copy needs it twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Connection, Result};
 
@@ -11,35 +11,57 @@ use crate::disk::Pages;
 use crate::schema::text;
 use crate::sql::{executed_statements, tokens};
 
-/// The words in those statements of a script that can write much. Some are names of tables.
+/// What those statements of a script name that can write much.
 #[derive(Debug, Default)]
-pub(crate) struct Writes(BTreeMap<String, Write>);
+pub(crate) struct Writes {
+    /// All words of these statements. Some are the names of tables.
+    by_word: BTreeMap<String, Write>,
+    /// Whether a statement rebuilds indexes, and so reads tables that it does not name.
+    rebuilds_indexes: bool,
+}
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Write {
-    /// Changes or indexes the rows of a table.
+    /// Changes the rows of a table.
     Change,
+    /// Adds rows or an index, which may be as large as the table that it reads.
     Copy,
 }
 
 impl Writes {
     pub(crate) fn of(sql: &str) -> Self {
-        let mut writes = BTreeMap::new();
+        let mut writes = Self::default();
+        // The words that each new name stands for. The database does not have that name yet.
+        let mut aliases = BTreeMap::<String, Vec<String>>::new();
+
         for statement in executed_statements(sql) {
-            let words = words(&sql[statement.range]);
-            let Some(write) = classify(&words) else { continue };
-            for word in words {
-                let largest = writes.entry(word).or_insert(write);
-                *largest = write.max(*largest);
+            let mut words = words(&sql[statement.range]);
+            let write = classify(&words);
+            let new_name = new_name(&words).cloned();
+            writes.rebuilds_indexes |= write.is_some() && rebuilds_indexes(&words);
+
+            let hidden_words = words.iter().filter_map(|word| aliases.get(word)).flatten();
+            words.extend(BTreeSet::from_iter(hidden_words.cloned()));
+            if let Some(write) = write {
+                writes.add(words, write);
+            } else if let Some(name) = new_name {
+                aliases.insert(name, words);
             }
         }
-        Self(writes)
+        writes
+    }
+
+    fn add(&mut self, words: Vec<String>, write: Write) {
+        for word in words {
+            let largest = self.by_word.entry(word).or_insert(write);
+            *largest = write.max(*largest);
+        }
     }
 
     /// Returns the estimate for the case that the script names all tables.
     pub(crate) fn max_bytes(&self, pages: Pages) -> u64 {
         let used_bytes = pages.total_bytes.saturating_sub(pages.free_bytes);
-        match self.0.values().max() {
+        match self.by_word.values().max() {
             Some(Write::Change) => used_bytes,
             Some(Write::Copy) => peak_bytes(0, used_bytes, pages),
             None => 0,
@@ -48,6 +70,9 @@ impl Writes {
 
     /// Returns the estimate. Reads all pages of the tables that the script names.
     pub(crate) fn estimate_bytes(&self, db: &Connection, pages: Pages) -> Result<u64> {
+        if self.rebuilds_indexes {
+            return Ok(self.max_bytes(pages));
+        }
         // A build of SQLite may lack this table.
         let Ok(mut page_sizes) = db.prepare("SELECT pgsize FROM dbstat WHERE name = ?1") else {
             return Ok(self.max_bytes(pages));
@@ -55,14 +80,17 @@ impl Writes {
 
         let mut changed_bytes = 0;
         let mut copied_bytes = 0;
-        let mut objects = db.prepare("SELECT type, name, tbl_name FROM main.sqlite_schema")?;
+        let mut objects = db.prepare(
+            "SELECT name, tbl_name, type = 'view' OR type = 'table' AND rootpage = 0
+             FROM main.sqlite_schema",
+        )?;
         for object in
-            objects.query_map([], |row| Ok([text(row, 0)?, text(row, 1)?, text(row, 2)?]))?
+            objects.query_map([], |row| Ok((text(row, 0)?, text(row, 1)?, row.get(2)?)))?
         {
-            let [kind, name, table] = object?;
-            let Some(write) = self.of_table(&table) else { continue };
-            if kind == "view" {
-                // A view may read any table.
+            let (name, table, is_view_or_virtual) = object?;
+            let Some(write) = self.by_word.get(&table.to_lowercase()) else { continue };
+            if is_view_or_virtual {
+                // Its rows may be in any table.
                 return Ok(self.max_bytes(pages));
             }
 
@@ -74,10 +102,6 @@ impl Writes {
             }
         }
         Ok(peak_bytes(changed_bytes, copied_bytes, pages))
-    }
-
-    fn of_table(&self, table: &str) -> Option<Write> {
-        self.0.get(&table.to_lowercase()).copied()
     }
 }
 
@@ -101,9 +125,26 @@ fn classify(words: &[String]) -> Option<Write> {
         ["create", "table", ..] | ["insert" | "replace" | "with", ..] if has_query => {
             Some(Write::Copy)
         }
-        ["create", "index", ..] | ["create", "unique", "index", ..] => Some(Write::Change),
+        ["create", "index", ..] | ["create", "unique", "index", ..] => Some(Write::Copy),
+        ["insert", ..] if words.contains(&"rebuild") => Some(Write::Copy),
         ["delete" | "reindex" | "update", ..] => Some(Write::Change),
         ["alter", ..] if words.contains(&"drop") => Some(Write::Change),
+        _ => None,
+    }
+}
+
+/// Recognizes `REINDEX`, and the command `'rebuild'` of a full-text index.
+fn rebuilds_indexes(words: &[String]) -> bool {
+    words.iter().any(|word| word == "rebuild" || word == "reindex")
+}
+
+/// Returns the name of a new view, or the new name of a table.
+fn new_name(words: &[String]) -> Option<&String> {
+    let after =
+        |keyword: &'static str| words.iter().skip_while(move |word| *word != keyword).skip(1);
+    match words.first()?.as_str() {
+        "alter" => after("rename").last(),
+        "create" => after("view").find(|word| !["if", "not", "exists"].contains(&word.as_str())),
         _ => None,
     }
 }
@@ -126,7 +167,13 @@ mod tests {
             ("ALTER TABLE large ADD m; INSERT INTO large VALUES (1, 2); DROP TABLE large", 0),
             ("CREATE TRIGGER t AFTER INSERT ON small BEGIN SELECT 1; DELETE FROM large; END", 0),
             ("UPDATE small SET n = 1 -- large", 0),
-            ("UPDATE main.\"LARGE\" SET n = 1; CREATE UNIQUE INDEX i ON large (n)", 1),
+            ("UPDATE main.\"LARGE\" SET n = 1", 1),
+            ("CREATE UNIQUE INDEX i ON large (n)", 2),
+            ("ALTER TABLE large RENAME TO old; INSERT INTO small SELECT * FROM old", 2),
+            ("CREATE VIEW w AS SELECT * FROM large; CREATE TABLE t AS SELECT * FROM w", 2),
+            ("ALTER TABLE small RENAME TO old; CREATE TABLE small AS SELECT * FROM old", 0),
+            ("REINDEX", 5),
+            ("INSERT INTO search (search) VALUES ('rebuild')", 10),
             ("\u{feff}DELETE FROM large; ALTER TABLE [large] DROP COLUMN n", 1),
             ("DELETE FROM large WHERE n; CREATE TABLE new AS SELECT * FROM large", 2),
             ("INSERT INTO small SELECT * FROM v", 10),
