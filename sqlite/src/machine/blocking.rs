@@ -330,7 +330,7 @@ impl BlockingStateMachine for BlockingMachine {
         replaced.map_err(with_operator_advice)?;
 
         let schema_version = files.server.progress().schema_version;
-        if let Some(notice) = files.server.options.describe_pending(schema_version) {
+        if is_backup && let Some(notice) = files.server.options.describe_pending(schema_version) {
             tracing::info!("{notice}");
         }
 
