@@ -139,6 +139,8 @@ const STILL_VOTES: &str = "\
 warning: this data belongs to a cluster with a witness. A reset does not change the witness. To
 replace that cluster from a backup, pass --witness to `kontiki data restore`. Otherwise, the other
 server and the witness can continue beside the new cluster (split brain).";
+/// Another reset would be the wrong advice. The next restore would then take the restored data for
+/// that of the old server, and not find its witness.
 const WITNESS_NOT_RETIRED: &str = "\
 warning: no witness was retired. If the old cluster has a witness, one old server that starts with
 its data accepts writes beside the new cluster (split brain). Unless the old cluster must continue,

@@ -294,7 +294,10 @@ impl fmt::Display for DiskSpace {
                 "the disk is full, so this server stores no commands until it has space; \
                  see kontiki::guide::tasks::full_disk"
             }
-            Self::Low => "the disk is nearly full; enlarge it, or delete data",
+            Self::Low => {
+                "the disk is nearly full; enlarge it, or delete data; \
+                 see kontiki::guide::tasks::full_disk"
+            }
         })
     }
 }
