@@ -53,8 +53,7 @@ impl Disk {
 
     /// Lets another program take all free space.
     pub(crate) fn fill(&self) {
-        let mut file = File::create(self.0.join(FILLER)).unwrap();
-        while file.write_all(&[1; 1 << 16]).is_ok() {}
+        fill(&self.0);
     }
 
     pub(crate) fn free(&self) {
@@ -72,6 +71,12 @@ impl Drop for Disk {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
+}
+
+/// Like [`Disk::fill`], for the disk at `path`.
+pub(crate) fn fill(path: &Path) {
+    let mut file = File::create(path.join(FILLER)).unwrap();
+    while file.write_all(&[1; 1 << 16]).is_ok() {}
 }
 
 const IN_NAMESPACE: &str = "SQLITE_TEST_IN_NAMESPACE";

@@ -1,5 +1,6 @@
 //! Databases on real disks that become full.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use futures::future::join;
 use kontiki::{DiskSpace, Health, ProposeError};
 use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Connection, Error, Options};
-use rusqlite::functions::FunctionFlags;
+use rusqlite::ffi;
+use rusqlite::functions::{Context, FunctionFlags};
 
 use crate::disks;
 use crate::plain::series;
@@ -211,6 +213,43 @@ fn checkpoint_waits_for_space_too() {
         join(async { drop(servers[2].raft().snapshot().await) }, free).await;
         until_all_have_space(&servers).await;
         servers[2].raft().snapshot().await.unwrap();
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn command_that_the_peers_have_rejected_does_not_run_again_when_there_is_space() {
+    run(async |mut servers| {
+        // The first call of `flaky` on each server is interrupted, and fills the last disk.
+        for n in 0..3 {
+            let has_failed = Arc::new(AtomicBool::new(false));
+            let disk = (n == 2).then(|| servers.disks[n].path().to_owned());
+            let flaky = move |_: &Context<'_>| {
+                if has_failed.swap(true, Ordering::Relaxed) {
+                    return Ok(0);
+                }
+                if let Some(disk) = &disk {
+                    disks::fill(disk);
+                }
+                Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None))
+            };
+            let release = |options: Options| {
+                let flaky = flaky.clone();
+                options.migrations([TABLE]).on_connect(move |db| {
+                    db.create_scalar_function("flaky", 0, FunctionFlags::SQLITE_UTF8, flaky.clone())
+                })
+            };
+            servers.roll(&[n], release).await;
+        }
+        servers.until(async || servers.propose(0, "SELECT flaky() WHERE 0").await.is_ok()).await;
+        // This empties the WAL, so that the rejection needs space.
+        servers[0].database().vacuum().await.unwrap();
+
+        servers.rejection("INSERT INTO t (body) VALUES (flaky())").await;
+        servers.problem(2, "the database waits for disk space").await;
+        servers.disks[2].free();
+        until_all_have_space(&servers).await;
+        assert!(servers.content().await["t"].is_empty());
         servers.stop_all().await;
     });
 }

@@ -80,6 +80,26 @@ fn history_has_its_format_and_survives_restarts_and_transfers() {
     assert_eq!(json, expected);
 }
 
+#[test]
+fn seen_scripts_have_their_format_and_leave_no_trace() {
+    let seen = r#""seen_scripts":{"count":2,"hashes":{"a":7,"b":8}}"#;
+    let none = r#""seen_scripts":{"count":0,"hashes":{}}"#;
+    let select = "SELECT owner FROM _kontiki WHERE owner GLOB '{*'";
+    let stored = |replica: &Replica| -> Option<String> {
+        replica.database.read(|db| db.query_row(select, [], |row| row.get(0))).ok()
+    };
+
+    let mut replica = Replica::new();
+    replica.apply(&[agreement(&format!(r#"{{"checksums":[],{seen}}}"#))]);
+    let mut replica = replica.restart();
+    replica.apply(&[agreement(r#"{"checksums":[]}"#)]);
+    let expected = format!(r#"{{"checksums":{{}},"failure":null,"functions":null,{seen}}}"#);
+    assert_eq!(stored(&replica), Some(expected));
+
+    replica.apply(&[agreement(&format!(r#"{{"checksums":[],{none}}}"#))]);
+    assert_eq!(stored(&replica), None);
+}
+
 /// A newer build of SQLite has modules and built-in functions that the cluster has not recorded.
 #[test]
 fn unrecorded_parts_of_sqlite_are_missing() {
