@@ -6,7 +6,7 @@ use futures::future::{join, join_all};
 use futures::io::Cursor;
 use kontiki::host::{GroupError, Host};
 use kontiki::runtime::Files as _;
-use kontiki::{Change, DiskSpace, GroupId, ProposeError};
+use kontiki::{Change, DiskSpace, GroupId, ProposeError, Status};
 
 use super::{Server, group, read, write};
 use crate::machines::{Machines, SECOND, run, start};
@@ -221,7 +221,8 @@ fn new_leader_with_space_accepts_no_command_that_its_full_followers_cannot_store
         let old = full_cluster(&machines, 30_000).await;
         let new = start(machines.notes_of_three(4)).await;
         let raft = new.raft();
-        raft.wait_until(RECOVERY, |status| status.membership.is_voter(raft.id())).await.unwrap();
+        let votes = |status: &Status| status.membership.voters().count() == 4;
+        raft.wait_until(RECOVERY, votes).await.unwrap();
         machines.pause(SECOND).await;
 
         // The command waits for the election.

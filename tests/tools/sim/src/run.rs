@@ -202,6 +202,7 @@ pub(crate) struct Run {
     images: BTreeMap<u64, Image>,
     /// The group of the hosts whose state outgrows the disks.
     growing_group: Option<Group>,
+    has_begun_to_grow: bool,
     /// Tells the clients to stop.
     stop: Arc<AtomicBool>,
     /// The run ends as soon as the healed cluster serves and agrees.
@@ -251,6 +252,7 @@ impl Run {
             stopped: None,
             images: BTreeMap::new(),
             growing_group: None,
+            has_begun_to_grow: false,
             stop: Arc::default(),
             is_brief: false,
         }
@@ -371,7 +373,7 @@ impl Run {
             _ => OBSERVE_RARELY_EVERY_MS,
         };
         let until = next.min(end_ms).min(now + observe_every_ms).max(now + 1);
-        self.cluster.sim.run_for(Duration::from_millis(until - now));
+        self.run_and_charge_databases(until - now);
         self.observe();
 
         // Execute the actions that are due.
@@ -408,7 +410,6 @@ impl Run {
             self.replace(n);
         }
 
-        self.charge_databases();
         cluster.observe_status(&cluster);
         self.readmit_failed_servers();
         for plugin in self.plugins.clone() {

@@ -65,7 +65,11 @@ impl Options {
             return;
         }
 
-        let outgrowth = self.draw_way_out(&mut rng);
+        let mut outgrowth = self.draw_way_out(&mut rng);
+        // A database that grows faster than the log needs a larger reserve than these disks have.
+        if self.database {
+            outgrowth.growth_factor = 1;
+        }
         self.outgrowth = Some(outgrowth);
         if outgrowth.remedy == Remedy::Move {
             self.spares = self.spares.max(1);
@@ -79,9 +83,9 @@ impl Options {
         self.command_bytes = self.command_bytes.min(2_000);
 
         // Without any free byte, the way out depends on the reserve of the log. That of a tiny
-        // segment holds only two membership changes.
+        // segment holds only two membership changes, and the catalog of a host gets only half.
         if outgrowth.has_foreign_files {
-            self.segment_bytes = 128 << 10;
+            self.segment_bytes = if self.groups > 0 { 256 << 10 } else { 128 << 10 };
         }
     }
 

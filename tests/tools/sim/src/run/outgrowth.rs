@@ -34,6 +34,7 @@ impl Run {
             group.checker.fault_began();
         }
 
+        self.has_begun_to_grow = true;
         self.fill_disks(&growing, outgrowth);
         self.apply_remedy(&growing, outgrowth);
         self.wait_until_normal(&format!("after {outgrowth:?}"));
@@ -44,13 +45,24 @@ impl Run {
         self.check_data();
     }
 
-    /// Lets a growing database take its space from the volume of the log, and report what is left.
-    pub(super) fn charge_databases(&self) {
-        let cluster = &self.cluster;
-        if !cluster.options.database || cluster.options.outgrowth.is_none() {
+    /// Advances the time. A real database measures its disk after each batch, so a growing one is
+    /// charged about as often as it gets a command.
+    pub(super) fn run_and_charge_databases(&self, duration_ms: u64) {
+        let sim = &self.cluster.sim;
+        if !self.cluster.options.database || !self.has_begun_to_grow {
+            sim.run_for(Duration::from_millis(duration_ms));
             return;
         }
 
+        for elapsed_ms in (0..duration_ms).step_by(CHARGE_EVERY_MS as usize) {
+            sim.run_for(Duration::from_millis(CHARGE_EVERY_MS.min(duration_ms - elapsed_ms)));
+            self.charge_databases();
+        }
+    }
+
+    /// Lets a database take its space from the volume of the log, and report what is left.
+    fn charge_databases(&self) {
+        let cluster = &self.cluster;
         for n in cluster.options.servers() {
             let bytes = match (&self.growing_group, cluster.groups.host(n)) {
                 (None, _) => cluster.database_bytes(n),
@@ -208,3 +220,4 @@ const TIME_TO_NOTICE: Duration = Duration::from_secs(3);
 const DOWN_MS: u64 = 10;
 /// The growth of a few commands.
 const DATABASE_RESERVE_BYTES: u64 = 16 << 10;
+const CHARGE_EVERY_MS: u64 = 2;
