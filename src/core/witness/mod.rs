@@ -106,7 +106,12 @@ impl Core {
     /// other server has kept up for a while. Responses alone do not show that, because a server
     /// also responds while its disk hangs, or while it receives a snapshot.
     pub(crate) fn partner_keeps_up(&self) -> bool {
-        self.engine.proxy().is_none_or(|(_, view)| view.other_keeps_up)
+        let Some((_, view)) = self.engine.proxy() else { return true };
+
+        // A server whose disk has just become full still looks current for a moment.
+        let mut voters = self.membership().voters();
+        let is_full = voters.any(|voter| self.health().full_disk(voter.id.to_raft()).is_some());
+        view.other_keeps_up && !is_full
     }
 
     /// Returns whether there is a witness, and commits would stall without it because the other

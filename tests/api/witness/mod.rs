@@ -349,6 +349,26 @@ fn lost_object_is_exchanged_only_while_both_servers_work() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
+#[test]
+fn lost_object_is_not_exchanged_while_the_follower_is_full() {
+    run(|machines| async move {
+        let (store, [(_, first), (b, second)]) = machines.pair().await;
+        machines.sim.set_free_disk_bytes(b, Some(0));
+        let is_full = |status: &Status| status.disk_space == kontiki::DiskSpace::Full;
+        second.raft().wait_until(LIMIT, is_full).await.unwrap();
+
+        let members_before = first.status().membership.index();
+        store.erase();
+        machines.pause(60 * SECOND).await;
+        assert!(matches!(first.status().witness, Some(WitnessStatus::Lost { .. })));
+        assert_eq!(first.status().membership.index(), members_before);
+
+        machines.sim.set_free_disk_bytes(b, None);
+        until(&second, WitnessStatus::Ready).await;
+    });
+}
+
 #[test]
 fn host_rejects_the_setting() {
     run(|machines| async move {
