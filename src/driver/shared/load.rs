@@ -11,6 +11,7 @@ use crate::error::NoLeader;
 pub(crate) struct Load {
     max_batch_commands: AtomicUsize,
     refuses_commands: AtomicBool,
+    has_full_followers: AtomicBool,
     /// This member has had no usable leader for longer than a failover takes.
     is_leaderless: AtomicBool,
     /// The pending calls that have begun during that time. All groups of a host share this number.
@@ -26,6 +27,7 @@ impl Load {
         Self {
             max_batch_commands: AtomicUsize::new(usize::MAX),
             refuses_commands: AtomicBool::new(false),
+            has_full_followers: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             leaderless_calls: Arc::default(),
             limits,
@@ -71,6 +73,15 @@ impl Load {
 
     pub(in crate::driver) fn set_refuses_commands(&self, refuses: bool) {
         self.refuses_commands.store(refuses, Ordering::Relaxed);
+    }
+
+    /// Returns whether this node leads, and the full disks of its followers prevent a quorum.
+    pub(crate) fn has_full_followers(&self) -> bool {
+        self.has_full_followers.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::driver) fn set_has_full_followers(&self, are_full: bool) {
+        self.has_full_followers.store(are_full, Ordering::Relaxed);
     }
 }
 

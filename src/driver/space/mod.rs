@@ -242,6 +242,11 @@ impl Space {
         self.update_level(node, free_after_compaction, recommended_bytes);
         self.inform_leader(node, room, had_shortage);
 
+        let has_full_followers = node.core.is_leader()
+            && node.core.health().has_full_peer()
+            && !followers::quorum_has_space(node, Leader::HasSpace);
+        node.shared.load.set_has_full_followers(has_full_followers);
+
         match room {
             Some(room) => pressure(room, shortage),
             None => Pressure::NONE,

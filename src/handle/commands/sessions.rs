@@ -168,9 +168,15 @@ impl Raft {
         deadline: Instant,
     ) -> Result<Arc<Registered>, ProposeError> {
         match self.until(deadline, own_session.get_or_register(self)).await {
-            None if self.node_state().is_disk_full => Err(ProposeError::StorageFull),
             // Only the outcome of the registration is unknown. The commands were not proposed.
-            None | Some(Err(ProposeError::Unknown)) => self.advise(Err(NoLeader::default().into())),
+            None | Some(Err(ProposeError::Unknown)) => {
+                let is_full =
+                    self.node_state().is_disk_full || self.shared().load.has_full_followers();
+                if is_full {
+                    return Err(ProposeError::StorageFull);
+                }
+                self.advise(Err(NoLeader::default().into()))
+            }
             Some(session) => session,
         }
     }

@@ -217,23 +217,32 @@ fn larger_servers_replace_those_that_have_no_space_for_a_snapshot() {
 
 #[test]
 fn new_leader_with_space_accepts_no_command_that_its_full_followers_cannot_store() {
-    run(|machines| async move {
-        let old = full_cluster(&machines, 30_000).await;
-        let new = start(machines.notes_of_three(4)).await;
-        let raft = new.raft();
-        let votes = |status: &Status| status.membership.voters().count() == 4;
-        raft.wait_until(RECOVERY, votes).await.unwrap();
-        machines.pause(SECOND).await;
+    for has_session in [false, true] {
+        run(|machines| async move {
+            limit_disks(&machines, &[1, 2, 3], DISK_BYTES);
+            let old = machines.three_notes(|_| {}).await;
+            let new = start(machines.notes_of_three(4)).await;
+            let raft = new.raft();
+            let votes = |status: &Status| status.membership.voters().count() == 4;
+            raft.wait_until(RECOVERY, votes).await.unwrap();
 
-        // The command waits for the election.
-        let large = "x".repeat(DISK_BYTES as usize);
-        let (refused, transferred) =
-            join(new.propose(&large), old[0].raft().transfer_leadership(raft.id())).await;
-        transferred.unwrap();
-        assert_eq!(refused, FULL);
+            // The first command of a server registers its session.
+            if has_session {
+                write(&new, "+kept").await;
+            }
+            fill(&machines, &old[0], 30_000).await;
+            assert_ne!(raft.status().leader, Some(raft.id()));
 
-        raft.change_membership(Change::Remove(old[0].raft().id())).await.unwrap();
-    });
+            // The command waits for the election.
+            let large = "x".repeat(DISK_BYTES as usize);
+            let (refused, transferred) =
+                join(new.propose(&large), old[0].raft().transfer_leadership(raft.id())).await;
+            transferred.unwrap();
+            assert_eq!(refused, FULL);
+
+            raft.change_membership(Change::Remove(old[0].raft().id())).await.unwrap();
+        });
+    }
 }
 
 #[test]
