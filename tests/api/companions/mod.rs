@@ -105,6 +105,7 @@ impl StateMachine for Machine {
             responses.push(match text {
                 "count" => query("x").await?.len().to_string().into(),
                 "poison" => return Err("no server can apply it".into()),
+                "hang" => std::future::pending().await,
                 "wait" => loop {
                     query("unknown").await?;
                 },

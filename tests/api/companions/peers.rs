@@ -209,7 +209,7 @@ fn announced_work_is_no_hang_until_it_ends() {
 
         server.peers().set_busy_with(Some("migration 2 is running".to_owned()));
         server.peers().set_pending_migration(Some("migration 3 waits".to_owned()));
-        assert_eq!(raft.propose("wait").await, Err(ProposeError::Unknown));
+        assert_eq!(raft.propose("hang").await, Err(ProposeError::Unknown));
         assert_eq!(probes().await, (StatusCode::OK, StatusCode::OK));
 
         machines.pause(100 * SECOND).await;
