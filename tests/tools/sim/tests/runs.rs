@@ -52,7 +52,9 @@ fn runs_with_lost_addresses_and_slow_lookups_succeed() {
 #[test]
 fn runs_with_many_groups_succeed() {
     for network in [NetworkKind::Messages, NetworkKind::Streams] {
-        let mut options = Options::for_groups(1);
+        // A run that outgrows its disks ends before the check of sleeping groups.
+        let has_space = |options: &Options| options.outgrowth.is_none();
+        let mut options = (1..).map(Options::for_groups).find(has_space).unwrap();
         (options.network, options.faults_ms) = (network, 10_000);
         let report = run(&options, &Plan::from_options(&options));
         assert_eq!(report.violation, None, "{network:?}");
