@@ -52,7 +52,13 @@ impl Cluster {
 
     /// Replaces one of these members after another. The new server joins first if the run has a
     /// machine left.
-    pub(crate) async fn replace_small_servers(self: Arc<Self>, servers: Vec<u64>) {
+    pub(crate) async fn replace_small_servers(self: Arc<Self>, mut servers: Vec<u64>) {
+        // Without a free machine, a server must leave before another joins. The leader refuses to
+        // remove a current voter while one is behind, so the operator begins with that one.
+        if self.free_machine().is_none() {
+            servers.sort_by_key(|&n| self.raft(n).map(|raft| raft.status().last.index));
+        }
+
         for n in servers {
             let has_successor = self.add_large_server().await.is_some();
             self.remove_lost_member(self.id(n)).await;
@@ -104,8 +110,7 @@ impl Cluster {
 
     /// Lets a new server join, and waits until it votes. Returns `None` if no machine is left.
     async fn add_large_server(self: &Arc<Self>) -> Option<u64> {
-        let members = self.checker.membership();
-        let n = self.options.servers().find(|&n| members.member(self.id(n)).is_none())?;
+        let n = self.free_machine()?;
         self.install_large_machine(n);
         self.start(n);
 
@@ -114,6 +119,11 @@ impl Cluster {
             self.wait_election_timeout().await;
         }
         Some(n)
+    }
+
+    fn free_machine(&self) -> Option<u64> {
+        let members = self.checker.membership();
+        self.options.servers().find(|&n| members.member(self.id(n)).is_none())
     }
 }
 
