@@ -158,8 +158,8 @@ impl Cluster {
     async fn users(&self) -> Vec<i64> {
         let count = |server: &Sqlite<NoCommand>| {
             let server = server.clone();
-            let query = "SELECT count(*) FROM users";
-            async move { server.read(|db| db.query_row(query, [], |row| row.get(0))).await.unwrap() }
+            let sql = "SELECT count(*) FROM users";
+            async move { server.read(|db| db.query_row(sql, [], |row| row.get(0))).await.unwrap() }
         };
         join_all(self.servers.iter().map(count)).await
     }
