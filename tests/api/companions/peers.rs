@@ -226,6 +226,7 @@ fn announced_work_is_no_hang_until_it_ends() {
         assert_eq!(probes().await.0, StatusCode::OK);
         machines.pause(20 * SECOND).await;
         assert_eq!(probes().await.0, StatusCode::SERVICE_UNAVAILABLE);
+        machines.sim.kill(1);
     });
 }
 

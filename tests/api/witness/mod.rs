@@ -354,9 +354,16 @@ fn lost_object_is_exchanged_only_while_both_servers_work() {
 fn lost_object_is_not_exchanged_while_the_follower_is_full() {
     run(|machines| async move {
         let (store, [(_, first), (b, second)]) = machines.pair().await;
-        machines.sim.set_free_disk_bytes(b, Some(0));
-        let is_full = |status: &Status| status.disk_space == kontiki::DiskSpace::Full;
-        second.raft().wait_until(LIMIT, is_full).await.unwrap();
+        first.propose(&"x".repeat(100_000)).await.unwrap();
+        machines.pause(SECOND).await;
+        second.raft().snapshot().await.unwrap();
+
+        // Another program also takes the space that the server frees.
+        for _ in 0..6 {
+            machines.sim.set_free_disk_bytes(b, Some(0));
+            machines.pause(2 * SECOND).await;
+        }
+        assert_eq!(second.status().disk_space, kontiki::DiskSpace::Full);
 
         let members_before = first.status().membership.index();
         store.erase();
