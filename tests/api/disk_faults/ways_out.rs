@@ -240,7 +240,9 @@ fn new_leader_with_space_accepts_no_command_that_its_full_followers_cannot_store
             transferred.unwrap();
             assert_eq!(refused, FULL);
 
-            raft.change_membership(Change::Remove(old[0].raft().id())).await.unwrap();
+            // No command blocks the membership change that lets a further large server join.
+            let next = start(machines.notes_of_three(5)).await;
+            assert!(raft.status().membership.member(next.raft().id()).is_some());
         });
     }
 }
