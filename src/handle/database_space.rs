@@ -19,7 +19,7 @@ impl Raft {
     /// [`StorageFull`](crate::ProposeError::StorageFull) before the database fills its disk. The
     /// operator can then still [delete data](Self::allow_cleanup).
     ///
-    /// `kontiki-sqlite` calls this method itself. With [your own database](crate::guide::own_database),
+    /// `kontiki-sqlite` calls this method. With [your own database](crate::guide::own_database),
     /// call it after each `apply`, and about once per second. If the file keeps its size after a
     /// deletion, deduct its free pages from the reserve, or the disk would stay full.
     pub fn set_database_space(&self, space: DatabaseSpace) {

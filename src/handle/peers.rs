@@ -184,7 +184,7 @@ impl Peers {
     }
 
     /// Sets what the operator API tells the operator after it has restored a backup. Call this in
-    /// each [`StateMachine::check`](crate::StateMachine::check). The text must be one line of ASCII.
+    /// each [`StateMachine::check`](crate::StateMachine::check). The text must be one ASCII line.
     pub fn set_restore_notice(&self, notice: Option<String>) {
         self.raft.shared().show(|status| status.restore_notice = notice);
     }

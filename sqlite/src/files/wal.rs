@@ -61,7 +61,7 @@ impl DatabaseFiles {
         self.server.disk.count_pages(connection)?;
         let usage = self.server.measure_disk();
 
-        // After a failure, only the background task tries again, because each attempt can take long.
+        // After a failure, only the background task tries again: each attempt can take long.
         let is_due = usage.is_some_and(|usage| usage.should_truncate_wal());
         if is_due && !self.is_wal_held.load(Ordering::Relaxed) {
             self.free_wal(connection)?;
