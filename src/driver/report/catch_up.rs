@@ -50,6 +50,9 @@ impl NodeContext {
             None => return self.request_commit_index(),
         };
         if self.core.applied().index >= target {
+            // The limit on waiting calls would otherwise last until the next tick, and refuse a
+            // burst that begins as soon as the server is ready.
+            self.shared.load.set_leaderless(false);
             self.shared.announce(|node| node.is_catching_up = false);
         } else {
             catch_up.target = Some(target);
