@@ -341,7 +341,7 @@ impl ReplacementRequest {
         // The other voters must confirm the silence. Otherwise, a misconfigured server could
         // replace a healthy voter that has only lost its link to this leader.
         if node.core.health().is_heard(old.to_raft()) || !self.is_silence_confirmed(node, old) {
-            return Verdict::Wait(LostDiskStep::OldServerResponds);
+            return Verdict::Wait(self.step_without_confirmation(node));
         }
 
         // On a multi-group `Host`, each Raft group must keep a quorum without the old server.
@@ -372,6 +372,23 @@ impl ReplacementRequest {
         let waited = duration_of_ticks(config.tick, node.core.now() - self.waiting_since);
         let remaining = config.replace_lost_after.saturating_sub(waited);
         if remaining.is_zero() { None } else { Some(round_up_to_seconds(remaining)) }
+    }
+
+    /// Returns the step to report while another voter has not confirmed the silence.
+    ///
+    /// Its last report may be from just before the end of the waiting time. That is no sign of the
+    /// old server, so the wait only continues until a newer report must have arrived.
+    fn step_without_confirmation(&self, node: &NodeContext) -> LostDiskStep {
+        let config = &node.env.config;
+        let waited = duration_of_ticks(config.tick, node.core.now() - self.waiting_since);
+        let overtime = waited.saturating_sub(config.replace_lost_after);
+
+        let max_age = MAX_REPORT_AGE_TIMEOUTS * node.env.ticks.election as u64;
+        if overtime <= duration_of_ticks(config.tick, max_age) {
+            LostDiskStep::Waiting { remaining: Duration::from_secs(1) }
+        } else {
+            LostDiskStep::OldServerResponds
+        }
     }
 
     /// Returns whether all groups of the host, if there is one, can do without the server `old`. A
