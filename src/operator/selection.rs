@@ -45,6 +45,7 @@ impl OperatorApi {
             authorizer: Arc::clone(&self.authorizer),
             config: self.config.clone(),
             prometheus: None,
+            mount: self.mount,
         }))
     }
 

@@ -13,6 +13,15 @@ use super::go::{
 use crate::common::id::GroupId;
 use crate::operator::call::{ApiCall, Operation, Selector};
 
+/// Where the application has mounted the API.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mount {
+    /// A router may have removed a prefix from the paths.
+    MaybeNested,
+    /// Requests arrive with their whole paths.
+    Root,
+}
+
 /// Returns the token of a request from `X-Nomad-Token` or, if that is missing, a bearer token.
 pub(crate) fn token(headers: &HeaderMap) -> Option<String> {
     // A token that is not valid UTF-8 counts as a wrong token, not as a missing one.
@@ -37,12 +46,16 @@ pub(crate) fn handles_path(path: &str) -> bool {
 }
 
 /// Parses the method, the path and the query of a request.
-pub(crate) fn parse(head: &Parts) -> Result<ApiCall, ApiError> {
+pub(crate) fn parse(head: &Parts, mount: Mount) -> Result<ApiCall, ApiError> {
     if let Some(location) = redirect_location(&head.uri) {
         return Err(ApiError::redirect(location));
     }
 
-    let path = whole_path(unescaped_path(head.uri.path()));
+    let path = unescaped_path(head.uri.path());
+    let path = match mount {
+        Mount::MaybeNested => whole_path(path),
+        Mount::Root => path,
+    };
     let query = QueryParameters::parse(head.uri.query().unwrap_or_default());
 
     let operation = operation(&path, &head.method, &query)?;

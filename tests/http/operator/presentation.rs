@@ -5,7 +5,7 @@ use axum::Router;
 use flate2::read::{DeflateDecoder, GzDecoder};
 use http::Request;
 use kontiki::http::{Body, Tower};
-use kontiki::operator::{AllowAll, ApiConfig};
+use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 
 use tower_service::Service as _;
 
@@ -47,6 +47,38 @@ fn axum_can_nest_the_api() {
         }
         let other = Router::new().fallback_service(service.clone());
         assert_eq!(status(other, CONFIGURATION).await, 200);
+    });
+}
+
+#[test]
+fn fallback_with_exact_paths_serves_nothing_without_its_prefix() {
+    const SHORT_PATHS: [&str; 5] = [
+        "/configuration",
+        "/kontiki/status",
+        "/operator/raft/configuration",
+        "/raft/configuration",
+        "/status/peers",
+    ];
+
+    with_cluster(|cluster| async move {
+        let new_api = || cluster.api(2, Arc::new(AllowAll::new()), ApiConfig::default());
+        let status = async |api: OperatorApi, method: &str, path: &str| {
+            let mut router = Router::new().fallback_service(Tower::new(Arc::new(api)));
+            let request = Request::builder().method(method).uri(path);
+            let request = request.body(axum::body::Body::empty()).unwrap();
+            router.call(request).await.unwrap().status().as_u16()
+        };
+
+        for path in SHORT_PATHS {
+            assert_eq!(status(new_api(), "GET", path).await, 200, "{path}");
+            assert_eq!(status(new_api().with_exact_paths(), "GET", path).await, 404, "{path}");
+        }
+        assert_eq!(status(new_api(), "DELETE", "/peer").await, 400);
+        assert_eq!(status(new_api().with_exact_paths(), "DELETE", "/peer").await, 404);
+
+        for path in [CONFIGURATION, "/live", "/ready", "/ui/raft", "/v1/status/peers"] {
+            assert_eq!(status(new_api().with_exact_paths(), "GET", path).await, 200, "{path}");
+        }
     });
 }
 
