@@ -58,6 +58,9 @@ struct Status {
     pending_migration: Option<String>,
     /// Missing in the responses of older releases.
     #[serde(default)]
+    pending_expiry: Option<String>,
+    /// Missing in the responses of older releases.
+    #[serde(default)]
     busy_with: Option<String>,
     term: u64,
     tolerated_failures: Option<usize>,
@@ -173,6 +176,9 @@ fn print_text(status: &Status) {
     }
     if let Some(reason) = status.migration_error.as_ref().or(status.pending_migration.as_ref()) {
         println!("The database keeps its old schema: {reason}");
+    }
+    if let Some(reason) = &status.pending_expiry {
+        println!("TTLs do not expire: {reason}");
     }
     for server in status.servers.iter().filter(|server| server.has_corrupt_files) {
         let name = escape(server.title(), &[]);

@@ -14,6 +14,11 @@ use crate::runtime::LONGEST;
 impl Raft {
     /// Waits until this server is a member of the cluster and the cluster serves requests.
     ///
+    /// A new cluster also activates its [version](crate::Membership::version) first, so that TTLs
+    /// and all other features survive the loss of a server from then on. If a founder has already
+    /// failed, this call returns after two election timeouts, or at its own `timeout`, without an
+    /// error. [`Status::pending_expiry`] then names that founder.
+    ///
     /// # Errors
     ///
     /// Returns an error after `timeout`. Returns it earlier if the node has stopped or was removed
@@ -21,22 +26,9 @@ impl Raft {
     /// server that does not respond.
     pub async fn ready(&self, timeout: Duration) -> Result<(), WaitError> {
         let deadline = self.runtime().now() + timeout.min(LONGEST);
-        let mut watch = self.watch();
-        loop {
-            if self.status().health() == Health::Ready {
-                // A new leader may be known before it can serve.
-                let read = self.read_barrier();
-                if let Some(Ok(_)) = self.until(deadline, read).await {
-                    return Ok(());
-                }
-            }
-
-            let health = self.status().health();
-            let is_final = matches!(health, Health::Removed(_));
-            if is_final || !self.wait_for_change(&mut watch, deadline).await {
-                return Err(WaitError { health });
-            }
-        }
+        self.wait_until_serving(deadline).await?;
+        self.wait_for_first_activation(deadline).await;
+        Ok(())
     }
 
     /// Waits until the node has stopped, because of [`shutdown`](Self::shutdown) or a failure, and
@@ -89,6 +81,36 @@ impl Raft {
             }
             if !self.wait_for_change(&mut watch, deadline).await {
                 return Err(WaitError { health: status.health() });
+            }
+        }
+    }
+
+    /// Waits until this server is a member of the cluster, and a read succeeds.
+    pub(crate) async fn wait_until_serving(&self, deadline: Instant) -> Result<(), WaitError> {
+        let mut watch = self.watch();
+        loop {
+            if self.status().health() == Health::Ready {
+                // A new leader may be known before it can serve.
+                let read = self.read_barrier();
+                if let Some(Ok(_)) = self.until(deadline, read).await {
+                    return Ok(());
+                }
+            }
+
+            let health = self.status().health();
+            let is_final = matches!(health, Health::Removed(_));
+            if is_final || !self.wait_for_change(&mut watch, deadline).await {
+                return Err(WaitError { health });
+            }
+        }
+    }
+
+    /// Waits while a new cluster activates its usual version, but not beyond `deadline`.
+    pub(crate) async fn wait_for_first_activation(&self, deadline: Instant) {
+        let mut watch = self.watch();
+        while self.with_state(|node| node.is_activating()) {
+            if !self.wait_for_change(&mut watch, deadline).await {
+                return;
             }
         }
     }

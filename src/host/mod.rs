@@ -137,12 +137,15 @@ impl Host {
     /// See [`Raft::ready`].
     pub async fn ready(&self, timeout: Duration) -> Result<(), WaitError> {
         let deadline = self.shared().runtime.now() + timeout.min(LONGEST);
-        self.raft().ready(timeout).await?;
+        self.raft().wait_until_serving(deadline).await?;
 
         let is_open = self.shared().all_opened(deadline).await;
         if !is_open {
             return Err(WaitError { health: Health::Joining(Some(JoinError::CatchingUp)) });
         }
+
+        // This wait comes last, because it may use up the time, which is no error.
+        self.raft().wait_for_first_activation(deadline).await;
         Ok(())
     }
 

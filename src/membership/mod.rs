@@ -12,6 +12,7 @@ use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
 use crate::error::Removed;
 
+mod activation;
 mod autopilot;
 mod change;
 mod encoding;

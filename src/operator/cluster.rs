@@ -151,6 +151,7 @@ impl OperatorApi {
             "Outage": contacts.outage(self, &status),
             "MigrationError": status.migration_error,
             "PendingMigration": status.pending_migration,
+            "PendingExpiry": status.pending_expiry,
             "BusyWith": status.busy_with,
             "Overloaded": status.is_overloaded,
         });

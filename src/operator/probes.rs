@@ -16,7 +16,8 @@ impl OperatorApi {
     ///   state machine hangs. A long migration of a database is no hang.
     /// - `/ready` returns 200 only if the server can serve requests, and has caught up after a
     ///   restart. The replicas of a host must also have opened and caught up after the start. A
-    ///   single group that fails does not affect either path.
+    ///   single group that fails does not affect either path. In a new cluster, this path waits
+    ///   for the data version, like [`Raft::ready`](crate::Raft::ready).
     /// - `/metrics` returns the text of [`with_prometheus`](Self::with_prometheus).
     ///
     /// [`handles_path`](Self::handles_path) omits them, because a program may have its own routes
@@ -63,6 +64,9 @@ impl OperatorApi {
         }
         if health != Health::Ready {
             return Err(unavailable(health));
+        }
+        if self.raft.with_state(|node| node.is_activating()) {
+            return Err(unavailable("the new cluster is activating its data version"));
         }
         if let Some(groups) = &self.groups
             && let Some(reason) = groups.unready_reason()

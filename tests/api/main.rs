@@ -35,6 +35,7 @@ mod dropped_calls;
 mod events;
 mod existing_types;
 mod failover;
+mod first_activation;
 mod first_leader;
 mod forgotten_needs;
 mod formation;

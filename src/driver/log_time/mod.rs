@@ -87,9 +87,9 @@ impl LogClock {
     ) -> Option<InternalEntry> {
         if self.warn_at.is_some_and(|warn_at| node.now >= warn_at) {
             self.warn_at = Some(node.now + WARNING_INTERVAL);
-            tracing::warn!(
-                "nothing expires until all members have announced version 3 of kontiki's data"
-            );
+            if let Some(reason) = node.core.membership().explain_stopped_clock() {
+                tracing::warn!("TTLs do not expire: {reason}");
+            }
         }
 
         // The entry may call `expire`, so it waits until the previous one is applied. It also waits

@@ -4,10 +4,12 @@
 //! receives the result after the commit is durable, when the status contains the new membership.
 //! After a change of the voters, a quorum of the new ones must also confirm it. `moved.rs` finds
 //! members with another address, and `replacements.rs` replaces voters that have lost their data.
+//! `first_activation.rs` delays the readiness of a new cluster until it has its usual version.
 
 mod admission;
 mod autopilot;
 mod changes;
+mod first_activation;
 mod joiners;
 mod moved;
 mod own_entry;
@@ -16,6 +18,7 @@ mod replacements;
 use self::admission::JoinAdmission;
 use self::autopilot::{Autopilot, duration_of_ticks};
 use self::changes::MembershipChanges;
+use self::first_activation::FirstActivation;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
 use self::replacements::PendingReplacements;
@@ -38,6 +41,7 @@ pub(super) struct Members {
     pub(super) autopilot: Autopilot,
     pub(super) replacements: PendingReplacements,
     changes: MembershipChanges,
+    first_activation: FirstActivation,
     own_entry: OwnEntry,
 }
 
@@ -51,6 +55,7 @@ impl Members {
             autopilot: Autopilot::default(),
             replacements: PendingReplacements::default(),
             changes: MembershipChanges::default(),
+            first_activation: FirstActivation::NoLeader,
             own_entry: OwnEntry::new(node.now),
         }
     }
@@ -236,8 +241,10 @@ impl Members {
         }
     }
 
-    /// Raises the active version of the cluster if all members support a newer one.
+    /// Raises the active version of the cluster if all members support a newer one. Every server
+    /// calls this at each tick, and also finds out here whether it still waits for that.
     pub(super) fn raise_version(&mut self, node: &mut NodeContext) -> Next {
+        self.first_activation.tick(node);
         if !can_raise_version(node) {
             return Next::Nothing;
         }

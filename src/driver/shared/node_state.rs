@@ -42,6 +42,8 @@ pub(crate) struct NodeState {
     pub(crate) removed: Option<Removed>,
     pub(crate) has_joined: bool,
     pub(crate) is_catching_up: bool,
+    /// Whether this server still delays its readiness if its cluster has the first version.
+    pub(in crate::driver) may_await_activation: bool,
     /// Increases while this server is cut off.
     pub(crate) interruptions: u64,
     pub(crate) is_asleep: bool,
@@ -73,6 +75,7 @@ impl NodeState {
             removed: None,
             has_joined: false,
             is_catching_up: false,
+            may_await_activation: true,
             interruptions: 0,
             is_asleep: false,
             is_disk_full: false,
@@ -125,6 +128,11 @@ impl NodeState {
         })
     }
 
+    /// Returns whether the cluster is new, and is about to activate its usual version.
+    pub(crate) fn is_activating(&self) -> bool {
+        self.may_await_activation && self.membership.awaits_first_activation()
+    }
+
     /// Copies the fields that users see to `status`.
     pub(in crate::driver) fn show(&self, status: &mut Status) {
         status.cluster = self.cluster;
@@ -133,6 +141,7 @@ impl NodeState {
         status.can_serve = self.can_serve;
         if status.membership.index() != self.membership.index() {
             status.membership = self.membership.clone();
+            status.pending_expiry = self.membership.explain_stopped_clock();
         }
         status.commit = self.commit;
         status.applied = self.applied;

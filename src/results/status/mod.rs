@@ -77,6 +77,9 @@ pub struct Status {
     pub migration_error: Option<String>,
     /// What the next migration of the database waits for, such as the end of a rolling upgrade.
     pub pending_migration: Option<String>,
+    /// The reason why [TTLs and other deadlines](crate::guide::time) do not expire yet, with its
+    /// remedy. For example, a server has failed while the cluster was formed.
+    pub pending_expiry: Option<String>,
     /// The work with which the state machine is busy, if it may take any time. A database names a
     /// running migration, or its wait for disk space. Commands wait in the meantime.
     pub busy_with: Option<String>,
@@ -155,6 +158,7 @@ impl Status {
             snapshot_error: None,
             migration_error: None,
             pending_migration: None,
+            pending_expiry: None,
             busy_with: None,
             stalled_at: None,
             progress: Vec::new(),
