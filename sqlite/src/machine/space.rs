@@ -53,7 +53,12 @@ impl SpaceWait {
         command: Option<LogId>,
     ) -> Result<(), BoxError> {
         let can_wait = DiskFull::is_in(&error) && self.server.expects_peers();
-        let Some(runtime) = self.server.runtime().ok().filter(|_| can_wait) else {
+        if !can_wait {
+            return Err(error);
+        }
+
+        // There is no runtime to wait on until a node has been started.
+        let Ok(runtime) = self.server.runtime() else {
             return Err(error);
         };
 

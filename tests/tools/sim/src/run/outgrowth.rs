@@ -75,10 +75,10 @@ impl Run {
             cluster.set_database_bytes(n, bytes);
 
             let growing = self.growing_group.as_ref().map_or(cluster, |group| &group.cluster);
-            if let (Some(raft), Some(available_bytes)) = (growing.raft(n), cluster.free_bytes(n)) {
-                let reserved_bytes = DATABASE_RESERVE_BYTES;
-                raft.set_database_space(DatabaseSpace { available_bytes, reserved_bytes });
-            }
+            let Some(available_bytes) = cluster.free_bytes(n) else { continue };
+            let Some(raft) = growing.raft(n) else { continue };
+            let reserved_bytes = DATABASE_RESERVE_BYTES;
+            raft.set_database_space(DatabaseSpace { available_bytes, reserved_bytes });
         }
     }
 
