@@ -8,9 +8,14 @@ pub use crate::common::codec::DecodeError;
 use crate::common::version::UnsupportedVersion;
 use crate::storage::StorageError;
 
-/// The reason why a node has stopped. Start it again to continue.
+/// The reason why a node has stopped.
 ///
-/// The process and the other nodes of the cluster keep running.
+/// The process and the other nodes of the cluster keep running. A stopped node stays stopped, so an
+/// application usually exits, and lets a supervisor start it again. Whether a restart is enough
+/// depends on the reason: [`DataLoss`](Self::DataLoss), [`DifferentState`](Self::DifferentState)
+/// and [`Recovered`](Self::Recovered) need an operator, and
+/// [`UnsupportedVersion`](Self::UnsupportedVersion) needs a newer release. A failure of the state
+/// machine or the disk occurs again until its cause is fixed.
 ///
 /// A panic of the state machine, a store or the engine also stops only the node. This requires
 /// unwinding: with `panic = "abort"` in the Cargo profile, every panic ends the process.
@@ -20,10 +25,10 @@ use crate::storage::StorageError;
 #[non_exhaustive]
 #[doc(alias("Fatal"))]
 pub enum StopReason {
-    /// This server has lost data that it had acknowledged, it has commands that a majority has
-    /// lost, or it has met another leader of its own term (split brain). The text says which. The
-    /// node deletes nothing, and does not start again until an operator has
-    /// [reset or recovered it](crate::guide::tasks::recover).
+    /// This server has lost data that it had acknowledged, it has commands that a quorum has lost,
+    /// or it has met another leader of its own term (split brain). The text says which. The node
+    /// deletes nothing, and does not start again until an operator has [reset or recovered
+    /// it](crate::guide::tasks::recover).
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The state of this server differs from that of a majority. Either the state machine is not
@@ -93,8 +98,8 @@ pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 #[error("no leader was found before the timeout{}", self.advice())]
 #[non_exhaustive]
 pub struct NoLeader {
-    /// `true` if this server has known no leader for a minute. A majority of the voters may be
-    /// lost. `false` if this server has run out of file descriptors during that minute.
+    /// `true` if this server has known no leader for a minute. The quorum may be lost. `false` if
+    /// this server has run out of file descriptors during that minute.
     pub is_lasting: bool,
     /// This server is not part of a cluster, and is not looking for one. Affects only the message.
     pub(crate) is_uninitialized: bool,

@@ -199,9 +199,13 @@ impl fmt::Display for GroupId {
 
 /// The position of a command or of another entry in the log, and the term in which it was proposed.
 ///
-/// Positions are unique and increase, but some numbers are left out: up to 4,096 commands share an
-/// entry. In a `LogStore`, this type identifies entries instead, and these have consecutive
-/// indexes.
+/// Positions are unique and increase, but they do not count commands. Up to 4,096 commands share
+/// one log entry, and each of them needs its own position. An entry therefore takes 4,096
+/// positions, even if it has only one command or is internal. So the first write to a new cluster
+/// may have a position such as 8198, and the next one 12294. Compare positions to order commands,
+/// but do not subtract them.
+///
+/// In a `LogStore`, this type identifies entries instead, and these have consecutive indexes.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[cfg_attr(feature = "typed", derive(serde::Deserialize, serde::Serialize))]
 #[expect(
@@ -294,7 +298,7 @@ impl FromStr for Uuid {
             return Err(InvalidId::WrongLength { found: text.len() });
         }
 
-        // A host parses the id of a server for each message, so this loop has no branches. An
+        // A `Host` parses the id of a server for each message, so this loop has no branches. An
         // invalid digit sets the high bits of `all_bits`, which are checked afterwards.
         let text = text.as_bytes();
         let mut bytes = [0; 16];

@@ -8,14 +8,25 @@ use async_signal::{Signal, Signals};
 use futures::StreamExt as _;
 
 /// Returns a future that completes on SIGINT (Ctrl-C) or SIGTERM, on every runtime. Pass it to
-/// [`run_until`](crate::Raft::run_until). On Windows, it completes only on Ctrl-C.
+/// [`run_until`](crate::Raft::run_until).
 ///
 /// Docker, Kubernetes and systemd stop a service with SIGTERM. Without a handler, that signal ends
 /// a leader before it has transferred its leadership, so clients wait for an election.
 ///
 /// This call installs the handlers; nothing else in kontiki does. A signal that arrives before the
-/// first poll is not lost. On Unix, the two signals never end the process again, even after the
-/// future is dropped.
+/// first poll is not lost. From this call on, the signals no longer end the process, even after the
+/// future is dropped. That has two consequences:
+///
+/// - Call this function after the node has started, just before you wait for the future. Otherwise,
+///   Ctrl-C cannot end a start that waits for other servers.
+/// - A second Ctrl-C does not abort the shutdown. [`shutdown`](crate::Raft::shutdown) has a time
+///   limit, even without a quorum, and SIGKILL still ends the process at once.
+///
+/// # Windows
+///
+/// On Windows, the future completes only on Ctrl-C, and only the handler that was installed last
+/// receives it. Use either this function or tokio's `ctrl_c` there, not both. On Unix, both receive
+/// the signal.
 ///
 /// # Errors
 ///

@@ -19,7 +19,7 @@ use crate::storage::StorageError;
 use crate::transport::{BindError, TransportError};
 
 /// Lets `{:?}` print the variant and its message, such as `Unknown("the outcome is unknown")`. Many
-/// programs log errors in this way.
+/// applications log errors in this way.
 macro_rules! debug_with_message {
     ($error:ty: $($variant:ident),+) => {
         impl fmt::Debug for $error {
@@ -243,6 +243,8 @@ pub struct Applied<R = Bytes> {
 impl<R> Applied<R> {
     /// Returns the position of the command. A read with [`Freshness::AtIndex`] of this position
     /// contains the command at any server.
+    ///
+    /// Positions [skip numbers](LogId), so even the first command may have one in the thousands.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.log_id.index

@@ -147,6 +147,12 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
 
 /// Converts a connection of another library.
 ///
+/// The connection's `poll_close` must close the writing direction, so that the peer reads the end
+/// of the stream. The sockets of smol do that. **The `TcpStream` and `UnixStream` of async-std only
+/// flush**, so the peer would wait for the end until a timeout. Wrap such a socket in a type whose
+/// `poll_close` calls `shutdown(Shutdown::Write)`, and treats the error `NotConnected` as success.
+/// kontiki's own adapter for async-std already does this for TCP.
+///
 /// ```
 /// use kontiki::runtime::{BoxStream, boxed_stream};
 /// use smol::net::TcpStream;

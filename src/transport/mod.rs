@@ -42,8 +42,8 @@ pub use crate::error::DecodeError;
 ///   calls it, and the same task sends heartbeats. A slow peer must never block it.
 /// - Each call contains the address of the peer. A transport does not keep a list of servers.
 /// - Deliver received messages to the [`Inbox`] of their group.
-/// - Messages may be lost, delayed, duplicated and reordered. They must not be damaged, so verify a
-///   checksum.
+/// - Messages may be lost, delayed, duplicated and reordered. They must not be corrupted, so verify
+///   a checksum.
 /// - Deliver no messages from a server that [`Inbox::accepts`] rejects.
 ///
 /// The [guide](crate::guide::transports) explains each step. `kontiki-conformance` tests an
@@ -103,8 +103,8 @@ pub trait Transport: Send + Sync + 'static {
     /// misses heartbeats, and drops the future when a message arrives. If a quorum finds that the
     /// machine has vanished, it [elects another leader](crate::guide::failover) at once.
     ///
-    /// A test should take `patience` and a few round trips. Many groups may call this at the same
-    /// time, and should share one test.
+    /// A test should take the timeout `patience` and a few round trips. Many groups may call this
+    /// at the same time, and should share one test.
     ///
     /// The default implementation returns [`MachineState::Unknown`], so that the election timeout
     /// applies. A wrapper around a transport should forward the call.
@@ -144,7 +144,17 @@ pub enum MachineState {
 ///
 /// Implement it for a type with the settings of your transport, so that it can be passed to
 /// [`Builder::transport`](crate::Builder::transport).
+///
+/// Sockets that implement [`Net`] need no implementation. Pass
+/// `Streams::listen(address).over(sockets)` of the crate `kontiki-transport-tcp` instead.
 #[async_trait]
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot open a transport, because it does not implement `Bind`",
+    label = "expected the settings of a transport, such as `Tcp::listen(address)`",
+    note = "if `{Self}` implements `Net`, pass `Streams::listen(address).over(sockets)` of the \
+            crate `kontiki-transport-tcp`",
+    note = "if you have an open `Transport`, pass `Bound::new(transport, address)`"
+)]
 pub trait Bind: Send + 'static {
     /// Starts to listen.
     ///
@@ -380,7 +390,7 @@ pub enum StreamRejected {
     /// The receiver has stopped.
     #[error("the receiver has stopped")]
     Stopped,
-    /// The stream was incomplete or damaged, or could not be stored.
+    /// The stream was incomplete or corrupt, or could not be stored.
     #[error("{0}")]
     Failed(String),
 }
