@@ -33,7 +33,7 @@ mod restore;
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Print the identity, the members, the end of the log and the snapshots, and check them for
-    /// damage.
+    /// corruption.
     Inspect {
         /// The data directory.
         directory: PathBuf,
@@ -77,7 +77,8 @@ pub(crate) struct Recover {
     #[arg(long, value_name = "FILE")]
     peers: Option<PathBuf>,
     /// The address at which to listen for responses of the other members. The default is the
-    /// address in the membership. If that is a name, the tool listens at its port on all addresses.
+    /// address in the membership. If that is a name, the command listens at its port on all
+    /// addresses.
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
     /// The directory with the certificates of this server, if the servers use TLS.
@@ -86,8 +87,7 @@ pub(crate) struct Recover {
     /// The name of the cluster in the certificates.
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
-    /// Do not ask the other members whether they know a leader. Use it if they have another
-    /// transport than TCP.
+    /// Do not query the other members for a leader. Use it if they have another transport than TCP.
     #[arg(long)]
     skip_leader_check: bool,
     #[command(flatten)]

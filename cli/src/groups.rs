@@ -178,7 +178,7 @@ async fn place(
     if is_done {
         println!("Group {group} is on these servers");
     } else {
-        println!("Group {group} is moving. `kontiki groups` shows the end.");
+        println!("Group {group} is moving. `kontiki groups` shows when it has arrived.");
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ pub(crate) struct Options {
     endpoint: Endpoint,
     #[command(flatten)]
     format: Format,
-    /// Ask about the server with this name, peer address or id, for example because it is broken.
+    /// Check the server with this name, peer address or id, for example because it is broken.
     #[arg(long)]
     server: Option<String>,
     /// Repeat the check for this time, for example 90s or 5m. If the cluster can never tolerate the

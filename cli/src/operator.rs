@@ -51,7 +51,7 @@ pub(crate) enum Raft {
     },
     /// List the members.
     ListPeers {
-        /// Accept the answer of a server that has no leader.
+        /// Accept the response of a server that has no leader.
         #[arg(long)]
         stale: bool,
         #[command(flatten)]

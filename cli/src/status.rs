@@ -14,7 +14,7 @@ use crate::output;
 use crate::output::escape;
 use crate::versions::Versions;
 
-/// Show the leader of a running cluster, the servers that do not work, and how many more may fail.
+/// Show the leader of a running cluster, the unhealthy servers, and how many more may fail.
 ///
 /// Exits with 1 if the server reaches no leader or no quorum of the voters, or if nothing can
 /// commit.
@@ -209,7 +209,7 @@ fn print_text(status: &Status) {
 }
 
 impl Status {
-    /// Returns why the cluster does not work for this server.
+    /// Returns why the cluster is unavailable to this server.
     fn failure(&self) -> Option<String> {
         if self.outage.is_some() {
             return self.outage.clone();

@@ -86,7 +86,10 @@ fn print_versions(versions: Versions) {
     let kontiki = version_text(versions.active_kontiki_version);
     println!("Active version: application {}, kontiki {kontiki}", versions.active_version);
     println!("State: {}", versions.note().unwrap_or("all servers support the active version"));
-    println!("Servers announce kontiki 6 only with a witness, and 7 with a companion (SQLite).\n");
+    println!(
+        "\"kontiki\" is the data version. Servers announce 6 only with a witness, and 7 or higher \
+         only with a companion (SQLite).\n"
+    );
 
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
     for Server { address, kontiki_version, name, version } in versions.servers {

@@ -53,7 +53,7 @@ pub(crate) struct Retirement {
     #[command(flatten)]
     store: Store,
     /// Recover although the witness cannot be reached. If the other server ever starts with its old
-    /// data, there may be two clusters.
+    /// data, both may accept writes (split brain).
     #[arg(long, conflicts_with = "witness")]
     skip_witness: bool,
 }
@@ -186,7 +186,10 @@ fn print_loss(loss: RecoveryLoss, verb: &str) {
     match loss {
         RecoveryLoss::Alone { since } => {
             let time = humantime::format_rfc3339_seconds(since.min(UNIX_EPOCH + LAST_PRINTABLE));
-            println!("It worked alone since {time} or earlier; its commands {verb} lost.");
+            println!(
+                "The other server committed alone since {time} or earlier; those commands {verb} \
+                 lost."
+            );
         }
         RecoveryLoss::Behind => {
             println!("This server lacks commands that were committed; they {verb} lost.");
@@ -194,7 +197,10 @@ fn print_loss(loss: RecoveryLoss, verb: &str) {
         RecoveryLoss::Nothing => {
             println!("The witness knows of no command that this server lacks.")
         }
-        _ => println!("It is unknown whether it worked alone. If so, its commands {verb} lost."),
+        _ => println!(
+            "It is unknown whether the other server committed alone. If so, those commands {verb} \
+             lost."
+        ),
     }
 }
 

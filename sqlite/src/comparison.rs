@@ -133,7 +133,8 @@ impl ComparisonHistory {
     }
 
     /// Records how this server's database compares with those of its peers, updates the metrics,
-    /// and reports a new divergence. If so configured, stops this server when it is outvoted.
+    /// and reports a new divergence. If so configured, stops this server when it differs from a
+    /// quorum.
     pub(crate) fn record(
         &self,
         options: &Options,
@@ -162,7 +163,7 @@ impl ComparisonHistory {
     }
 
     /// Stores `new` as the latest comparison of its kind, and returns the previous results. Marks
-    /// the node as diverged while it is outvoted in any kind of comparison.
+    /// the node as diverged while it differs from a quorum in any kind of comparison.
     fn replace_results(
         &self,
         peers: &Peers,
@@ -172,7 +173,8 @@ impl ComparisonHistory {
         let mut comparisons = lock(&self.0);
         let previous = comparisons.remove(&kind);
 
-        // Once outvoted, this server stays so until a quorum agrees with it.
+        // Once this server differs from a quorum, it counts as diverged until a quorum agrees with
+        // it.
         let was_outvoted = previous.as_ref().is_some_and(|previous| previous.is_outvoted);
         let is_outvoted = new.is_outvoted || (was_outvoted && !new.has_agreeing_quorum(peers));
 
@@ -199,9 +201,9 @@ fn unresolved_divergence(previous: Option<&LastResults>, new: &Comparison) -> Op
 
 fn divergence_message(comparison: &Comparison) -> String {
     let advice = if comparison.is_outvoted {
-        format!("a quorum agrees against this server; {RESET_ADVICE}")
+        format!("this server differs from a quorum; {RESET_ADVICE}")
     } else {
-        "run `kontiki data reset` for each server that is outvoted".to_owned()
+        "run `kontiki data reset` on each server that differs from a quorum".to_owned()
     };
     format!("replicas have diverged: {comparison}; {advice}")
 }

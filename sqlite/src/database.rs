@@ -169,7 +169,7 @@ impl Database {
     /// Compares all rows with those of the other servers. Each server reads its whole database,
     /// while it continues to apply commands.
     ///
-    /// [`compare_states_every`](kontiki::Config::compare_states_every) does this regularly.
+    /// [`compare_states_every`](kontiki::Config::compare_states_every) does this periodically.
     ///
     /// # Errors
     ///

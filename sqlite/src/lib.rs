@@ -33,8 +33,8 @@
 //! ```
 //!
 //! [`Sqlite`] has typed commands and async reads. [`Database`] is the layer below it, for commands
-//! in bytes and for hosts with many groups. The page `databases` of kontiki's guide describes what
-//! commands must guarantee, and the limits.
+//! in bytes and for servers with many groups. The page `databases` of kontiki's guide describes
+//! what commands must guarantee, and the limits.
 //!
 //! The feature `bundled`, which is on by default, compiles SQLite from source. Without it, all
 //! servers must have the same version of SQLite.

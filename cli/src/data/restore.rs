@@ -145,4 +145,4 @@ const WITNESS_NOT_RETIRED: &str = "\
 warning: no witness was retired. If the old cluster has a witness, one old server that starts with
 its data accepts writes beside the new cluster (split brain). Unless the old cluster must continue,
 run `kontiki data reset` on all of its servers before you start this one. If one cannot be reached,
-delete `log` and `snapshots` in this data directory, and restore again with --witness.";
+move `log` and `snapshots` out of this data directory, and restore again with --witness.";

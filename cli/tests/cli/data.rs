@@ -183,7 +183,7 @@ fn data_of_many_groups_is_inspected_and_recovered() {
         (&["inspect", path, "--group", "9"], "no data of group 9"),
         (&["recover", path, "--group", "7"], "can continue without a recovery"),
         (&["recover", path, "--skip", "1:2"], "select the group of the command with --group"),
-        (&["restore", &backup, path], "already is data"),
+        (&["restore", &backup, path], "already contains the data"),
     ];
     for (arguments, expected) in rejected {
         let text = fail(arguments);

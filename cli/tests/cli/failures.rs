@@ -1,4 +1,4 @@
-//! The tool names the reason of a failure, and leaves no incomplete files.
+//! The CLI names the reason of a failure, and leaves no incomplete files.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Starts the tool in a directory, and returns its connection. `limits` are commands of a shell.
+/// Starts the CLI in a directory, and returns its connection. `limits` are commands of a shell.
 fn start(directory: &Path, limits: &str, arguments: &str) -> (Child, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut command = Command::new("sh");
@@ -46,7 +46,7 @@ fn failed_backup_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let (child, mut stream) = start(directory.path(), limits, SAVE);
         begin_backup(&mut stream, 100_000);
-        // The tool may have ended.
+        // The CLI may have ended.
         let _ = stream.write_all(&vec![0; sent]);
         drop(stream);
         let text = error_of(child);

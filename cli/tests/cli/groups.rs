@@ -1,4 +1,4 @@
-//! Runs the tool with a live host that has many groups.
+//! Runs the CLI with a live host that has many groups.
 
 use std::process::{Command, Output};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Runs the tool with a live cluster of one server.
+//! Runs the CLI with a live cluster of one server.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -29,7 +29,7 @@ impl State for Sum {
     }
 }
 
-/// Runs the tool. Options have one dash, as with Nomad.
+/// Runs the CLI. Options have one dash, as with Nomad.
 async fn run(address: &str, arguments: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
     command.args(arguments.split(' ')).env("NOMAD_ADDR", format!("http://{address}"));
@@ -176,7 +176,7 @@ async fn check_versions(address: &str, raft: &kontiki::Raft) {
     assert_eq!(row[..3], ["one", raft.address(), "1"]);
 }
 
-/// The tool trusts the authorities of the system if it gets no others.
+/// The CLI trusts the authorities of the system if it gets no others.
 async fn check_https(runtime: &TestRuntime, api: Arc<OperatorApi>) {
     let directory = tempfile::tempdir().unwrap();
     let names = vec!["db-1.flags".to_owned(), "localhost".to_owned()];

@@ -1,4 +1,4 @@
-//! A command stops every server of a cluster. Either a corrected release applies it, or the tool
+//! A command stops every server of a cluster. Either a corrected release applies it, or the CLI
 //! skips it.
 
 use std::path::Path;

@@ -70,7 +70,7 @@ fn reset_and_restore_warn_but_leave_the_witness_alone() {
 fn restore_retires_the_witness_only_if_all_else_succeeds() {
     let pair = Pair::new();
     let restore = ["restore", &pair.backup, &pair.data, "--witness", &pair.store];
-    assert!(fail(&restore).contains("already is data"));
+    assert!(fail(&restore).contains("already contains the data"));
     run(&["reset", &pair.data]);
     let (bytes, cut) = (fs::read(&pair.backup).unwrap(), pair.directory("cut") + "/backup.tgz");
     fs::write(&cut, &bytes[..bytes.len() - 8]).unwrap();

@@ -59,7 +59,8 @@ pub(crate) async fn resolve(
                 Verdict::Contradicted(peer) => return resolve_contradiction(server, peer, &error),
                 Verdict::Forgotten => {
                     return Err(format!(
-                        "{reason}; the others have forgotten this command; {RESET_ADVICE}"
+                        "{reason}; the other servers no longer know the outcome of this command; \
+                         {RESET_ADVICE}"
                     ));
                 }
                 Verdict::Inconclusive => {

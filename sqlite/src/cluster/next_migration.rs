@@ -90,7 +90,7 @@ fn explain(server: &Server, peers: &Peers, attempt: Attempt) -> (Explanation, St
         return (explanation, advice_after(server, &error));
     }
 
-    // Both a corrected script and its old error can exist. What the correction waits for matters.
+    // Both a corrected script and its old error can exist. What the fix waits for matters.
     let failure = failure_reason(server, number);
     if let Some(condition) = awaited_condition(server, number) {
         let wait = format!("migration {number} waits until {condition}");
@@ -113,7 +113,7 @@ fn advice_after(server: &Server, error: &Error) -> String {
     }
     if let Some(checksum) = server.options.checksum(*number) {
         advice += &format!(
-            "; for clusters in which it has succeeded, declare the correction with \
+            "; for clusters in which it has succeeded, declare the fix with \
              `Options::replaces_migration({number}, {checksum:#018x})`"
         );
     }

@@ -91,7 +91,7 @@ impl Releases {
             return Some(format!("server {id} has other scripts"));
         }
 
-        // That member may have the correction of a harmful script, and only restart.
+        // That member may have the fix for a harmful script, and only restart.
         let own_scripts = self.by_member[&self.own_id].scripts;
         let mut silent = self.scripts_of_silent.iter();
         if let Some((id, _)) = silent.find(|(_, scripts)| **scripts != own_scripts) {

@@ -25,7 +25,7 @@ fn different_outcome_is_reported_by_default_and_no_server_stops() {
         let mut servers = Servers::start_all(runtime, 3, |options| options).await;
         plant(&servers).await;
         servers.execute("UPDATE accounts SET balance = balance + 1").await;
-        servers.problem(2, "a quorum agrees against this server").await;
+        servers.problem(2, "this server differs from a quorum").await;
         servers.problem(0, "replicas have diverged").await;
         let found = servers[0].database().divergence().unwrap();
         assert_eq!((found.different, found.is_outvoted), (vec![servers[2].raft().id()], false));
@@ -38,7 +38,7 @@ fn different_outcome_is_reported_by_default_and_no_server_stops() {
         servers.content().await;
         servers.stop(2).await;
         servers.start(2).await;
-        servers.problem(2, "a quorum agrees against this server").await;
+        servers.problem(2, "this server differs from a quorum").await;
 
         let removal = Change::Remove(servers[2].raft().id());
         servers[0].raft().change_membership(removal).await.unwrap();
@@ -85,7 +85,7 @@ fn regular_comparison_finds_a_row_that_no_command_changes() {
             servers.launch(n, builder.configure(|it| it.compare_states_every = every)).await;
         }
         plant(&servers).await;
-        let reason = servers.problem(2, "a quorum agrees against this server").await;
+        let reason = servers.problem(2, "this server differs from a quorum").await;
         assert!(reason.contains("in accounts"), "{reason}");
 
         plain::execute(&servers.path(2), "UPDATE accounts SET balance = 10");

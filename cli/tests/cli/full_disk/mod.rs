@@ -185,7 +185,7 @@ impl Cluster {
         members.find(|member| member["Address"] == self.settings[number].address).unwrap().clone()
     }
 
-    /// Returns the JSON that the tool prints, also if it then reports an outage.
+    /// Returns the JSON that the CLI prints, also if it then reports an outage.
     async fn json(&self, arguments: &str) -> Value {
         let output = self.tool(arguments).output().await.unwrap();
         serde_json::from_slice(&output.stdout).unwrap_or_default()

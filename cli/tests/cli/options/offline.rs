@@ -93,7 +93,7 @@ fn recovery_skips_the_witness_only_on_request() {
     assert!(error.contains("the cluster has a witness"), "{error}");
 
     let text = run(root.path(), &format!("{RECOVER} --yes --skip-witness")).unwrap();
-    assert!(text.contains("unknown whether it worked alone"), "{text}");
+    assert!(text.contains("unknown whether the other server committed alone"), "{text}");
 }
 
 #[test]

@@ -133,7 +133,7 @@ impl Pair {
             )
         };
         expect(recover(&[])?, "set --witness or --skip-witness")?;
-        expect(recover(&["--witness", &self.witness])?, "It worked alone since 2")?;
+        expect(recover(&["--witness", &self.witness])?, "committed alone since 2")?;
         self.expect_stop(0, "the cluster was recovered from another server")?;
         self.servers[1].start(None)?;
         self.until("the recovered server serves", || self.status(1)["Ready"] == true)
