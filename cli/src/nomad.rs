@@ -173,7 +173,7 @@ struct Server {
 impl Server {
     /// Splits a URL into its scheme, the value of the `Host` header, and the address to connect to.
     fn parse(url: &str) -> Result<Self, String> {
-        let invalid = || format!("{url} is no http:// or https:// address");
+        let invalid = || format!("{url} is not an http:// or https:// address");
         let uri: Uri = url.parse().map_err(|_| invalid())?;
         let (is_https, default_port) = match uri.scheme_str() {
             Some("http") => (false, 80),

@@ -176,7 +176,7 @@ impl ArchiveReader {
 
     pub(crate) fn version(&self) -> Result<Version, ArchiveError> {
         let version = self.description.active_version();
-        version.ok_or_else(|| ArchiveError::invalid("it is no backup of a kontiki cluster"))
+        version.ok_or_else(|| ArchiveError::invalid("it is not a backup of a kontiki cluster"))
     }
 
     /// Returns the next part of the state, or `None` at its end. The state is valid only if no

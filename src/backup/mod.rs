@@ -45,7 +45,7 @@ pub enum RestoreError {
     #[error("the restore was interrupted by a leader change or another backup; retry it")]
     Interrupted,
     /// The stores contain data of a server. Only for new clusters.
-    #[error("there already is data of a server")]
+    #[error("the directory or store already contains the data of a server")]
     NotEmpty,
     /// A part of the backup was not accepted. The state is unchanged, unless the error is
     /// [`ProposeError::Unknown`].

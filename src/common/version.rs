@@ -5,21 +5,21 @@
 //! its versions in its own entry, and the leader raises the active version with a membership
 //! change. A server proposes a command of a new version only after it has applied this change, so
 //! the change comes first in every log. A server that does not support the version stops when it
-//! receives the change, even if it has announced the version and returned to an old release since.
+//! receives the change, even if it has announced the version and was downgraded since.
 
 use std::fmt;
 
 /// The versions of the data that the servers of a cluster replicate.
 ///
-/// Every server announces the newest versions that its program supports
+/// Every server announces the newest versions that its release supports
 /// ([`Member::version`](crate::Member::version)). The cluster uses the newest ones that all of them
 /// support ([`Membership::version`](crate::Membership::version)).
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 #[expect(clippy::exhaustive_structs, reason = "there are two sources of replicated data")]
 pub struct Version {
-    /// The version of kontiki's own data. The first one is 1.
+    /// The data version: the version of kontiki's own data. The first one is 1.
     pub kontiki: u32,
-    /// The version of the application's commands; see
+    /// The application version: the version of the application's commands; see
     /// [`Config::application_version`](crate::Config::application_version). The first one is 1.
     pub application: u32,
 }
@@ -89,16 +89,16 @@ impl Version {
 
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "kontiki {}, application {}", self.kontiki, self.application)
+        write!(f, "data version {}, application version {}", self.kontiki, self.application)
     }
 }
 
 /// The cluster uses a newer version than this server supports. Install a newer release of the
-/// program. The data is unchanged.
+/// application. The data is unchanged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
-    "the cluster uses a newer version ({active}) than this server supports ({supported}); \
-     install a newer release of the program"
+    "the cluster uses a newer version ({active}) than this server supports ({supported}); install \
+     a newer release of the application"
 )]
 #[non_exhaustive]
 pub struct UnsupportedVersion {

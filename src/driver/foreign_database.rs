@@ -241,8 +241,8 @@ async fn reject_calls(
 ) {
     let directory = log.directory();
     let reason = loop {
-        // Wait for calls, but wake up regularly to check whether a disk was mounted over the data
-        // directory.
+        // Wait for calls, but wake up periodically to check whether a disk was mounted over the
+        // data directory.
         let next_mount_check = runtime.now() + MOUNT_CHECK_INTERVAL;
         let calls =
             next_items(&shared.calls, &*runtime, next_mount_check).await.unwrap_or_default();
@@ -361,8 +361,8 @@ impl Inbox for ResponseInbox {
     fn removed(&self, _: NodeId, _: Removed) {}
 }
 
-const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database \
-                                 belongs to another one; the database is not used";
+const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database belongs to \
+                                 another server; the database is not used";
 /// The number of election timeouts for which the start waits for responses.
 /// `docs/guide/lost_disks.md` states this number.
 const MAX_DISCOVERY_ROUNDS: u32 = 5;

@@ -9,7 +9,7 @@ use crate::membership::Cluster;
 use crate::runtime::BoxFuture;
 use crate::storage::{DataDir, StorageError};
 
-/// The data directory of a node, and its host. It is empty for a node that is started from its
+/// The data directory of a node, and its `Host`. It is empty for a node that is started from its
 /// [`Parts`](crate::Parts).
 #[derive(Debug, Default)]
 pub(crate) struct ServerEnv {
@@ -25,8 +25,8 @@ pub(crate) struct ServerEnv {
     pub(crate) joins_only: bool,
     /// The reason why the old data cannot be read.
     pub(crate) old_data_error: Option<StorageError>,
-    /// Exists if this node replicates the catalog of a host, which is the list of its groups. The
-    /// host fills the cell after the node has started.
+    /// Exists if this node replicates the catalog of a `Host`, which is the list of its groups. The
+    /// `Host` fills the cell after the node has started.
     pub(crate) groups: Option<Arc<OnceLock<Weak<dyn Groups>>>>,
 }
 
@@ -87,17 +87,20 @@ impl ServerEnv {
     /// since. It would not know which cluster to rejoin, and could form an empty one.
     pub(super) fn check_old_data(&self, cluster: ClusterId) -> Result<(), StorageError> {
         let Some(error) = &self.old_data_error else { return Ok(()) };
-        tracing::warn!(error = %Chain(error), "the directory `replaced` cannot be read, and stays");
+        tracing::warn!(
+            error = %Chain(error),
+            "cannot read the old data in the directory `replaced`, so it is not deleted"
+        );
         if cluster.is_nil() { Err(error.clone()) } else { Ok(()) }
     }
 
-    /// Returns whether the groups fulfil a condition. Without a host, this is `true`. While a host
-    /// starts or stops, it is `false`.
+    /// Returns whether the groups fulfil a condition. Without a `Host`, this is `true`. While a
+    /// `Host` starts or stops, it is `false`.
     pub(super) fn check_groups(&self, condition: impl FnOnce(&dyn Groups) -> bool) -> bool {
         self.groups.is_none() || self.groups().is_some_and(|groups| condition(&*groups))
     }
 
-    /// Returns the groups if this node replicates the catalog of a running host.
+    /// Returns the groups if this node replicates the catalog of a running `Host`.
     pub(super) fn groups(&self) -> Option<Arc<dyn Groups>> {
         self.groups.as_ref()?.get()?.upgrade()
     }

@@ -129,8 +129,8 @@ impl Raft {
             tracing::warn!(
                 node = %self.id(),
                 "the backup was taken at {taken}, but this cluster continues at {restored}, so \
-                 fencing tokens from positions or terms go back; `kontiki data restore` can skip \
-                 ahead"
+                 fencing tokens that are based on positions or terms can repeat; to prevent that, \
+                 use `kontiki data restore` with --bump-positions and --bump-terms"
             );
         }
         Ok(restored)

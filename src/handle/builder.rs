@@ -269,7 +269,7 @@ impl<H> Builder<H> {
         &self.config
     }
 
-    /// Describes the host that has opened the stores.
+    /// Describes the `Host` that has opened the stores.
     #[cfg(feature = "typed")]
     pub(crate) fn server_env(mut self, server: crate::driver::ServerEnv) -> Self {
         self.stores.server = Some(server);
@@ -463,8 +463,8 @@ fn server_name(config: &Config, certified_name: Option<String>) -> Result<String
 fn warn_if_not_alone(raft: &Raft) {
     if raft.node_state().membership.members().count() > 1 {
         tracing::warn!(
-            "this server has peers, but would form a second cluster after the loss of its \
-             disk; replace Builder::single_server by Builder::cluster"
+            "this server has peers, but would form a new cluster if it lost its disk (split \
+             brain); replace Builder::single_server by Builder::cluster"
         );
     }
 }

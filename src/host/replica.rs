@@ -215,7 +215,11 @@ impl SharedHost {
             // start.
             Ok(()) => self.set_state(replica, HostState::Deleted),
             Err(error) => {
-                tracing::warn!(%replica, %error, "old data cannot be deleted yet");
+                tracing::warn!(
+                    %replica,
+                    %error,
+                    "cannot delete the data of a removed replica; retrying"
+                );
                 self.replicas().remove(&replica);
                 self.work_after(MIN_BACKOFF);
             }

@@ -12,9 +12,10 @@ use crate::error::{NoLeader, Removed, StopReason};
 pub enum MembershipError {
     /// The address belongs to another member.
     #[error(
-        "address {address:?} belongs to member {id}; start each server with its own address; \
-         if that member has lost its disk, `kontiki status` says whether it returns by itself; \
-         in a pair with a witness, run `kontiki operator raft remove-witness --with-peer {id}`"
+        "address {address:?} belongs to member {id}; start each server with its own address; if \
+         that member has lost its disk, `kontiki status` says whether it returns by itself; in a \
+         cluster of two servers with a witness, run \
+         `kontiki operator raft remove-witness --with-peer {id}`"
     )]
     AddressTaken {
         /// The address.
@@ -68,8 +69,8 @@ pub enum MembershipError {
     ///
     /// [`Raft::force_membership_change`]: crate::Raft::force_membership_change
     #[error(
-        "after the change, a quorum of the voters could not be reached; \
-         member {unreachable} does not respond, or does not work"
+        "after the change, a quorum of the voters could not be reached; member {unreachable} does \
+         not respond, or is unhealthy"
     )]
     WouldLoseQuorum {
         /// A voter that does not respond, store or apply, or does not reach the other voters.

@@ -98,15 +98,19 @@ pub(crate) enum Decision {
 #[non_exhaustive]
 pub enum FormationProblem {
     /// The servers on the list belong to more than one cluster. The disk of a server was probably
-    /// erased while the cluster was being formed. Erase the data of the servers that belong to the
-    /// wrong cluster.
+    /// erased while the cluster was being formed. Run `kontiki data reset` on the servers that
+    /// belong to the wrong cluster.
     #[error("the listed servers belong to different clusters: {clusters:?}")]
     DifferentClusters {
         /// The clusters, with the address of one member each.
         clusters: Vec<(ClusterId, String)>,
     },
-    /// Servers were started with another list. Start all servers with the same one.
-    #[error("servers were started with another list of addresses: {addresses:?}")]
+    /// Some servers were started with another list than this one. Start all servers with the same
+    /// one.
+    #[error(
+        "the servers at {addresses:?} were started with another list of addresses than this one; \
+         start all servers with the same list"
+    )]
     DifferentLists {
         /// The addresses of these servers.
         addresses: Vec<String>,

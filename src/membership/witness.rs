@@ -50,8 +50,8 @@ pub enum WitnessStatus {
     /// fails, the cluster is down until it returns.
     #[doc(alias("degraded"))]
     Alone,
-    /// The cluster has no witness yet. It needs exactly two voters that work, the setting on
-    /// all servers, and a version that is not pinned.
+    /// The cluster has no witness yet. It needs exactly two healthy voters, the setting on all
+    /// servers, and a version that is not pinned.
     NotAdded,
     /// The cluster has a witness, but this server has no [store](crate::Config::witness). It cannot
     /// continue alone.
@@ -65,7 +65,7 @@ pub enum WitnessStatus {
         server: String,
     },
     /// The object is missing, corrupt or an old copy, or the store has ignored the condition of a
-    /// replacement. While both servers work, the leader creates a new object.
+    /// compare-and-swap. While both servers are healthy, the leader creates a new object.
     Lost {
         /// What is wrong.
         reason: String,
@@ -105,8 +105,8 @@ impl fmt::Display for WitnessStatus {
                  seconds; new commands are on one disk only",
             ),
             Self::NotAdded => f.write_str(
-                "the witness is not added yet; it needs exactly two voters that work, \
-                 the setting on all servers, and a version that is not pinned",
+                "the witness is not added yet; it needs exactly two healthy voters, the witness \
+                 setting on all servers, and a version that is not pinned",
             ),
             Self::NotConfigured => {
                 f.write_str("the cluster has a witness; call `.witness(…)` on this server")

@@ -112,7 +112,8 @@ impl OldWitness {
         let mut objects = Vec::new();
         let clusters = match &self.object {
             Some(name) => {
-                let id = parse(name).ok_or_else(|| format!("{name:?} is no name of a witness"))?;
+                let invalid = || format!("{name:?} is not the name of a witness");
+                let id = parse(name).ok_or_else(invalid)?;
                 // If this is the wrong store, the read fails before anything is written there.
                 store.read(id).await.map_err(|problem| format!("{name}: {}", problem.reason()))?;
                 objects.push(id);

@@ -1,7 +1,7 @@
 //! Events of a node, such as elections and rejections, with their reasons.
 //!
-//! Each event has one definition, from which its log line, the value for programs and the text in
-//! the web console are made.
+//! Each event has one definition, from which its log line, the value for applications and the text
+//! in the web console are made.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -353,9 +353,12 @@ impl fmt::Display for EventKind {
             Self::MembershipChanged { voters, learners, version, .. } => {
                 let voters = counted(*voters, "voter");
                 let learners = counted(*learners, "learner");
-                write!(f, "the membership has changed: {voters}, {learners}, version {version}")
+                write!(f, "the membership has changed: {voters}, {learners}, {version}")
             }
-            Self::OldDataDeleted => f.write_str("deleted the old data, because this server votes"),
+            Self::OldDataDeleted => f.write_str(
+                "deleted the old data in the directory `replaced`, because this server has joined \
+                 again and is a voter",
+            ),
             Self::OutdatedEntry { reason } => {
                 write!(f, "the membership has outdated data about this server: {}", Chain(reason))
             }
@@ -377,7 +380,7 @@ impl fmt::Display for EventKind {
             Self::StateMachineStalled { at } => {
                 write!(f, "the state machine does not return from the command {at}")
             }
-            Self::StateMachineWorks => f.write_str("the state machine works again"),
+            Self::StateMachineWorks => f.write_str("the state machine responds again"),
             Self::StateMachineProblem { reason } => f.write_str(reason),
             Self::StateNotSaved { reason } => {
                 write!(f, "no snapshot can be taken, so the log grows: {reason}")
@@ -390,7 +393,11 @@ impl fmt::Display for EventKind {
                 write!(f, "stopped leading term {term}, because {reason}")
             }
             Self::Stopped(reason) => write!(f, "the node has stopped: {}", Chain(reason)),
-            Self::TargetCancelled { id } => write!(f, "the target is cancelled: {id} has no data"),
+            Self::TargetCancelled { id } => write!(
+                f,
+                "the requested target membership is cancelled, because its learner {id} has lost \
+                 its data"
+            ),
             Self::Witness(status) => write!(f, "{status}"),
         }
     }

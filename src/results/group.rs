@@ -48,7 +48,7 @@ pub enum GroupError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The group did not reach the requested state in time. The servers continue to work on it.
-    #[error("the servers are still working on group {group}")]
+    #[error("the change of group {group} is still in progress")]
     Pending {
         /// The group.
         group: GroupId,

@@ -47,10 +47,10 @@ impl Owner {
 }
 
 /// Creates a directory and its missing parents, and makes their names durable. Otherwise a power
-/// loss could remove the directory with its synced files.
+/// loss could remove the directory with its fsynced files.
 ///
-/// The existing parents are synced too, because they may have been created by a process that ended
-/// before its sync. Errors are ignored for them, because they may belong to other users.
+/// The existing parents are fsynced too, because they may have been created by a process that ended
+/// before its fsync. Errors are ignored for them, because they may belong to other users.
 pub(super) fn create(
     directory: &Path,
     owner: Owner,
@@ -108,7 +108,7 @@ pub(super) fn is_replaced(_: &Path, _: &File) -> bool {
 
 /// Makes the names in a directory durable. `opened` avoids that the directory is opened again.
 pub(super) fn sync(directory: &Path, opened: Option<&File>) -> io::Result<()> {
-    // Windows has no operation that syncs a directory. The store relies on the journal of NTFS,
+    // Windows has no operation that fsyncs a directory. The store relies on the journal of NTFS,
     // which keeps the order of changes.
     if cfg!(windows) {
         return Ok(());
@@ -121,7 +121,7 @@ pub(super) fn sync(directory: &Path, opened: Option<&File>) -> io::Result<()> {
     synced.map_err(|error| sync_failed(directory, &error))
 }
 
-/// Explains the error of a file system that cannot sync directories, such as some network file
+/// Explains the error of a file system that cannot fsync directories, such as some network file
 /// systems. A power loss could remove the name of a file with acknowledged commands there.
 fn sync_failed(directory: &Path, error: &io::Error) -> io::Error {
     use io::ErrorKind::{InvalidInput, Unsupported};
@@ -131,7 +131,7 @@ fn sync_failed(directory: &Path, error: &io::Error) -> io::Error {
         }
         _ => "",
     };
-    let text = format!("syncing the directory {} failed: {error}{advice}", directory.display());
+    let text = format!("fsyncing the directory {} failed: {error}{advice}", directory.display());
     io::Error::new(error.kind(), text)
 }
 
@@ -185,7 +185,7 @@ mod tests {
         let explained =
             |number| sync_failed(directory, &io::Error::from_raw_os_error(number)).to_string();
         let invalid = explained(22);
-        assert!(invalid.starts_with("syncing the directory /mnt/share/log failed: Invalid arg"));
+        assert!(invalid.starts_with("fsyncing the directory /mnt/share/log failed: Invalid arg"));
         assert!(invalid.ends_with("use a local one for the data"), "{invalid}");
         assert!(!explained(5).contains("local"), "an I/O error has another cause");
     }

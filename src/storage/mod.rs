@@ -47,7 +47,7 @@ pub use self::memory::{MemoryLogStore, MemorySnapshotStore};
 /// # Implementing
 ///
 /// The library never calls a store concurrently. `write` is atomic, even if the server crashes. The
-/// first failure is final: the node stops and retries neither the write nor the sync. The returned
+/// first failure is final: the node stops and retries neither the write nor the fsync. The returned
 /// futures must not block the executor. A store that uses files runs file operations on another
 /// thread.
 #[async_trait]
@@ -390,14 +390,14 @@ pub enum StorageError {
     Poisoned,
     /// The log of one group was requested, but the directory contains the data of a `Host`.
     #[error(
-        "the data belongs to a host with many groups, and was not changed; \
-         open it with `Host`, or give this node another directory"
+        "the data belongs to a server with many groups, and was not changed; open it with `Host`, \
+         or give this node another directory"
     )]
     DataOfHost,
     /// The log of a `Host` was requested, but the directory contains the data of one group.
     #[error(
-        "the data belongs to a node with one group, and was not changed; \
-         open it with `Node` or `Raft`, or give this host another directory"
+        "the data belongs to a node with one group, and was not changed; open it with `Node` or \
+         `Raft`, or give this `Host` another directory"
     )]
     DataOfNode,
     /// The data directory is no mount point, although
@@ -405,7 +405,9 @@ pub enum StorageError {
     #[error("no disk is mounted there")]
     NotMounted,
     /// The directory of a running node was deleted, or a disk was mounted over it.
-    #[error("{location} is gone or another directory now; the next start uses what is there")]
+    #[error(
+        "{location} was deleted, moved or hidden by a mount; the next start uses what is there"
+    )]
     Replaced {
         /// The directory.
         location: String,

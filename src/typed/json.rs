@@ -88,7 +88,7 @@ pub(super) fn warn_about_features() {
     }
 }
 
-/// Returns whether any crate of the program has enabled this feature of `serde_json`. See
+/// Returns whether any crate of the application has enabled this feature of `serde_json`. See
 /// <https://github.com/serde-rs/json/issues/721>.
 pub(super) fn has_arbitrary_precision() -> bool {
     #[derive(Deserialize)]
@@ -102,10 +102,10 @@ pub(super) fn has_arbitrary_precision() -> bool {
     *FAILS
 }
 
-pub(super) const ARBITRARY_PRECISION: &str = "a dependency of this program enables \
+pub(super) const ARBITRARY_PRECISION: &str = "a dependency of this application enables \
     `serde_json/arbitrary_precision`, with which floating-point numbers in JSON cannot be decoded \
     inside of `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; find it with \
-    `cargo tree -e features -i serde_json`, and build the program without it";
+    `cargo tree -e features -i serde_json`, and build the application without it";
 
 thread_local! {
     static WITH_PATHS: Cell<bool> = const { Cell::new(false) };

@@ -62,7 +62,13 @@ impl<S: Publish> Node<S> {
                         // which this server has all events.
                         after = node.state.progress().events.complete_after();
                         let node_id = node.raft.id();
-                        tracing::warn!(node = %node_id, last, after, "a handler has missed events");
+                        tracing::warn!(
+                            node = %node_id,
+                            last,
+                            after,
+                            "an event handler has missed the events between the positions `last` \
+                             and `after`"
+                        );
                         subscription = node.subscribe(after);
                     }
                     // The server was removed, or stops.

@@ -70,7 +70,8 @@ pub(crate) fn check_name(name: &str) -> io::Result<()> {
     if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());
     }
-    Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name of an object")))
+    let message = format!("{name:?} is not a valid name for an object");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
 }
 
 /// The maximum length of an object in the stores of this crate.

@@ -172,7 +172,7 @@ impl Overload {
             tracing::warn!(
                 parent: &node.shared.span,
                 "overloaded: commands arrive faster than they are committed and applied; those \
-                 that would miss their deadline are refused"
+                 that would miss their deadline are rejected"
             );
         } else {
             tracing::info!(parent: &node.shared.span, "no longer overloaded");

@@ -75,7 +75,10 @@ impl Directory {
                 return Some(EventKind::OldDataDeleted);
             }
             Ok(Deletion::Postponed) => {}
-            Err(error) => tracing::warn!(error = %Chain(&error), "cannot delete the old data"),
+            Err(error) => tracing::warn!(
+                error = %Chain(&error),
+                "cannot delete the old data in the directory `replaced`"
+            ),
         }
         None
     }
@@ -127,7 +130,11 @@ impl Directory {
         let text = reason.to_string();
         Box::pin(async move {
             if let Err(error) = directory.protect(&text).await {
-                tracing::error!(error = %Chain(&error), "cannot protect the data against deletion");
+                tracing::error!(
+                    error = %Chain(&error),
+                    "cannot create the file `keep`, which protects the data directory after data \
+                     loss; do not reset this server before you have saved its data"
+                );
             }
         })
     }

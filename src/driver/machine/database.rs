@@ -198,7 +198,9 @@ impl Applier {
         for _ in 0..MAX_EXPORT_ATTEMPTS {
             match self.capture_machine().await {
                 Ok(state) => states.push(state),
-                Err(reason) => tracing::warn!(reason, "cannot capture the state"),
+                Err(reason) => {
+                    tracing::warn!(reason, "cannot capture the state before a backup replaces it")
+                }
             }
         }
         (!states.is_empty()).then_some(states)

@@ -249,7 +249,7 @@ pub(crate) async fn prune(
     };
     if let Err(error) = removed {
         let error = Chain(&error);
-        tracing::warn!(%error, "old snapshots stay until the next snapshot is taken");
+        tracing::warn!(%error, "cannot delete old snapshots; retrying after the next snapshot");
         shared.count_snapshot_failure();
     }
 

@@ -89,7 +89,11 @@ impl RecordNumbers {
                 self.retry_at = None;
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot store the number of the witness's record");
+                tracing::warn!(
+                    %error,
+                    "cannot store the number of the witness's record in the data directory; \
+                     retrying"
+                );
                 self.retry_at = Some(now + pause);
             }
         }

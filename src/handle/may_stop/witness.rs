@@ -23,7 +23,7 @@ impl Raft {
         let this_server_stops = stopping_server == self.id();
 
         if !members.is_voter(local_state.id) {
-            let reason = "a learner cannot test that, so ask a voter".to_owned();
+            let reason = "a learner cannot test that, so send the request to a voter".to_owned();
             return Err(unusable(remaining_voter, reason));
         }
         if !this_server_stops

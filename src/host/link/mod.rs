@@ -128,7 +128,7 @@ impl HostLink {
         match route {
             Some(route) => Ok(Some(route)),
             None => Err(TransportError::Unreachable {
-                reason: format!("{address} is not a member of the host cluster"),
+                reason: format!("{address} is not a server of this cluster"),
             }),
         }
     }

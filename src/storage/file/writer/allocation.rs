@@ -349,7 +349,10 @@ impl SegmentWriter {
         let Err(error) = renamed else { return Some(spare) };
 
         if !failed_before {
-            tracing::warn!(error = %Chain(&error), "the log continues in the current segment");
+            tracing::warn!(
+                error = %Chain(&error),
+                "cannot start a new segment, so the log continues in the current segment"
+            );
         }
         if error.is_not_found() {
             self.files.close(spare.file);
@@ -377,7 +380,10 @@ impl SegmentWriter {
             return Err(error);
         }
         if !failed_before {
-            tracing::warn!(error = %Chain(&error), "the log continues in the current segment");
+            tracing::warn!(
+                error = %Chain(&error),
+                "cannot start a new segment, so the log continues in the current segment"
+            );
         }
         Ok(())
     }

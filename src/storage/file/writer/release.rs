@@ -83,7 +83,11 @@ impl SegmentWriter {
                 }
                 if !failed_before {
                     let file = segment::name(number);
-                    tracing::warn!(file, %error, "old segments stay until the next compaction");
+                    tracing::warn!(
+                        file,
+                        %error,
+                        "cannot remove an old segment of the log; retrying at the next compaction"
+                    );
                 }
                 return Ok(false);
             }
