@@ -1,5 +1,5 @@
 # Alerts for Prometheus. `group` is the Raft group. All servers of a cluster have the same `job`.
-# README.md explains the alerts for programs with many groups, whose names begin with RaftGroups.
+# README.md explains the alerts for servers with many groups (`Host`), whose names begin with RaftGroups.
 #
 # The names are those of `metrics-exporter-prometheus` with its default settings. With
 # `with_recommended_naming(true)`, the names of counters end in `_total`, and the alerts that use them never fire.
@@ -11,7 +11,7 @@ groups:
         expr: max by (job, group) (raft_peers) or max by (job, group) (last_over_time(raft_peers[1h]))
       - record: raft:ready_members
         expr: sum by (job, group) (raft_isReady) or 0 * raft:members
-      # All other alerts are silent without metrics. Add `{job="..."}` if there are several clusters.
+      # No other alert fires without metrics. Add `{job="..."}` if there are several clusters.
       - alert: RaftMetricsMissing
         expr: absent(raft_peers)
         for: 5m
@@ -46,7 +46,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Commands of {{ $labels.job }} need {{ $value | humanize }} ms until a majority has stored them."
+          summary: "Commands of {{ $labels.job }} need {{ $value | humanize }} ms until a quorum has stored them."
       - alert: RaftServerBehind
         expr: max by (job, group) (raft_commitIndex) - on (job, group) group_right () raft_appliedIndex > 10000
         for: 10m
@@ -120,7 +120,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Commands arrive faster than {{ $labels.node }} applies them, so they wait or are refused."
+          summary: "Commands arrive faster than {{ $labels.node }} applies them, so they wait or are rejected."
       - alert: RaftMigrationFailed
         expr: raft_migration_hasFailed == 1
         labels: { severity: warning }

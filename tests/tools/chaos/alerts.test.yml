@@ -97,7 +97,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: db, group: "0", node: a }
             exp_annotations:
-              summary: "Commands of db need 300 ms until a majority has stored them."
+              summary: "Commands of db need 300 ms until a quorum has stored them."
       - eval_time: 20m
         alertname: RaftServerBehind
         exp_alerts:
@@ -180,7 +180,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: db, group: "0", node: a }
             exp_annotations:
-              summary: "Commands arrive faster than a applies them, so they wait or are refused."
+              summary: "Commands arrive faster than a applies them, so they wait or are rejected."
   - name: a migration fails
     interval: 30s
     input_series:
