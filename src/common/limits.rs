@@ -106,13 +106,13 @@ macro_rules! limits {
 }
 
 limits! {
-    /// Maximum size of the commands passed to the state machine at once, in bytes. A single longer
+    /// Maximum size of the commands passed to the state machine at once, in bytes. A single larger
     /// command is still passed.
     max_apply_bytes: 1..=4 << 20,
     /// Maximum number of commands passed to the state machine at once.
     max_apply_entries: 1..=8_192,
     /// Maximum number of bytes that the state machine's task reads from the log at once, and for
-    /// one job. A single longer entry is still read.
+    /// one job. A single larger entry is still read.
     max_apply_read_bytes: 1..=4 << 20,
     /// Maximum number of commands in one proposal or forwarded request.
     max_bundle_commands: 1..=4_096,
@@ -120,7 +120,7 @@ limits! {
     /// others.
     max_fetches: 1..=16,
     /// Maximum size of forwarded commands without a response from the leader, in bytes. A single
-    /// longer request is still sent. These commands share a connection with the acknowledgements of
+    /// larger request is still sent. These commands share a connection with the acknowledgements of
     /// this server and must not delay them for longer than an election timeout. An overloaded
     /// leader keeps as many pending commands of each server.
     max_forwarded_bytes: 1..=4 << 20,
@@ -156,7 +156,7 @@ limits! {
     /// Maximum number of commands in one entry of the log.
     max_entry_commands: 1..=4_096,
     /// Maximum size of the entries in one write to the log. The entries of one message or proposal
-    /// stay together, also if they are longer. Most disks write this in the time of a sync.
+    /// stay together, even if they are larger. Most disks write this in the time of an fsync.
     max_write_bytes: 1..=2 << 20,
     /// Maximum number of sent bytes of a database that stay in memory, so that an interrupted
     /// transfer can continue. It must exceed what a connection loses: with a proxy, Linux buffers
@@ -168,7 +168,7 @@ limits! {
     /// Maximum size of a state whose snapshots do not wait until the log is as expensive.
     max_small_state_bytes: 1..=1 << 20,
     /// Maximum number of new commands and linearizable reads that wait at a member that has had no
-    /// leader for several election timeouts. The groups of a host share this limit.
+    /// leader for several election timeouts. The groups of a `Host` share this limit.
     max_leaderless_calls: 1..=128,
 }
 

@@ -1,4 +1,4 @@
-//! Small types and functions that every folder uses.
+//! Small types and functions that every module uses.
 
 pub(crate) mod codec;
 pub(crate) mod error_chain;

@@ -76,7 +76,7 @@ pub struct Config {
     /// Start all of these servers with the same list. At their first start, they form a cluster. A
     /// server that is started later joins the cluster that it finds at one of the addresses. Once a
     /// server is part of a cluster, it uses the list only to find members that have moved, so a
-    /// program can always pass it.
+    /// application can always pass it.
     ///
     /// To correct a list before the cluster exists, restart each server that has a wrong one.
     ///
@@ -94,8 +94,8 @@ pub struct Config {
     /// Set it if this server has only a copy of the data, or if `restore` sets the data aside. The
     /// server then joins an existing cluster, but still forms none together with other servers.
     pub discard_existing_data: bool,
-    /// The time after which a server without data replaces the silent voter whose address
-    /// and name it has. Default: 2 minutes. Zero switches this off. The value of the leader counts.
+    /// The time after which a server without data replaces the unresponsive voter whose address and
+    /// name it has. Default: 2 minutes. Zero switches this off. The value of the leader counts.
     ///
     /// Choose more time than a disk may need to be mounted. It begins again with each new leader.
     /// The [guide](crate::guide::lost_disks) lists the other conditions.
@@ -116,11 +116,11 @@ pub struct Config {
     pub tick: Duration,
     /// The interval between two heartbeats of the leader. Default: 100 ms. Minimum: one tick.
     pub heartbeat_interval: Duration,
-    /// The minimum time for which a leader must be silent before an election. Default: 1 s.
+    /// The minimum time for which a leader must be unresponsive before an election. Default: 1 s.
     ///
     /// The voters then take turns, and later wait for a random time of up to twice this value. Set
-    /// it to at least ten times the sum of a network round trip and a disk sync. Lower values
-    /// detect failures faster, but cause elections when the network or the disk is slow.
+    /// it to at least ten times the sum of a network round trip and an fsync. Lower values detect
+    /// failures faster, but cause elections when the network or the disk is slow.
     ///
     /// [`with_election_timeout`](Self::with_election_timeout) also adjusts the two intervals above.
     pub election_timeout: Duration,
@@ -485,7 +485,7 @@ impl Config {
         }
     }
 
-    /// Returns an error if a host or one of its groups cannot have this configuration.
+    /// Returns an error if a `Host` or one of its groups cannot have this configuration.
     pub(crate) fn check_for_host(&self) -> Result<(), ConfigError> {
         if self.witness.is_some() {
             return invalid("witness", "is not supported with many groups; use three servers");
@@ -524,7 +524,7 @@ impl Config {
     }
 
     /// Returns the maximum size of the commands in one proposal or forwarded request, in bytes. A
-    /// single longer command is still proposed.
+    /// single larger command is still proposed.
     pub(crate) fn max_proposal_bytes(&self) -> u64 {
         self.max_append_bytes.min(self.limits.max_unwritten_bytes.max() as u64)
     }

@@ -52,7 +52,7 @@ settings! {
     min_snapshot_interval: Duration,
     /// How much this server is preferred as leader.
     priority: i32,
-    /// The time after which a server without data replaces a silent voter.
+    /// The time after which a server without data replaces an unresponsive voter.
     replace_lost_after: Duration,
     /// The size of applied entries after which a snapshot is taken.
     snapshot_after_bytes: u64,

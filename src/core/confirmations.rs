@@ -2,7 +2,7 @@
 //!
 //! A change takes effect on each server when it learns the commit. A server that still has
 //! `(1 2 3 4)` instead of `(1 2 3)` may need the vote of 4. The cluster therefore tolerates the
-//! failures that the new membership promises only after a majority of it has stored the commit.
+//! failures that the new membership promises only after a quorum of it has stored the commit.
 
 use super::Core;
 use super::witness::State;

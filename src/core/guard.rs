@@ -1,4 +1,4 @@
-//! Permits a change of the voters only with evidence that a quorum of the new voters works.
+//! Permits a change of the voters only with evidence that a quorum of the new voters is healthy.
 
 use super::Core;
 use crate::common::id::{NodeId, RaftId};
@@ -33,8 +33,8 @@ struct VoterEvidence {
 }
 
 impl Core {
-    /// Checks that a quorum of the voters `after` a membership change has recently shown that it
-    /// works. In an idle cluster, a hanging disk or a broken link would otherwise go unnoticed.
+    /// Checks that a quorum of the voters `after` a membership change has recently shown that it is
+    /// healthy. In an idle cluster, a hanging disk or a broken link would otherwise go unnoticed.
     ///
     /// Returns `InProgress` while the members test their disks and links. The caller then retries,
     /// and the attempts for the same voters share their test results.
@@ -100,8 +100,9 @@ impl Core {
         has_passed_test && progress.is_some_and(|progress| progress.matched >= committed)
     }
 
-    /// Decides whether enough voters work to form a quorum of the `proposed` membership. If not,
-    /// returns `InProgress` while test results may still arrive, and `WouldLoseQuorum` after that.
+    /// Decides whether enough voters are healthy to form a quorum of the `proposed` membership. If
+    /// not, returns `InProgress` while test results may still arrive, and `WouldLoseQuorum` after
+    /// that.
     ///
     /// `evidence` lists the voters that pass three increasingly strict tests: `healthy` ones have
     /// no known fault, `proven` ones also store entries, and `connected` ones also reach each
@@ -142,8 +143,8 @@ impl Core {
 
     /// Returns the test of health that a voter must pass to count for the quorum `after` a change.
     ///
-    /// Normally, voters must work. If no quorum works, for example because all disks are full, an
-    /// operator must still be able to replace the servers that do not work. A weaker test then
+    /// Normally, voters must be healthy. If no quorum is healthy, for example because all disks are
+    /// full, an operator must still be able to replace the unhealthy servers. A weaker test then
     /// applies, unless the change takes away a voter that passes the stricter one.
     fn needed_health(&self, after: &Membership, survey: &Survey) -> fn(MemberHealth) -> bool {
         let current = self.membership();

@@ -7,7 +7,7 @@
 //! [`stop_reason`](Core::stop_reason) returns the reason and the core ignores all further inputs.
 //! Their effects collect in one [`Output`], which the driver empties after any number of inputs.
 //!
-//! Inside this folder, numbers and `LogId`s are entries of the log. The methods for the driver take
+//! Inside this module, numbers and `LogId`s are entries of the log. The methods for the driver take
 //! and return positions, except for [`EntryIndex`] (`src/common/position.rs`).
 
 use std::collections::BTreeMap;

@@ -25,7 +25,7 @@ pub(crate) struct Output {
     /// Reads of entries that are not in memory.
     pub(crate) fetches: Vec<Fetch>,
     pub(crate) reads: Vec<ConfirmedRound>,
-    /// The newest lease that a majority has granted. The core adds it, not the engine.
+    /// The newest lease that a quorum has granted. The core adds it, not the engine.
     pub(crate) lease: Option<LeaseGrant>,
     /// What the other voters must learn, because this server has no leader.
     pub(crate) vacancy: Option<Announcement>,

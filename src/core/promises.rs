@@ -2,8 +2,8 @@
 //!
 //! The engine of a voter elects no other leader for an election timeout after a message of the
 //! current one. With lease reads, each response to a heartbeat therefore promises this time. Once a
-//! majority has promised it, no other server can lead before it has passed. The response contains
-//! the time, so servers need not know the settings of each other.
+//! quorum has promised it, no other server can lead before it has passed. The response contains the
+//! time, so servers need not know the settings of each other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,13 +39,13 @@ pub(super) struct Leases {
     pub(super) transfer_term: Option<u64>,
 }
 
-/// A read round in which a majority has promised to elect no other leader.
+/// A read round in which a quorum has promised to elect no other leader.
 #[derive(Debug, PartialEq)]
 pub(crate) struct LeaseGrant {
     pub(crate) incarnation: u64,
     pub(crate) round: u64,
     pub(crate) term: u64,
-    /// The index of the membership. After a change, other servers could form a majority.
+    /// The index of the membership. After a change, other servers could form a quorum.
     pub(crate) membership: u64,
     /// The promised time, which begins with the round.
     pub(crate) promise: Duration,

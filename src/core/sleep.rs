@@ -1,4 +1,4 @@
-//! What a node needs from the core to sleep: a core without ticks that uses little memory.
+//! What an idle node needs from the core to sleep: a core without ticks that uses little memory.
 
 use super::{Core, Engine};
 

@@ -1,5 +1,5 @@
 //! Finds committed entries that differ between a leader and a follower. This is possible only after
-//! a majority has lost data, for example because old disk images were restored.
+//! a quorum has lost data, for example because old disk images were restored.
 //!
 //! The engine assumes that it never happens. A follower responds to entries before its commit index
 //! with "I have everything up to there", and the leader counts this as a copy of its own entries.

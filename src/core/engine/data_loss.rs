@@ -72,7 +72,7 @@ impl DataLoss {
         }
     }
 
-    /// Continues [`describe`](Self::describe) for a group of a host.
+    /// Continues [`describe`](Self::describe) for a group of a `Host`.
     pub(crate) fn advice_for_host(self) -> &'static str {
         match self {
             Self::Own => {

@@ -473,7 +473,7 @@ impl Engine {
         vacancy.timed_out_at.is_some_and(|at| self.health.now() < at + self.clock.election_ticks())
     }
 
-    /// Returns the time in which the pre-vote of a working voter arrives.
+    /// Returns the time in which the pre-vote of a healthy voter arrives.
     fn turn_ticks(&self) -> u64 {
         2 * self.raw.raft.heartbeat_timeout() as u64
     }

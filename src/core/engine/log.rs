@@ -304,7 +304,7 @@ impl LogCache {
     }
 
     /// Returns the size of the entries after `index`, which is exact if they are few and cached.
-    /// The errors of [`Sizes`] would add up over the groups of a host.
+    /// The errors of [`Sizes`] would add up over the groups of a `Host`.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         match usize::try_from(self.last().saturating_sub(index)) {
             Ok(count) if count <= self.tail.len().min(MAX_SUMMED_ENTRIES) => {
@@ -493,6 +493,6 @@ const MAX_SUMMED_ENTRIES: usize = 64;
 
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// The part of the cache for entries that nothing has to read: by default 256 KiB for a node, and
-/// 16 KiB for each replica of a host. A new leader sends them to followers that lag a little.
+/// 16 KiB for each replica of a `Host`. A new leader sends them to followers that lag a little.
 const UNNEEDED_PART: u64 = 256;
 const MIN_UNNEEDED_BYTES: u64 = 16 << 10;

@@ -1,4 +1,4 @@
-//! The wall around the consensus engine, raft-rs. No other folder uses that crate.
+//! The wall around the consensus engine, raft-rs. No other module uses that crate.
 //!
 //! [`Engine`] takes and returns kontiki's types. Its inputs never fail: after an invariant
 //! violation or a panic of raft-rs, it has a stop reason and ignores all further inputs. They add
@@ -15,8 +15,8 @@
 //! - W5: the only voter does not campaign while its log is not durable (`election.rs`).
 //! - W6: a failed write is final. No input reports it; the driver stops the node.
 //! - W7: a server that has lost acknowledged data stops and reports the loss (`start.rs`,
-//!   `inspect.rs`). So does one with committed entries that a majority has lost (`conflicts.rs`),
-//!   and one of two leaders of a term (`data_loss.rs`). None of them starts again.
+//!   `inspect.rs`). So does one with committed entries that a quorum has lost (`conflicts.rs`), and
+//!   one of two leaders of a term (`data_loss.rs`). None of them starts again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

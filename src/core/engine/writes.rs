@@ -23,8 +23,8 @@ pub(crate) struct WriteJob {
 
 /// Collects the next write while the previous one is in progress.
 ///
-/// Long writes are split. The clients of the first one then send their next commands while the disk
-/// is busy with the second one.
+/// Large writes are split. The clients of the first one then send their next commands while the
+/// disk is busy with the second one.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     /// Writes before `next`, which accept no further entries.

@@ -220,7 +220,7 @@ impl HealthModel {
         self.ticks_since(id, |record| record.responded_at)
     }
 
-    /// Returns the lowest applied position that a working member has reported.
+    /// Returns the lowest applied position that a healthy member has reported.
     pub(crate) fn least_applied(&self) -> Option<u64> {
         let working = self.members.iter().filter(|record| self.of(record.id.to_raft()).works());
         working.filter_map(|record| self.report(record)).map(|report| report.applied).min()

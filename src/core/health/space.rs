@@ -1,9 +1,9 @@
 //! The one record of full disks.
 //!
 //! Two messages feed it. `SpaceMessage` announces each shortage at once, even a brief one, so that
-//! the leader accepts only commands that a quorum can store. The regular [`Report`] says whether
-//! the shortage lasts, and only then does the member count as not working. Releases up to 0.1.3
-//! send neither, and count as having space.
+//! the leader accepts only commands that a quorum can store. The periodic [`Report`] says whether
+//! the shortage lasts, and only then does the member count as unhealthy. Releases up to 0.1.3 send
+//! neither, and count as having space.
 
 use super::{HealthModel, REPORT_TIMEOUTS, Record};
 use crate::common::id::RaftId;

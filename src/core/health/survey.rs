@@ -161,7 +161,7 @@ impl HealthModel {
     }
 
     /// Returns the results for a member that ignores probes. Its disk, state machine and links
-    /// count as working. Otherwise, no leader would be permitted to stop during an upgrade.
+    /// count as healthy. Otherwise, no leader would be permitted to stop during an upgrade.
     fn assumed_finding(&self, record: &Record, since: Tick) -> Finding {
         let raft_id = record.id.to_raft();
         let is_old = record.release != Release::Current;

@@ -56,7 +56,7 @@ fn leader_does_not_activate_version_that_it_does_not_support() {
     assert!(matches!(raised, Err(MembershipError::UnsupportedVersion(_))), "{raised:?}");
 }
 
-/// Long commands are not copied, so they have their own entries.
+/// Large commands are not copied, so they have their own entries.
 #[test]
 fn positions_of_a_proposal_can_have_gaps() {
     let mut cluster = Cluster::of(&voters());

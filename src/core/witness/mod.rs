@@ -65,9 +65,9 @@ pub(crate) enum WitnessVote {
 }
 
 impl Core {
-    /// Returns the next operation on the object of the witness. The caller reports its outcome,
-    /// or drops it, before it takes another one. `nonce` must differ from that of all earlier
-    /// calls, also in other processes. `check_ticks` is the time between two regular checks.
+    /// Returns the next operation on the object of the witness. The caller reports its outcome, or
+    /// drops it, before it takes another one. `nonce` must differ from that of all earlier calls,
+    /// also in other processes. `check_ticks` is the time between two periodic checks.
     pub(crate) fn take_witness_operation(
         &mut self,
         nonce: u64,

@@ -1,4 +1,5 @@
-//! Judges whether the other server of a pair works. In a joint configuration, there may be two.
+//! Judges whether the other server of a pair is healthy. In a joint configuration, there may be
+//! two.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,10 +20,10 @@ pub(crate) struct Partner {
     /// The last entry of the leader at each tick within the last
     /// [`max_lag_ticks`](Self::max_lag_ticks), oldest first.
     recent_last_indexes: VecDeque<u64>,
-    /// The last tick at which the other server did not work.
+    /// The last tick at which the other server was unhealthy.
     failed_at: Option<Tick>,
-    /// The election timeouts for which the other server must work after a failure, before it counts
-    /// as keeping up. The number grows if the link flaps.
+    /// The election timeouts for which the other server must be healthy after a failure, before it
+    /// counts as keeping up. The number grows if the link flaps.
     probation: u64,
 }
 

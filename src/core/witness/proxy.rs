@@ -225,7 +225,7 @@ impl WitnessProxy {
     /// commits with the witness's acknowledgements, and only that server can be elected).
     ///
     /// The previous operation must have been reported or dropped. `nonce` must be new for each
-    /// call, and `check_ticks` is the time between two regular checks of the record.
+    /// call, and `check_ticks` is the time between two periodic checks of the record.
     pub(crate) fn next_operation(
         &mut self,
         view: &View,
@@ -321,8 +321,8 @@ impl WitnessProxy {
         // elect the other server, which lacks the entries that these acknowledgements commit.
         let State::Solo { is_resyncing: was_resyncing } = self.state(view) else { return };
 
-        // A resync begins when the other server keeps up, and continues while it works. The witness
-        // pauses meanwhile, so that the other server can reach the last acknowledged entry.
+        // A resync begins when the other server keeps up, and continues while it is healthy. The
+        // witness pauses meanwhile, so that the other server can reach the last acknowledged entry.
         let is_resyncing = view.other_works && (was_resyncing || view.other_keeps_up);
         self.state = State::Solo { is_resyncing };
         if is_resyncing {
@@ -389,7 +389,7 @@ impl WitnessProxy {
             State::Solo { .. } => is_check_due || !self.stays_solo(view),
             // The leader needs a solo record to commit without the other server.
             State::InSync { .. } | State::Unknown if !view.other_works => true,
-            // The regular check advances the end of the record. Otherwise, a server that was
+            // The periodic check advances the end of the record. Otherwise, a server that was
             // restored from an old disk image would be elected, and newer entries would be lost.
             State::InSync { .. } => is_check_due && self.may_resync(view),
             // Each new leader writes once, even if the record seems in sync. That changes the tag,
@@ -439,7 +439,7 @@ impl WitnessProxy {
             return Decision::Keep;
         }
 
-        // The record already says what this leader needs. Restart the timer of the regular check.
+        // The record already says what this leader needs. Restart the timer of the periodic check.
         let is_own_solo = old.is_solo_for(self.own_id) && old.term == view.term;
         if self.stays_solo(view) && is_own_solo {
             self.age = 0;

@@ -25,10 +25,10 @@ pub(crate) struct View {
     /// Whether the other server responds and acknowledges new entries. A new leader assumes so for
     /// less than an election timeout.
     pub(crate) other_works: bool,
-    /// Whether the other server works and lacks few entries, so that commits would continue without
-    /// the witness.
+    /// Whether the other server is healthy and lacks few entries, so that commits would continue
+    /// without the witness.
     pub(crate) other_is_current: bool,
-    /// Whether the other server has worked for a while, lacks few entries, and knows the
+    /// Whether the other server has been healthy for a while, lacks few entries, and knows the
     /// membership.
     pub(crate) other_keeps_up: bool,
     /// Whether the other server has durably stored that the current membership is committed.

@@ -86,7 +86,7 @@ impl Membership {
     }
 
     /// Returns whether a learner waits until the voter of its zone is removed, or until it replaces
-    /// a voter of a pair with a witness.
+    /// a voter of a two-server cluster with a witness.
     pub(crate) fn is_standby(&self, id: NodeId) -> bool {
         let has_voter_in_zone =
             |member| self.voters().any(|voter| self.is_in_zone_of(voter, member));
