@@ -59,7 +59,7 @@ impl NodeContext {
         self.core.is_replaceable(self.witness_vote)
     }
 
-    /// Returns whether the server of a member has failed, as far as the host knows.
+    /// Returns whether the server of a member has failed, as far as the `Host` knows.
     pub(super) fn has_failed(&self, id: NodeId) -> bool {
         self.core.membership().member(id).is_some_and(|member| !self.env.is_alive(member))
     }

@@ -32,7 +32,7 @@ pub(super) struct Env {
 }
 
 impl Env {
-    /// Returns the maintenance of the log if this node runs it. In a host, the catalog does.
+    /// Returns the maintenance of the log if this node runs it. In a `Host`, the catalog does.
     pub(super) fn own_maintenance(&self) -> Option<&Arc<dyn Maintain>> {
         if self.host.is_some() {
             return None;
@@ -45,7 +45,7 @@ impl Env {
         self.config.member(self.id)
     }
 
-    /// Returns whether the server of another member has not failed, as far as the host knows.
+    /// Returns whether the server of another member has not failed, as far as the `Host` knows.
     pub(super) fn is_alive(&self, member: &Member) -> bool {
         self.host.as_ref().is_none_or(|host| host.is_alive(&member.address))
     }

@@ -96,7 +96,7 @@ pub(crate) enum Call {
         /// A handle may make several attempts until this deadline.
         deadline: Instant,
     },
-    /// Only wakes a sleeping node.
+    /// Only wakes an idle node that sleeps.
     Wake,
 }
 
@@ -265,7 +265,7 @@ impl ProposeCaller {
 pub(crate) struct Budget {
     used: AtomicUsize,
     max: usize,
-    /// The budget of all groups of a host, which also counts the bytes of this one.
+    /// The budget of all groups of a `Host`, which also counts the bytes of this one.
     common: Option<Arc<Self>>,
 }
 
@@ -294,7 +294,7 @@ impl Budget {
         let used_before = self.used.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { budget: Arc::clone(self), bytes };
 
-        // A group of a host may use only as much as it leaves free for the other groups.
+        // A group of a `Host` may use only as much as it leaves free for the other groups.
         let mut total_before = used_before;
         if let Some(common) = &self.common {
             total_before = common.used.fetch_add(bytes, Ordering::Relaxed);

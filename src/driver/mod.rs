@@ -8,7 +8,7 @@
 //! I/O that the core has requested, once for the whole turn: commands share one proposal, entries
 //! share one write, and reads share one round.
 //!
-//! Each component is a struct in its own folder. It owns its state, and receives only the
+//! Each component is a struct in its own directory. It owns its state, and receives only the
 //! [`NodeContext`], which includes the services of `peers` and `report`. It knows no other
 //! component: `dispatch.rs` passes it events and facts as arguments, and passes on what it returns,
 //! such as a [`Next`](messages::Next). Operations that many components have share a name: `expire`

@@ -43,7 +43,7 @@ pub(crate) struct ForwardedRequest {
 
 impl ForwardedCommands {
     /// Adds the commands of a server. Returns an error if `max_bytes` of this server are pending
-    /// already. A single longer request still fits.
+    /// already. A single larger request still fits.
     pub(crate) fn push(
         &mut self,
         request: ForwardedRequest,

@@ -464,8 +464,8 @@ impl Commands {
         }
     }
 
-    /// Returns whether commands of other servers may be on their way. Idle groups of a host do not
-    /// count, because thousands of them would delay its shutdown.
+    /// Returns whether commands of other servers may be on their way. Idle groups of a `Host` do
+    /// not count, because thousands of them would delay its shutdown.
     pub(super) fn expects_forwarded(&self, node: &NodeContext) -> bool {
         let is_recent = |received| node.now < received + node.env.config.request_timeout;
         node.env.host.is_none() || self.last_forwarded.is_some_and(is_recent)

@@ -21,7 +21,7 @@ impl Driver {
     /// Advances the clock of the core, and runs the periodic work of all components.
     pub(crate) fn handle_tick(&mut self) {
         if self.sleep.is_asleep() {
-            // An idle node sleeps without regular ticks. This tick means that timed work is due.
+            // An idle node sleeps without periodic ticks. This tick means that timed work is due.
             self.wake_up();
         }
 

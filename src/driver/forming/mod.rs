@@ -219,7 +219,8 @@ impl Forming {
         let cluster = Cluster { id: cluster_of(&membership, token), membership };
 
         // A server with a fixed id may have been part of this cluster before it lost its disk. This
-        // cannot happen on a host, whose catalog gives each replica an id that is never used again.
+        // cannot happen on a `Host`, whose catalog gives each replica an id that is never used
+        // again.
         if node.env.config.id.is_some() && node.env.host.is_none() {
             return self.check_founders(node, cluster, responder);
         }

@@ -302,7 +302,8 @@ impl HealthExchange {
     }
 
     /// Exchanges reports with the other voters, so that an election needs no new connection. DNS or
-    /// file descriptors may be missing by then. Hosts do this once for all their groups.
+    /// file descriptors may be missing by then. Multi-group servers do this once for all their
+    /// groups.
     fn keep_voters_connected(&mut self, node: &mut NodeContext) {
         let Some(leader) = node.core.leader() else { return };
         let now = node.core.now();
@@ -412,7 +413,8 @@ impl HealthExchange {
     /// Schedules an fsync if the disk was slow, and has not completed one for some time. Without a
     /// write, an idle server would never notice that its disk has recovered.
     fn schedule_test_of_slow_disk(&mut self, node: &NodeContext) {
-        // The catalog of a host is usually idle, and also reports on the disk that the groups use.
+        // The catalog of a `Host` is usually idle, and also reports on the disk that the groups
+        // use.
         let mut was_slow = self.readiness.has_slow_disk();
         if !was_slow && let Some(groups) = node.env.server.groups() {
             was_slow = groups.take_slow_disk();

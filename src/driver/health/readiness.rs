@@ -94,7 +94,7 @@ impl Readiness {
 
     /// Lets only a limited number of calls wait if an outage lasts longer than a failover.
     fn limit_waiting_calls(&mut self, node: &NodeContext) {
-        // The calls to the catalog of a host are those of operators.
+        // The calls to the catalog of a `Host` are those of operators.
         if node.env.server.groups.is_some() {
             return;
         }
@@ -171,7 +171,7 @@ impl Readiness {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        // A slow disk would keep all groups of its host awake.
+        // A slow disk would keep all groups of its `Host` awake.
         self.published.is_some() && !self.has_slow_disk()
     }
 

@@ -40,7 +40,7 @@ struct LastTransfer {
 }
 
 impl PreferredLeader {
-    /// Returns the working voter with the highest priority, if it is higher than that of this
+    /// Returns the healthy voter with the highest priority, if it is higher than that of this
     /// server, and if the voter has kept up for long enough. Call this once per tick.
     ///
     /// Each transfer without lasting success doubles this time, because a server that cannot lead
@@ -69,7 +69,8 @@ impl PreferredLeader {
         Some(id)
     }
 
-    /// Measures the progress of all preferred voters, and returns the best that keeps up and works.
+    /// Measures the progress of all preferred voters, and returns the best that keeps up and is
+    /// healthy.
     fn best_voter(&mut self, node: &NodeContext) -> Option<NodeId> {
         let timeout = node.env.config.election_timeout;
         let preferred = find_preferred(&node.core);

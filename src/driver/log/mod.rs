@@ -118,7 +118,7 @@ impl LogWriter {
         true
     }
 
-    /// Logs a rate-limited warning. A group informs its host instead.
+    /// Logs a rate-limited warning. A group informs its `Host` instead.
     fn report_slow_fsync(&mut self, node: &NodeContext, time: Duration) {
         if let Some(host) = &node.env.host {
             host.note_slow_disk();

@@ -182,7 +182,7 @@ impl Members {
 
     /// Removes the voter at the address of a joining server, when `replacements.rs` permits it.
     fn replace_voter(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
-        // A replica of a group is never replaced here. Its host assigns a new replica instead.
+        // A replica of a group is never replaced here. Its `Host` assigns a new replica instead.
         if node.env.host.is_some() {
             return Conflict::NoAction;
         }

@@ -29,8 +29,8 @@ use crate::transport::probe::ReplacementMessage;
 pub(crate) struct PendingReplacements {
     /// On the leader: the replacements that servers have requested in this term.
     requests: BTreeMap<NodeId, ReplacementRequest>,
-    /// On the other servers: what each replacement waits for. The status shows it, and a host then
-    /// stops moving replicas to that server.
+    /// On the other servers: what each replacement waits for. The status shows it, and a `Host`
+    /// then stops moving replicas to that server.
     reported_steps: BTreeMap<NodeId, ReportedStep>,
 }
 
@@ -133,9 +133,9 @@ impl PendingReplacements {
         request
     }
 
-    /// Records that the learner `old` has lost its disk, but that groups of the host still count on
-    /// it. The probes inform all hosts. Otherwise, a group that is moving a replica to this server
-    /// would wait for the server forever, while the server waits for the group.
+    /// Records that the learner `old` has lost its disk, but that groups of the `Host` still count
+    /// on it. The probes inform all servers. Otherwise, a group that is moving a replica to this
+    /// server would wait for the server forever, while the server waits for the group.
     pub(super) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
         let mut request = ReplacementRequest::new(joiner, node.core.term(), node.core.now());
         request.step = LostDiskStep::GroupsNeedIt;
@@ -391,11 +391,11 @@ impl ReplacementRequest {
         }
     }
 
-    /// Returns whether all groups of the host, if there is one, can do without the server `old`. A
-    /// group that needs it for its quorum would never recover, even if the disk returned.
+    /// Returns whether all groups of the `Host`, if there is one, can do without the server `old`.
+    /// A group that needs it for its quorum would never recover, even if the disk returned.
     fn groups_can_lose(&self, node: &NodeContext, old: NodeId) -> bool {
-        // On a host, this node replicates the list of all groups. An entry that is not applied yet
-        // may create a group that needs the server.
+        // On a `Host`, this node replicates the list of all groups. An entry that is not applied
+        // yet may create a group that needs the server.
         let is_applied = node.core.applied().index == node.core.last().index;
         let replicas_work = |server| {
             self.recent_report(node, server).is_some_and(|report| !report.has_failed_replica)

@@ -1,9 +1,9 @@
-//! Metrics for the recorder that the program has installed with the crate `metrics`.
+//! Metrics for the recorder that the application has installed with the crate `metrics`.
 //!
 //! A metric that hashicorp/raft has, too, has the same name and meaning. Durations are in
-//! milliseconds. Each metric has the labels `node` and `group`, because a program may run several
-//! nodes. All groups of a host share the label `all`, and have no gauges: an exporter needs about a
-//! megabyte for the durations of one group.
+//! milliseconds. Each metric has the labels `node` and `group`, because an application may run
+//! several nodes. All groups of a `Host` share the label `all`, and have no gauges: an exporter
+//! needs about a megabyte for the durations of one group.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,7 +25,7 @@ type Labels = Arc<[Label]>;
 
 pub(crate) struct Metrics {
     labels: Labels,
-    /// Whether the other groups of a host have the same labels.
+    /// Whether the other groups of a `Host` have the same labels.
     has_shared_labels: bool,
     pub(crate) commit_time: Timer,
     /// The time for which the oldest of the commands in a proposal has waited.

@@ -63,7 +63,7 @@ impl NodeContext {
         let silent = self.core.health().silent().collect();
         self.shared.show_quietly(|status| status.silent = silent);
 
-        // On a host, the catalog reports a failed server once for all groups.
+        // On a `Host`, the catalog reports a failed server once for all groups.
         if self.env.host.is_some() {
             return;
         }

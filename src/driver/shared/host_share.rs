@@ -12,13 +12,13 @@ use crate::driver::messages::Budget;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::storage::DataDir;
 
-/// The limits that all nodes of a host share, and the servers that have failed.
+/// The limits that all nodes of a `Host` share, and the servers that have failed.
 #[derive(Debug)]
 pub(crate) struct HostShare {
     /// The name of this server.
     #[cfg(feature = "metrics")]
     name: OnceLock<String>,
-    /// Set before the groups are opened, if the host has one.
+    /// Set before the groups are opened, if the `Host` has one.
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) data_dir: OnceLock<Arc<DataDir>>,
     /// Limits the pending commands of all nodes.

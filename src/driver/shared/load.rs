@@ -14,7 +14,8 @@ pub(crate) struct Load {
     has_full_followers: AtomicBool,
     /// This member has had no usable leader for longer than a failover takes.
     is_leaderless: AtomicBool,
-    /// The pending calls that have begun during that time. All groups of a host share this number.
+    /// The pending calls that have begun during that time. All groups of a `Host` share this
+    /// number.
     pub(in crate::driver) leaderless_calls: Arc<AtomicUsize>,
     limits: Arc<Limits>,
 }

@@ -6,7 +6,8 @@ use crate::error::{Removed, StopReason};
 use crate::membership::{Membership, WitnessStatus};
 use crate::results::status::Status;
 
-/// The state of a node as of its last turn, for handles, hosts and the tasks of the transport.
+/// The state of a node as of its last turn, for handles, multi-group servers and the tasks of the
+/// transport.
 ///
 /// The public [`Status`] is derived from this state, and is only an output. So a change of what
 /// users see cannot change what the node does. A field without a comment means the same as in
@@ -35,8 +36,8 @@ pub(crate) struct NodeState {
     pub(crate) hangs_at: Option<LogId>,
     /// On the leader: the members that respond, store and apply.
     pub(crate) working_members: Vec<NodeId>,
-    /// The members that have lost their disks, and cannot be replaced before the groups of the host
-    /// can do without them.
+    /// The members that have lost their disks, and cannot be replaced before the groups of the
+    /// `Host` can do without them.
     pub(crate) waiting_for_groups: Vec<NodeId>,
     pub(crate) witness: Option<WitnessStatus>,
     pub(crate) removed: Option<Removed>,

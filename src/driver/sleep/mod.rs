@@ -1,7 +1,7 @@
-//! Groups without traffic sleep on all of their servers, if these run in a [`Host`](crate::Host). A
-//! sleeping node has no ticks and sends nothing, but processes every event. `state.rs` measures for
-//! how long a node was not in use, and `dispatch/features.rs` asks all components whether they need
-//! a tick, now or later.
+//! Idle groups sleep on all of their servers, if these run in a [`Host`](crate::Host). A sleeping
+//! node has no ticks and sends nothing, but processes every event. `state.rs` measures for how long
+//! a node was not in use, and `dispatch/features.rs` asks all components whether they need a tick,
+//! now or later.
 //!
 //! 1. The leader asks the other members whether they can sleep. Until they respond, it sends no
 //!    heartbeats, which would wake them.
@@ -10,11 +10,11 @@
 //!
 //! A node that wakes contacts the others. Otherwise, it could be awake alone, and would replace a
 //! leader that sleeps. A follower counts the sleep as time without a leader, so that it votes at
-//! once. Reads are confirmed by a majority as always: a leader sleeps only without a lease.
+//! once. Reads are confirmed by a quorum as always: a leader sleeps only without a lease.
 //!
 //! The members need no response of a failed server. They must agree that it has failed. Otherwise,
 //! a server that only the leader cannot reach would wake the others, and replace the leader, again
-//! and again. The host wakes all nodes when a server has failed or returned.
+//! and again. The `Host` wakes all nodes when a server has failed or returned.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Decides when a node may sleep.
+//! Decides when a node is idle and may sleep.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -71,7 +71,7 @@ impl Sleep {
     }
 
     /// Returns whether the node has not been in use for almost as long as required for an attempt.
-    /// This is never the case outside of a host, where no ticks are counted.
+    /// This is never the case outside of a `Host`, where no ticks are counted.
     pub(crate) fn is_near(&self, election_ticks: usize) -> bool {
         self.idle_ticks >= PREPARATION_TIMEOUTS * election_ticks
     }

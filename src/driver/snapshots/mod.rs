@@ -124,7 +124,7 @@ impl Snapshots {
         let need = self.need(node, will_sleep);
         let meta = self.schedule.start_due(node, &self.source, need)?;
 
-        // The groups of a host share a limit on concurrent snapshots.
+        // The groups of a `Host` share a limit on concurrent snapshots.
         if let Some(host) = &node.env.host {
             let Some(permit) = host.begin_snapshot_of(&node.shared) else {
                 // Retry in a later turn.

@@ -144,7 +144,7 @@ impl SnapshotSchedule {
         Some(until_old.max(until_permitted))
     }
 
-    /// Keeps the host's permit until the current snapshot has ended.
+    /// Keeps the `Host`'s permit until the current snapshot has ended.
     pub(super) fn keep_permit(&mut self, permit: SnapshotPermit) {
         self.permit = Some(permit);
     }

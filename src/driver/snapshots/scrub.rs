@@ -1,4 +1,4 @@
-//! Verifies the snapshots and the log regularly. Otherwise, one disk after another could become
+//! Verifies the snapshots and the log periodically. Otherwise, one disk after another could become
 //! corrupt unnoticed, and after a power failure no quorum would start. A running server still has
 //! its state and its vote, so it can heal itself without the others.
 

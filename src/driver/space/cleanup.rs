@@ -44,7 +44,7 @@ impl Cleanup {
         let expires_at = node.now + duration;
         self.grant = Some(Grant { term: node.core.term(), remaining_bytes: bytes, expires_at });
 
-        // The catalog of a host requests a cleanup whenever the removal of a group is slow.
+        // The catalog of a `Host` requests a cleanup whenever the removal of a group is slow.
         if node.env.server.groups.is_none() {
             tracing::info!(bytes, ?duration, "commands are accepted despite full disks");
         }

@@ -81,7 +81,7 @@ pub(super) fn complete_log(node: &mut NodeContext, follower: NodeId, spare_bytes
     }
 }
 
-/// Tells a full host that lags behind this catalog which replicas it can delete.
+/// Tells a full `Host` that lags behind this catalog which replicas it can delete.
 pub(super) fn name_discarded_replicas(node: &mut NodeContext, follower: NodeId) {
     let core = &node.core;
     let id = follower.to_raft();

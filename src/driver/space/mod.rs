@@ -8,7 +8,8 @@
 //! equal disks, followers therefore store all that the leader accepts before it hears of them.
 //!
 //! Two kinds of commands may use more, because they lead out of a full disk: those that an operator
-//! has allowed (`cleanup.rs`), and those with which the catalog of a host removes or moves groups.
+//! has allowed (`cleanup.rs`), and those with which the catalog of a `Host` removes or moves
+//! groups.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -167,8 +168,8 @@ impl Space {
         };
 
         // Limit the uncommitted commands, or one burst could take the space for the growth of the
-        // state. Each host could also fill its disk with commands that never commit, because no
-        // other host can store them.
+        // state. Each `Host` could also fill its disk with commands that never commit, because no
+        // other `Host` can store them.
         let burst_bytes = (bytes / UNCOMMITTED_PART).saturating_sub(room.uncommitted_bytes);
         Allowance { bytes, burst_bytes, refused: None, cleanup_bytes: None }
     }
@@ -188,11 +189,11 @@ impl Space {
         // A follower may exceed its space by half of the margin.
         let excess = room.margin / 2;
         let usual_bytes = room.for_commands.saturating_add_unsigned(excess).max(0).unsigned_abs();
-        // Otherwise, a full host would never learn that it can delete a group.
+        // Otherwise, a full `Host` would never learn that it can delete a group.
         let max_bytes = usual_bytes.max(catalog_spare_bytes(node).unwrap_or(0));
 
         // Entries that the leader needs may use the spare bytes that this server has offered. Check
-        // that they still fit, because all groups of a host have offered the same bytes.
+        // that they still fit, because all groups of a `Host` have offered the same bytes.
         let is_needed = self.needed.term == append.term && entry_bytes(append) <= spare_bytes(room);
         let keep_up_to = if is_needed { self.needed.index } else { 0 };
 
@@ -202,7 +203,7 @@ impl Space {
         }
     }
 
-    /// Lets the other groups of a host count the entries that this one will write.
+    /// Lets the other groups of a `Host` count the entries that this one will write.
     pub(super) fn publish_claim(&mut self, node: &NodeContext) {
         let shares_disk = node.env.host.is_some() && node.env.maintenance.is_some();
         if shares_disk && self.claim != self.current_claim(node) {
@@ -589,7 +590,7 @@ fn entry_bytes(append: &RaftMessage) -> u64 {
 /// Returns how the log must shrink for the space on its disk.
 ///
 /// Leaves most of the space to the commands that arrive during a snapshot, and to a state that has
-/// grown. The groups of a host get equal shares, once their common log is long.
+/// grown. The groups of a `Host` get equal shares, once their common log is large.
 fn pressure(room: Room, shortage: Option<Shortage>) -> Pressure {
     let free_bytes = room.for_commands.max(0).unsigned_abs();
     if room.log_bytes < free_bytes / 3 || room.margin == 0 {

@@ -9,7 +9,7 @@ pub(super) fn spare_bytes(room: Room) -> u64 {
     room.total / 2
 }
 
-/// Replaces [`spare_bytes`] if this node replicates the catalog of a host.
+/// Replaces [`spare_bytes`] if this node replicates the catalog of a `Host`.
 pub(super) fn catalog_spare_bytes(node: &NodeContext) -> Option<u64> {
     let is_catalog = node.env.server.groups.is_some();
     let log = node.env.maintenance.as_ref().filter(|_| is_catalog)?;

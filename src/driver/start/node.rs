@@ -152,7 +152,7 @@ fn new_shared_node(
     let runtime = Arc::clone(&parts.runtime);
     let decoder = parts.state_machine.decoder();
 
-    // The nodes of a host share one limit on pending commands.
+    // The nodes of a `Host` share one limit on pending commands.
     let budget = match &settings.host {
         Some(host) => host.budget.part(),
         None => Budget::new(parts.config.max_pending_bytes),

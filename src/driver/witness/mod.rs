@@ -1,7 +1,7 @@
 //! Runs the operations on the store of the witness, one at a time. The core decides which records
 //! to write (`src/core/witness`).
 //!
-//! A process first tests the store (`object.rs`). Each voter then reads the object regularly, so
+//! A process first tests the store (`object.rs`). Each voter then reads the object periodically, so
 //! that the status shows a failed store (`health.rs`), and stores the highest record number
 //! (`numbers.rs`). The leader adds, exchanges and retires the witness (`exchange.rs`).
 
@@ -197,7 +197,7 @@ impl Witnessing {
     /// Returns whether the status remains `Ready` until the leader's pending operation has ended.
     ///
     /// The state of the record is unknown during a write, so the status would flap to `NotReady`
-    /// and back at each of the leader's regular checks. Those replace one in-sync record with
+    /// and back at each of the leader's periodic checks. Those replace one in-sync record with
     /// another, so the other server can be elected either way.
     fn stays_ready_during_operation(&self, node: &NodeContext) -> bool {
         let has_proxy_operation = matches!(

@@ -100,7 +100,7 @@ pub(super) fn is_voter(node: &NodeContext) -> bool {
     members.is_voter(node.env.id) || members.outgoing.contains_key(&node.env.id)
 }
 
-/// Returns the ticks between two of the leader's regular checks, which refresh the record.
+/// Returns the ticks between two of the leader's periodic checks, which refresh the record.
 pub(super) fn check_ticks(node: &NodeContext) -> u64 {
     ticks(node, node.env.config.check_witness_every)
 }
