@@ -16,14 +16,14 @@ use crate::storage::{DataDir, LOG, SNAPSHOTS, StorageError, open_for_tool};
 /// # Errors
 ///
 /// Returns [`StorageError::Busy`] if the server is running, and [`RecoveryError::SeveralGroups`] if
-/// it is a host. See [`RecoveryError`] for the other errors.
+/// it is a `Host`. See [`RecoveryError`] for the other errors.
 pub async fn open(data_dir: impl AsRef<Path>) -> Result<StoppedServer, RecoveryError> {
     let data_dir = data_dir.as_ref();
     if !data_dir.join(LOG).is_dir() {
         // Opening the directory would create it.
         return Err(RecoveryError::Uninitialized);
     }
-    // All groups of a host share one log, which the tools for a single group must not change.
+    // All groups of a `Host` share one log, which the functions for a single group must not change.
     if has_groups(data_dir)? {
         return Err(RecoveryError::SeveralGroups);
     }
@@ -32,8 +32,8 @@ pub async fn open(data_dir: impl AsRef<Path>) -> Result<StoppedServer, RecoveryE
     StoppedServer::read(StoppedLog::Files(Box::new(log)), Arc::new(snapshots)).await
 }
 
-/// Returns whether this is the data directory of a host. All groups share its log, which therefore
-/// has another format version. Changes nothing.
+/// Returns whether this is the data directory of a `Host`. All groups share its log, which
+/// therefore has another format version. Changes nothing.
 pub(crate) fn has_groups(data_dir: &Path) -> Result<bool, StorageError> {
     let log = data_dir.join(LOG);
     if !log.is_dir() {
@@ -92,7 +92,7 @@ async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
     Ok(directory.archive_all().await?)
 }
 
-/// The magic bytes and the format version that begin each segment of a host's shared log.
+/// The magic bytes and the format version that begin each segment of a `Host`'s shared log.
 const SHARED_LOG_HEADER: &[u8; 12] = b"kontiki\0\x02\0\0\0";
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
         backup.into_inner()
     }
 
-    /// The tool runs as root, and the server as another user. Without the rights of root, this test
+    /// The CLI runs as root, and the server as another user. Without the rights of root, this test
     /// only checks that the operations succeed.
     #[test]
     fn new_files_belong_to_the_owner_of_the_data_directory() {
@@ -233,7 +233,7 @@ mod tests {
         futures::executor::block_on(watched).unwrap();
     }
 
-    /// The tools for a single group must not change the log that the groups of a host share.
+    /// The functions for a single group must not change the log that the groups of a `Host` share.
     #[test]
     fn data_of_a_host_is_rejected() {
         let directory = tempfile::tempdir().unwrap();

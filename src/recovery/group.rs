@@ -1,4 +1,4 @@
-//! Groups of a host.
+//! Groups of a `Host`.
 //!
 //! The membership of a group contains the servers of its replicas. An operator removes lost servers
 //! from the cluster, so a group has lost its quorum if most of its replicas are on removed
@@ -7,8 +7,8 @@
 use super::{Bump, RecoveryError, StoppedServer};
 
 impl StoppedServer {
-    /// Returns an error if this is a group of a host that can continue without a recovery, because
-    /// most of its replicas are on servers that belong to the cluster.
+    /// Returns an error if this is a group of a `Host` that can continue without a recovery,
+    /// because most of its replicas are on servers that belong to the cluster.
     ///
     /// After a command was [skipped](Self::skip), or after [data loss](Self::data_loss), the
     /// replica on this server does not count: the recovery is possible if the others cannot

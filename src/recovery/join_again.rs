@@ -14,8 +14,8 @@ use crate::storage::{
     DataDir, FileLogStore, FileStoreConfig, LOG, LogStore as _, REPLACED, Recovered, StorageError,
 };
 
-/// Prepares a stopped server or host that [the leader has removed](crate::Removed::by_autopilot) to
-/// join its cluster again, under a new id. Then start it as usual.
+/// Prepares a stopped server or `Host` that [the leader has removed](crate::Removed::by_autopilot)
+/// to join its cluster again, under a new id. Then start it as usual.
 ///
 /// The call moves the log and the snapshots to the subdirectory `replaced` of the [data
 /// directory](crate::Builder::data_dir). While `replaced` exists, the server never forms a cluster,
@@ -25,8 +25,8 @@ use crate::storage::{
 /// [`Raft::start`](crate::Raft::start) does not look for `replaced`.
 ///
 /// After a crash, the next start or call completes the move. If the server is removed again before
-/// it votes, another call deletes the unfinished new data. On a host, the call renames the earlier
-/// `replaced` to `old-N` instead, because the new replicas of its groups may have voted.
+/// it votes, another call deletes the unfinished new data. On a `Host`, the call renames the
+/// earlier `replaced` to `old-N` instead, because the new replicas of its groups may have voted.
 ///
 /// ```no_run
 /// # async fn example(raft: kontiki::Raft) -> Result<(), kontiki::Error> {
@@ -128,7 +128,7 @@ async fn clear_stores(
         directory.delete_old_data().await?;
     } else if directory.has(REPLACED).await? {
         // Nothing proves that the old data is superseded, so keep it under another name. It is from
-        // another cluster, or this is a multi-group server (host), for which `has_caught_up` does
+        // another cluster, or this is a multi-group server (`Host`), for which `has_caught_up` does
         // not cover each group.
         directory.archive_old_data().await?;
     }
@@ -174,11 +174,11 @@ impl LogSummary {
 
 struct RecoveredLog {
     recovered: Recovered,
-    /// Whether the log belongs to a host, which runs several Raft groups.
+    /// Whether the log belongs to a `Host`, which runs several Raft groups.
     is_host: bool,
 }
 
-/// Reads the log of a single group or, on a host, the log of the catalog group.
+/// Reads the log of a single group or, on a `Host`, the log of the catalog group.
 async fn recover(files: Arc<dyn Files>) -> Result<RecoveredLog, StorageError> {
     match FileLogStore::open(Arc::clone(&files), FileStoreConfig::default()).await {
         Ok(mut log) => Ok(RecoveredLog { recovered: log.recover().await?, is_host: false }),

@@ -1,9 +1,9 @@
 //! Recovery of a cluster from the data of one stopped server.
 //!
-//! This is necessary if the quorum is lost permanently, or if a command stops every
-//! server that applies it ([`StoppedServer::skip`]). The tool `kontiki data` of the crate
-//! `kontiki-cli` does both from the command line. The guide has a page about each
-//! (`tasks::recover` and `tasks::skip_command`).
+//! This is necessary if the quorum is lost permanently, or if a command stops every server that
+//! applies it ([`StoppedServer::skip`]). The command `kontiki data` of the crate `kontiki-cli` does
+//! both from the command line. The guide has a page about each (`tasks::recover` and
+//! `tasks::skip_command`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -80,7 +80,7 @@ pub struct StoppedServer {
     bump: Bump,
     /// The witness that may still vote for another server.
     witness: Option<RaftId>,
-    /// The servers of the cluster, if this is a group of a host. The replicas have them as
+    /// The servers of the cluster, if this is a group of a `Host`. The replicas have them as
     /// addresses.
     pub(crate) servers: Option<Arc<BTreeSet<String>>>,
 }
@@ -112,7 +112,7 @@ pub enum RecoveryError {
     /// The data cannot be read or written.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// Most replicas of this group of a host are on servers that belong to the cluster. They can
+    /// Most replicas of this group of a `Host` are on servers that belong to the cluster. They can
     /// continue, and a recovery of this one could create a second state of the group.
     #[error(
         "most replicas of group {group} are on servers of the cluster, and can continue without a \
@@ -128,7 +128,7 @@ pub enum RecoveryError {
         /// The group.
         group: GroupId,
     },
-    /// The data directory belongs to a host, and contains several groups.
+    /// The data directory belongs to a `Host`, and contains several groups.
     #[error("the data contains several groups, so a single one must be selected")]
     SeveralGroups,
     /// A node has stopped with [`DataLoss`](crate::StopReason::DataLoss), and has created the file
@@ -310,9 +310,9 @@ impl StoppedServer {
         }
     }
 
-    /// Asks the other members, in the name of this stopped server, whether the cluster still has a
-    /// leader. Returns the server that has confirmed its leadership, or `None` at the timeout. That
-    /// server may have joined after this one was stopped.
+    /// Queries the other members, in the name of this stopped server, to learn whether the cluster
+    /// still has a leader. Returns the server that has confirmed its leadership, or `None` at the
+    /// timeout. That server may have joined after this one was stopped.
     ///
     /// A cluster with a leader needs no recovery. The transport in `bound` must listen at the
     /// address that the members know, because they send their responses there.
@@ -379,9 +379,9 @@ impl StoppedServer {
     ///
     /// # Errors
     ///
-    /// Returns an error if this server is not a member, if a group of a host
-    /// [needs no recovery](Self::ensure_majority_lost), if it
-    /// [needs the witness](Self::needs_witness), or if the write fails.
+    /// Returns an error if this server is not a member, if a group of a `Host` [needs no
+    /// recovery](Self::ensure_majority_lost), if it [needs the witness](Self::needs_witness), or if
+    /// the write fails.
     #[doc(alias("ImportSnapshot", "RecoverCluster", "disaster recovery"))]
     pub async fn recover(self, cluster: ClusterId) -> Result<(), RecoveryError> {
         self.ensure_majority_lost()?;

@@ -67,7 +67,7 @@ impl StoppedServer {
     /// [`StopReason::Recovered`](crate::StopReason::Recovered) when it reads the record. One that
     /// still runs accepts writes until then, so stop it first.
     ///
-    /// Returns the time since which the other server has worked alone, if it has. Its commands
+    /// Returns the time since which the other server has committed alone, if it has. Its commands
     /// since then are lost. The call has no effect without [a witness](Self::needs_witness).
     ///
     /// # Errors

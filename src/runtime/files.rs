@@ -56,7 +56,7 @@ pub trait Files: Debug + Send + Sync + 'static {
     /// Reads `len` bytes at offset `at`. Returns fewer bytes only at the end of the file.
     async fn read(&self, file: FileId, at: u64, len: usize) -> io::Result<Bytes>;
 
-    /// Closes a file without syncing it. Its id becomes invalid.
+    /// Closes a file without fsyncing it. Its id becomes invalid.
     fn close(&self, file: FileId);
 
     /// Returns whether the path of the locked directory is gone, or leads to another directory, for

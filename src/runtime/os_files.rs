@@ -24,7 +24,7 @@ use crate::common::lock::lock;
 
 /// A directory in the file system.
 ///
-/// It starts two threads, one for changes and one for reads, so that reads never wait for a sync,
+/// It starts two threads, one for changes and one for reads, so that reads never wait for an fsync,
 /// and so that changes are executed in order. Two more start on demand, for concurrent fsyncs and
 /// to delete large files. The threads end when the last handle is dropped. The queues need no
 /// limit, because each caller waits for its operation and a store makes one change at a time.
@@ -49,7 +49,7 @@ struct Table {
     open: BTreeMap<u64, Arc<File>>,
     last_id: u64,
     lock: Option<File>,
-    /// Stays open as long as the lock is held, so that syncing the directory needs no new file
+    /// Stays open as long as the lock is held, so that fsyncing the directory needs no new file
     /// descriptor.
     directory: Option<Arc<File>>,
 }
@@ -669,7 +669,7 @@ mod tests {
         std::fs::write(directory.path().join("file"), "bytes").unwrap();
         let files = OsFiles::new(directory.path()).unwrap();
         let (end, ended) = mpsc::channel();
-        // A sync on a stalled disk. The timeout limits the duration of the test.
+        // An fsync on a stalled disk. The timeout limits the duration of the test.
         let sync = move |_: &Path, _: &Mutex<Table>| {
             ended.recv_timeout(Duration::from_secs(300)).map_err(io::Error::other)
         };

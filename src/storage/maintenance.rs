@@ -41,7 +41,7 @@ pub(crate) trait Maintain: Send + Sync {
     /// Replaces the claim of this node. Returns what all claims leave, if the free space is known.
     fn claim(&self, claim: Claim) -> Option<Room>;
 
-    /// Returns the space for the catalog of a host, which includes half of the log's reserve.
+    /// Returns the space for the catalog of a `Host`, which includes half of the log's reserve.
     fn catalog_bytes(&self) -> u64;
 
     /// Returns what the log has allocated in advance, without its reserve.

@@ -1,4 +1,4 @@
-//! Damages data that was already synced.
+//! Corrupts data that was already fsynced.
 
 use super::disk::{Disk, SECTOR, SimFiles};
 

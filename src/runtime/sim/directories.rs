@@ -161,7 +161,7 @@ impl FileSystem for SimProcess {
 }
 
 impl SimProcess {
-    /// Makes a change that takes as long as a sync, and counts as a file operation.
+    /// Makes a change that takes as long as an fsync, and counts as a file operation.
     async fn change_directories(
         &self,
         change: impl FnOnce(&Sim) -> io::Result<()>,

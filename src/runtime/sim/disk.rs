@@ -1,5 +1,5 @@
-//! Simulated disks. A crash may lose, keep or tear each sector that was not synced, and may lose
-//! changes of file names that were not synced.
+//! Simulated disks. A crash may lose, keep or tear each sector that was not fsynced, and may lose
+//! changes of file names that were not fsynced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,7 +25,7 @@ pub(super) struct Disk {
     pub(super) is_created: bool,
     pub(super) nodes: BTreeMap<u64, Inode>,
     pub(super) names: BTreeMap<String, u64>,
-    /// The file names at the last sync of the directory. `name_changes` has the changes since.
+    /// The file names at the last fsync of the directory. `name_changes` has the changes since.
     pub(super) durable_names: BTreeMap<String, u64>,
     name_changes: Vec<NameChange>,
     open: BTreeMap<u64, OpenFile>,
@@ -49,7 +49,7 @@ pub(super) struct Inode {
     pub(super) data: Vec<u8>,
     pub(super) durable: Vec<u8>,
     dirty: BTreeSet<usize>,
-    /// The minimum length since the last sync, if the length has changed. Data after this length
+    /// The minimum length since the last fsync, if the length has changed. Data after this length
     /// was truncated and reads as zeros if the file grows again.
     shortest: Option<usize>,
 }
@@ -92,9 +92,9 @@ impl Disk {
 
     /// Simulates a power loss.
     ///
-    /// With a journal, the file names return to their state at a random moment since the last sync.
-    /// Without one, any of their changes may be lost. Each sector that was not synced is lost, kept
-    /// or torn.
+    /// With a journal, the file names return to their state at a random moment since the last
+    /// fsync. Without one, any of their changes may be lost. Each sector that was not fsynced is
+    /// lost, kept or torn.
     pub(super) fn crash(&mut self, rng: &mut fastrand::Rng) {
         let has_journal = rng.bool();
         let journaled_changes = rng.usize(..=self.name_changes.len());
@@ -418,12 +418,12 @@ impl SimFiles {
         Arc::new(Self { directory, path: with_slashes(path), held_lock: Mutex::default() })
     }
 
-    /// Makes the next sync fail.
+    /// Makes the next fsync fail.
     pub fn fail_next_sync(&self) {
         self.directory.change(|disk| disk.fail_next_sync = true);
     }
 
-    /// Makes the next sync of the directory fail. Only the simulator uses it. Not part of the API.
+    /// Makes the next fsync of the directory fail. Only the simulator uses it. Not part of the API.
     #[doc(hidden)]
     pub fn fail_next_directory_sync(&self) {
         self.directory.change(|disk| disk.fail_next_directory_sync = true);
@@ -503,7 +503,7 @@ impl SimFiles {
         result_receiver.await.unwrap_or_else(|_| Err(killed()))
     }
 
-    /// Changes the disk even if its process has ended, because damage can also occur then.
+    /// Changes the disk even if its process has ended, because corruption can also occur then.
     pub(super) fn at_rest<T>(&self, act: impl FnOnce(&mut Disk, &mut fastrand::Rng) -> T) -> T {
         let mut state = self.directory.process.sim.lock();
         let super::SimState { disks, rng, .. } = &mut *state;

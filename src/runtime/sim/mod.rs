@@ -189,7 +189,7 @@ impl Sim {
     }
 
     /// Ends a process without a power loss. Like [`kill`](Self::kill), but its disks keep all
-    /// written data. A later power loss may still remove data that was not synced.
+    /// written data. A later power loss may still remove data that was not fsynced.
     pub fn exit(&self, id: u64) {
         self.end_process(id, TraceEvent::Exit, |disk, _| disk.close());
     }

@@ -17,7 +17,7 @@ pub(crate) async fn lock_directory(
     })
 }
 
-/// Removes a file, without a sync of the directory. Succeeds if the file does not exist.
+/// Removes a file, without an fsync of the directory. Succeeds if the file does not exist.
 pub(crate) async fn remove_file(files: &dyn Files, name: String) -> io::Result<()> {
     match files.run(vec![FileOp::Remove { name }]).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -312,7 +312,7 @@ impl Maintain for NodeAccess {
     async fn scrub(&self, pace: &Pace) {
         self.log.scrubber.run(pace).await;
         if self.is_corrupt() {
-            // The writer of a host must copy the entries of the groups that do not run.
+            // The writer of a `Host` must copy the entries of the groups that do not run.
             self.log.set_backlog(true);
         }
     }

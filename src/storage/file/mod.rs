@@ -1,11 +1,11 @@
 //! The durable log: segments of records in a [`Files`](crate::runtime::Files) directory. Each batch
-//! is one record and one sync.
+//! is one record and one fsync.
 //!
 //! `docs/formats.md` describes the format. The checksum of a record makes its batch atomic.
-//! Segments are filled with zeros before use, so that a sync does not have to write file metadata.
-//! While batches are large, this would cost more than it saves, so segments are only extended.
-//! Compacted segments are recycled. Each checksum includes the number of the segment, so records
-//! from an earlier use of the file are never valid.
+//! Segments are filled with zeros before use, so that an fsync does not have to write file
+//! metadata. While batches are large, this would cost more than it saves, so segments are only
+//! extended. Compacted segments are recycled. Each checksum includes the number of the segment, so
+//! records from an earlier use of the file are never valid.
 //!
 //! `maintenance.rs` is the work between the writes: `watermark.rs` proves where the log ends,
 //! `space.rs` divides the disk, and `scrub.rs` finds corruption.

@@ -385,7 +385,7 @@ fn has_checksum(segment: &Bytes, number: u64, position: RecordPosition, payload:
     head.checksum == checksum(len, number, position.sequence, std::iter::once(payload))
 }
 
-/// Encodes the watermark, the number of the last record that is known to be synced.
+/// Encodes the watermark, the number of the last record that is known to be fsynced.
 pub(super) fn watermark(sequence: u64) -> Bytes {
     let mut bytes = BytesMut::with_capacity(WATERMARK_LEN);
     bytes.put_u64_le(sequence);

@@ -142,9 +142,9 @@ impl SegmentScan {
     /// number of the next record after the previous segment. `continues_log` states whether this is
     /// the newest file, and is either segment 1 or follows a segment that was read.
     ///
-    /// The start is synced before any other record is written and before older segments are
-    /// removed. Such a segment is therefore either the last one and has no acknowledged records,
-    /// or it is corrupt. The first segment is new and not recycled, so it then contains only zeros
+    /// The start is fsynced before any other record is written and before older segments are
+    /// removed. Such a segment is therefore either the last one and has no acknowledged records, or
+    /// it is corrupt. The first segment is new and not recycled, so it then contains only zeros
     /// after its start.
     pub(crate) fn check_unfinished(
         &self,

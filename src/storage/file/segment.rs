@@ -114,8 +114,9 @@ pub(super) async fn rename(
 
 /// Turns a spare file that was [renamed](rename) into the segment `number`.
 ///
-/// The header and the first record, which contains the metadata, are synced before any other record
-/// is written. Therefore, a crash never loses the start of a segment while it keeps a later part.
+/// The header and the first record, which contains the metadata, are fsynced before any other
+/// record is written. Therefore, a crash never loses the start of a segment while it keeps a later
+/// part.
 pub(super) async fn begin(
     files: &dyn Files,
     spare: SpareSegment,

@@ -192,7 +192,7 @@ impl Space {
         (self.segment_bytes / 16).clamp(1 << 10, 1 << 20)
     }
 
-    /// Returns the margin. Each group of a host needs a part of it for its votes and checkpoints.
+    /// Returns the margin. Each group of a `Host` needs a part of it for its votes and checkpoints.
     fn margin(&self) -> u64 {
         (self.segment_bytes / 8).clamp(16 << 10, 8 << 20).max(4 * self.log.first_record)
     }
@@ -216,7 +216,7 @@ impl Space {
 
     /// Returns the free space and the unused space of the log, less two first records.
     ///
-    /// The first record of a segment describes all groups of a host, so it can be long. A
+    /// The first record of a segment describes all groups of a `Host`, so it can be long. A
     /// compaction of all groups writes about as much, and then needs a new segment.
     fn usable(&self) -> Option<u64> {
         let LogUse { allocated, recycled, first_record, .. } = self.log;

@@ -29,9 +29,9 @@ use crate::storage::{LogReader, LogStore, Maintenance, Recovered, StorageError, 
 /// The space of a segment is reserved before its first use. Segments become shorter when the disk
 /// fills, and the log [is full](LogStore::is_full) while a small reserve is still left.
 ///
-/// Every write is synced, even if `WriteBatch::sync` is not set. A disk may persist a later write
-/// and lose an earlier one, and this would be indistinguishable from damage. Almost every write
-/// needs a sync anyway, because a new commit index alone causes no write.
+/// Every write is fsynced, even if `WriteBatch::sync` is not set. A disk may persist a later write
+/// and lose an earlier one, and this would be indistinguishable from corruption. Almost every write
+/// needs an fsync anyway, because a new commit index alone causes no write.
 pub struct FileLogStore {
     pub(super) reader: Arc<LogFileReader>,
     pub(super) metadata: Metadata,
@@ -48,7 +48,7 @@ impl FileLogStore {
     /// # Errors
     ///
     /// Returns [`StorageError::Busy`] if another process uses the directory, and
-    /// [`StorageError::Corrupt`] if the log is damaged before its end or synced records are
+    /// [`StorageError::Corrupt`] if the log is corrupt before its end or fsynced records are
     /// missing.
     pub async fn open(
         files: Arc<dyn Files>,
@@ -114,7 +114,7 @@ impl FileLogStore {
     async fn write_batch(&mut self, batch: WriteBatch) -> Result<(), StorageError> {
         self.reader.lock().check(&batch)?;
 
-        // Every write is synced, so there is nothing to write for an empty batch.
+        // Every write is fsynced, so there is nothing to write for an empty batch.
         let len = if batch.is_empty() { 0 } else { self.append(&batch).await? };
         if self.writer.should_end_segment() {
             self.rotate(0).await?;

@@ -25,7 +25,7 @@ impl UnfinishedSnapshots {
         self.stores().iter().any(|store| lock(&store.stages).values().any(is_written))
     }
 
-    /// Returns the directory of the snapshots. The groups of a host share one.
+    /// Returns the directory of the snapshots. The groups of a `Host` share one.
     pub(super) fn directory(&self) -> Option<Arc<dyn Files>> {
         let store = lock(&self.0).iter().find_map(Weak::upgrade)?;
         Some(Arc::clone(&store.files))

@@ -133,7 +133,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Writes and syncs one record. It must fit in the current segment.
+    /// Writes and fsyncs one record. It must fit in the current segment.
     pub(crate) async fn append(&mut self, payload: &Payload) -> Result<Written, StorageError> {
         let CurrentSegment { number, file, offset: at, .. } = self.current;
         let framed = record::frame(payload, number, self.sequence);

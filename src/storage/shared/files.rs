@@ -36,7 +36,7 @@ struct FileNames {
     open: BTreeMap<FileId, String>,
     /// `false` during a change, and after one with an unknown result.
     is_complete: bool,
-    /// `true` if no name has changed since the last sync of the directory.
+    /// `true` if no name has changed since the last fsync of the directory.
     is_synced: bool,
     /// The keys of the stores that were opened, and not removed since.
     stores: BTreeSet<String>,
@@ -54,7 +54,7 @@ impl SharedFiles {
 
         let listed = async {
             directory.list().await?;
-            // The previous process may have ended before its sync.
+            // The previous process may have ended before its fsync.
             directory.run(vec![FileOp::SyncDir]).await
         };
         listed.await.map_err(StorageError::io("listing the snapshots"))?;

@@ -1,6 +1,6 @@
 //! One log for many groups, and one directory for their snapshots.
 //!
-//! Groups that write at the same time share one write and one sync. The stores send their batches
+//! Groups that write at the same time share one write and one fsync. The stores send their batches
 //! to one task (`writer.rs`), which puts all pending ones into one record. The segments are those
 //! of [`FileLogStore`](super::FileLogStore), with different records (`format.rs`).
 //!

@@ -248,7 +248,7 @@ impl SharedWriter {
     /// Returns the older segment whose entries are copied next, if there is space for them.
     fn segment_to_evacuate(&self) -> Option<u64> {
         // A corrupt segment comes first. A group that does not run takes no snapshot. Its entries
-        // would keep that segment, and no group of the host could start again.
+        // would keep that segment, and no group of the `Host` could start again.
         let corrupt = self
             .segments
             .maintenance

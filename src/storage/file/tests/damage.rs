@@ -1,5 +1,5 @@
 //! Changes the bytes of a closed log with several segments. Recovery must return the written
-//! entries or report the damage.
+//! entries or report the corruption.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Tests that snapshots are complete or absent after any failure, and that damage is detected.
+//! Tests that snapshots are complete or absent after any failure, and that corruption is detected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Changes the bytes of a closed log. Recovery must return the written entries of all groups or
-//! report the damage.
+//! report the corruption.
 
 use std::sync::Arc;
 
@@ -162,7 +162,7 @@ fn logs_of_one_and_of_several_groups_are_distinguished() {
     });
 }
 
-/// A damaged entry must not end the other groups, although it cannot be copied.
+/// A corrupt entry must not end the other groups, although it cannot be copied.
 #[test]
 fn unreadable_entry_affects_only_its_group() {
     let sim = Sim::new(1);
