@@ -208,8 +208,8 @@ impl Raft {
     /// [`JoinError`].
     ///
     /// Afterwards, the call takes as long as the state requires. It returns
-    /// [`JoinError::CatchingUp`] if the cluster is silent for this time, or sends only heartbeats
-    /// for 30 times as long. Do not join again in this case.
+    /// [`JoinError::CatchingUp`] if the cluster does not respond for this time, or sends only
+    /// heartbeats for 30 times as long. Do not join again in this case.
     ///
     /// A server that has lost its disk is rejected with
     /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its voter slot back,
@@ -299,7 +299,8 @@ impl Raft {
         }
     }
 
-    /// Wakes a sleeping node, for example because another server has failed or returned.
+    /// Wakes a node that sleeps because it is idle, for example because another server has failed
+    /// or returned.
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn wake(&self) {
         // A node that has stopped needs no wake-up, and one with a full mailbox is awake.

@@ -81,7 +81,7 @@ impl Raft {
     /// could then not reach a quorum of the voters.
     ///
     /// The cluster then accepts no commands until enough of them return. If they never do, the data
-    /// must be recovered with the program `kontiki`.
+    /// must be recovered with the `kontiki` CLI.
     ///
     /// The call returns at the commit, and does not wait until the new voters know it. Repeat a
     /// removal with [`change_membership`](Self::change_membership) before you delete the server.

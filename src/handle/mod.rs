@@ -173,7 +173,7 @@ impl Raft {
     }
 
     /// Returns the short pause before a call is refused for lack of a leader. Callers that retry in
-    /// a loop would otherwise take the processor that the election needs.
+    /// a loop would otherwise take the CPU time that the election needs.
     fn pause_before_refusal(&self) -> Pin<Box<dyn Timer>> {
         self.runtime().timer(self.runtime().now() + Duration::from_millis(1))
     }

@@ -92,7 +92,7 @@ impl Peers {
     /// [responses](crate::Companion::respond) that arrive within an election timeout.
     ///
     /// Queries do not pass through the log. They need no leader, and the state machine may wait for
-    /// them inside `apply`. The network may lose or repeat them. A longer query is not sent, so it
+    /// them inside `apply`. The network may lose or repeat them. A larger query is not sent, so it
     /// gets no responses.
     ///
     /// # Errors

@@ -26,7 +26,7 @@ pub(super) struct StoreOptions {
     pub(super) file_config: Option<FileStoreConfig>,
     pub(super) mount: MountChecks,
     pub(super) joins_only: bool,
-    /// Set by a host, which has opened both stores.
+    /// Set by a `Host`, which has opened both stores.
     pub(super) server: Option<ServerEnv>,
 }
 

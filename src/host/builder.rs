@@ -1,4 +1,4 @@
-//! Starts a host.
+//! Starts a `Host`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -140,7 +140,7 @@ impl HostBuilder {
     /// see [`Kind::state_machine`]. The replica has left its group, and its node has stopped. After
     /// a crash, the function is called again.
     ///
-    /// A host that has [joined again](crate::recovery::join_again()) also calls it for its old
+    /// A `Host` that has [joined again](crate::recovery::join_again()) also calls it for its old
     /// replicas, before it deletes their logs.
     #[must_use]
     pub fn on_deleted(mut self, delete: impl Fn(NodeId) + Send + Sync + 'static) -> Self {
@@ -211,7 +211,7 @@ impl HostBuilder {
         self
     }
 
-    /// Opens the data directory, starts to listen, and starts the host. The groups of this server
+    /// Opens the data directory, starts to listen, and starts the `Host`. The groups of this server
     /// are opened afterwards. Until then, [`Host::node`] returns
     /// [`NotOpen`](super::GroupError::NotOpen); [`Host::ready`] waits for them.
     ///
@@ -222,14 +222,14 @@ impl HostBuilder {
         self.start_boxed().await
     }
 
-    /// Is not async, so that applications do not compile the start and the tasks of a host again.
+    /// Is not async, so that applications do not compile the start and the tasks of a `Host` again.
     fn start_boxed(self) -> BoxFuture<'static, Result<Host, StartError>> {
         Box::pin(self.start_host())
     }
 
-    /// Starts a host, which is a server that runs many Raft groups.
+    /// Starts a `Host`, which is a server that runs many Raft groups.
     ///
-    /// All hosts also form a Raft group of their own. That group replicates the catalog: the list
+    /// All servers also form a Raft group of their own. That group replicates the catalog: the list
     /// of the other groups and their servers. Its node starts here, and background tasks then open
     /// the groups that the catalog assigns to this server.
     async fn start_host(self) -> Result<Host, StartError> {
@@ -259,7 +259,7 @@ impl HostBuilder {
             link: Arc::clone(&link_slot),
         };
 
-        // Start that node. It needs the host, which does not exist yet, so `host_slot` is filled
+        // Start that node. It needs the `Host`, which does not exist yet, so `host_slot` is filled
         // below.
         let host_slot = Arc::new(OnceLock::new());
         let catalog = self
@@ -268,14 +268,14 @@ impl HostBuilder {
             .snapshot_store(snapshots)
             .transport(shared_transport)
             .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server_env })
-            // The catalog's ticks and heartbeats are most of the work of an idle host.
+            // The catalog's ticks and heartbeats are most of the work of an idle `Host`.
             .configure(halve_heartbeat_rate)
             .start()
             .await?;
         #[cfg(feature = "metrics")]
         host_share.set_name(catalog.raft().name());
 
-        // Assemble the host, and let the node of the catalog query its groups.
+        // Assemble the `Host`, and let the node of the catalog query its groups.
         let link = Arc::clone(link_slot.get().expect("the node has opened its transport"));
         let parts = HostParts {
             runtime: self.runtime,
@@ -317,8 +317,8 @@ fn spawn_tasks(shared: &Arc<SharedHost>, link: &Arc<HostLink>) {
     runtime.spawn(Box::pin(reconcile::run(EndGuard(Arc::clone(shared)))));
 }
 
-/// Halves the rate of the ticks and heartbeats of the catalog, which is most of the work of a host
-/// without traffic.
+/// Halves the rate of the ticks and heartbeats of the catalog, which is most of the work of a
+/// `Host` without traffic.
 fn halve_heartbeat_rate(config: &mut Config) {
     let tick = 2 * config.tick;
     let heartbeat_interval = 2 * config.heartbeat_interval;

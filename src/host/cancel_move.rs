@@ -30,7 +30,7 @@ impl SharedHost {
         is_member && !has_target && self.free_server(group).is_none()
     }
 
-    /// Returns a working server without a replica of the group.
+    /// Returns a healthy server without a replica of the group.
     pub(super) fn free_server(&self, group: &GroupPlan) -> Option<NodeId> {
         let servers = self.member_ids();
         let failed = self.failed_servers(&servers);

@@ -1,4 +1,4 @@
-//! The kinds of groups that a program supports.
+//! The kinds of groups that an application supports.
 
 use std::any::{Any, TypeId};
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::typed::{self, Node, State};
 /// A kind of groups: the type of their state, and their settings.
 ///
 /// The catalog stores the name of the kind of each group. A server opens a group only if the
-/// program has a kind with this name, so add a new kind to all servers before you use it.
+/// application has a kind with this name, so add a new kind to all servers before you use it.
 pub struct Kind {
     pub(super) name: String,
     pub(super) open: Open,
@@ -101,9 +101,9 @@ impl Kind {
         self
     }
 
-    /// Changes the settings of these groups. They begin with those of the host, but a group caches
-    /// only 1/16 of [`Config::max_log_cache_bytes`]. The host determines the id, the address, the
-    /// name, the priority and the limit on pending bytes.
+    /// Changes the settings of these groups. They begin with those of the `Host`, but a group
+    /// caches only 1/16 of [`Config::max_log_cache_bytes`]. The `Host` determines the id, the
+    /// address, the name, the priority and the limit on pending bytes.
     #[must_use]
     pub fn configure(mut self, change: impl Fn(&mut Config) + Send + Sync + 'static) -> Self {
         self.changes.push(Box::new(change));
@@ -115,7 +115,7 @@ impl Kind {
     /// end when the replica stops or leaves.
     ///
     /// The handle is a [`Node`] for [`new`](Self::new), and a [`Raft`] for
-    /// [`state_machine`](Self::state_machine). With another type, the host does not start.
+    /// [`state_machine`](Self::state_machine). With another type, the `Host` does not start.
     ///
     /// ```
     /// # use kontiki::{Node, State, host::Kind};

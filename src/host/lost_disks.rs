@@ -30,7 +30,7 @@ impl Groups for SharedHost {
     /// only if the group is settled, which means that no membership change is outstanding. So a
     /// server with any replica of an unsettled group is not removed.
     ///
-    /// `replicas_work` tells whether another server has working replicas of all groups that it
+    /// `replicas_work` tells whether another server has healthy replicas of all groups that it
     /// shares with `server`. `replicas_work_beside` tells the same for this server.
     fn can_lose(&self, server: NodeId, replicas_work: &dyn Fn(NodeId) -> bool) -> bool {
         // Find the other servers that can vote. It is not enough that a server responds: it may

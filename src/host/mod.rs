@@ -1,8 +1,8 @@
 //! Many Raft groups in one process.
 //!
 //! One group is enough for almost every service; the [guide](crate::guide::groups) explains when
-//! several are useful. A [`Host`] runs them on the same connections, log files and limits. Groups
-//! without traffic sleep and cost almost nothing.
+//! several are useful. A [`Host`] runs them on the same connections, log files and limits. Idle
+//! groups sleep: they stop their heartbeats, and cost almost nothing.
 //!
 //! The servers form one ordinary cluster, [`Host::raft`]. Its state is the catalog: which groups
 //! exist, and which servers have a replica of each. Every server compares the catalog with its own
@@ -58,9 +58,9 @@ use crate::results::status::{Health, WaitError};
 use crate::runtime::{LONGEST, Net, Runtime};
 use crate::typed::{Node, State};
 
-/// Many Raft groups in one process. Clones refer to the same host.
+/// Many Raft groups in one process. Clones refer to the same `Host`.
 ///
-/// The host stops after [`shutdown`](Self::shutdown), or when the last handle is dropped.
+/// The `Host` stops after [`shutdown`](Self::shutdown), or when the last handle is dropped.
 ///
 /// # Examples
 ///
@@ -92,7 +92,7 @@ pub struct Host {
     handle: Arc<HostHandle>,
 }
 
-/// Stops the host when the last handle is dropped.
+/// Stops the `Host` when the last handle is dropped.
 struct HostHandle {
     shared: Arc<SharedHost>,
 }
@@ -110,7 +110,7 @@ impl fmt::Debug for Host {
 }
 
 impl Host {
-    /// Returns a builder for a host.
+    /// Returns a builder for a `Host`.
     pub fn builder(runtime: impl Runtime + Net) -> HostBuilder {
         HostBuilder::new(runtime)
     }
@@ -184,18 +184,19 @@ impl Host {
         self.shared().statuses()
     }
 
-    /// Waits until the host has stopped, and returns the reason. It stops by itself when its disk
+    /// Waits until the `Host` has stopped, and returns the reason. It stops by itself when its disk
     /// or the cluster of the servers fails.
     pub async fn stopped(&self) -> StopReason {
         self.shared().stopped().await
     }
 
-    /// Waits until `signal` completes or the host stops, and then [shuts it down](Self::shutdown).
-    /// Pending commands of its groups complete first; see [`Raft::run_until`].
+    /// Waits until `signal` completes or the `Host` stops, and then [shuts it
+    /// down](Self::shutdown). Pending commands of its groups complete first; see
+    /// [`Raft::run_until`].
     ///
     /// # Errors
     ///
-    /// Returns the reason if the host has stopped because of a failure.
+    /// Returns the reason if the `Host` has stopped because of a failure.
     pub async fn run_until(self, signal: impl Future) -> Result<(), StopReason> {
         select(pin!(signal), pin!(self.stopped())).await;
 
@@ -220,11 +221,12 @@ impl Host {
         self.raft().drain().await;
     }
 
-    /// Stops all groups and then the host. Groups that this server leads get another leader first.
+    /// Stops all groups and then the `Host`. Groups that this server leads get another leader
+    /// first.
     ///
     /// # Errors
     ///
-    /// Returns the reason if the host had stopped before because of a failure.
+    /// Returns the reason if the `Host` had stopped before because of a failure.
     pub async fn shutdown(self) -> Result<(), StopReason> {
         let shared = Arc::clone(self.shared());
         shared.begin_stop();

@@ -241,7 +241,7 @@ fn next_membership_step(node: &NodeState, plan: &GroupPlan, lost: &[NodeId]) -> 
 }
 
 /// Returns the replicas of `plan` without the new ones (not yet voters) on `lost` servers. Returns
-/// `None` if there are no such replicas, or if no majority of the plan would remain.
+/// `None` if there are no such replicas, or if no quorum of the plan would remain.
 ///
 /// Waiting for such a replica would be a deadlock: it never catches up, and its server is replaced
 /// only after the group has settled.

@@ -43,7 +43,8 @@ pub enum ReplicaState {
     Opening,
     /// The replica runs.
     Running(Health),
-    /// The group has no traffic and sleeps. Every request wakes it.
+    /// The group is idle and sleeps (is quiesced), so it sends no heartbeats. Every request wakes
+    /// it.
     Sleeping,
 }
 

@@ -1,10 +1,10 @@
-//! The data directory of a host that is not running.
+//! The data directory of a `Host` that is not running.
 //!
 //! After the loss of a majority of the servers, one of them becomes the only server of a new
 //! cluster. The catalog is recovered first. From then on, the other servers cannot connect, and a
 //! group that had replicas there has lost them. Then each of these groups is recovered. Every log
 //! changes in one step, and groups that were not reached yet have no leader, so an interrupted
-//! recovery can be repeated. The catalog needs no further change: the running host gives replicas
+//! recovery can be repeated. The catalog needs no further change: the running `Host` gives replicas
 //! of removed servers to others.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,8 +60,8 @@ pub struct StoppedGroup {
     pub servers: Vec<NodeId>,
     /// The last position in the log of this server. `None` if it has no data of the group.
     ///
-    /// If several servers have data of a group that has lost its majority, recover it on the one
-    /// with the highest position.
+    /// If several servers have data of a group that has lost its quorum, recover it on the one with
+    /// the highest position.
     pub last: Option<LogId>,
 }
 
@@ -72,14 +72,15 @@ impl std::fmt::Debug for StoppedHost {
 }
 
 impl StoppedHost {
-    /// Opens the data directory of a host that is not running. Repairs an incomplete last write, as
-    /// a start would. If an administrator calls this, new files belong to the owner of the
+    /// Opens the data directory of a `Host` that is not running. Repairs an incomplete last write,
+    /// as a start would. If an administrator calls this, new files belong to the owner of the
     /// directory.
     ///
     /// # Errors
     ///
-    /// Returns [`StorageError::Busy`] if the host is running, and [`RecoveryError::Uninitialized`]
-    /// if this is no directory of a host. See [`RecoveryError`] for the other errors.
+    /// Returns [`StorageError::Busy`] if the `Host` is running, and
+    /// [`RecoveryError::Uninitialized`] if this is no directory of a `Host`. See [`RecoveryError`]
+    /// for the other errors.
     pub async fn open(
         data_dir: impl AsRef<Path>,
         runtime: Arc<dyn Runtime>,
@@ -214,7 +215,7 @@ impl StoppedHost {
         Ok(())
     }
 
-    /// Closes the directory, so that the host can start. All values that [`server`](Self::server)
+    /// Closes the directory, so that the `Host` can start. All values that [`server`](Self::server)
     /// and [`group`](Self::group) have returned must have been dropped.
     pub async fn close(self) {
         self.stores.log.close().await;

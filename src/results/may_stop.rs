@@ -31,8 +31,8 @@ pub enum MayStopError {
     /// No leader responds, so the state of the other voters is unknown.
     #[error("no leader responds, so the state of the other voters is unknown")]
     NoLeader,
-    /// There is no quorum without this server, even if all other servers work. Waiting does not
-    /// help.
+    /// There is no quorum without this server, even if all other servers are healthy. Waiting does
+    /// not help.
     #[error(
         "there is never a quorum without this server, because {}; \
          add voters, or accept an outage while it is stopped",

@@ -29,7 +29,7 @@ pub(in crate::handle) struct Envelopes {
     has_waited: AtomicBool,
     /// The end of the wait. A member that never starts must delay only the first commands.
     wait_until: OnceLock<Instant>,
-    /// The start of this node, if it is a replica in a host.
+    /// The start of this node, if it is a replica in a `Host`.
     replica_since: Option<Instant>,
 }
 
@@ -157,8 +157,8 @@ impl Raft {
         }
 
         self.with_state(|node| {
-            // The members of a new group begin with the version of the hosts, not with an unknown
-            // one, so they may still announce a higher version.
+            // The members of a new group begin with the version of their servers, not with an
+            // unknown one, so they may still announce a higher version.
             let may_announce = may_be_new_group && !node.membership.is_version_held();
             may_support(&node.membership, ENVELOPE_VERSION) || may_announce
         })

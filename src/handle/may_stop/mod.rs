@@ -24,18 +24,19 @@ impl Raft {
     /// Checks whether this server may be stopped now without quorum loss. Repeats the check for up
     /// to `wait` until it succeeds.
     ///
-    /// The check succeeds if a quorum of the other voters works. Since the check began, each of
-    /// them must have responded to the leader, completed an fsync, and stored and applied the
+    /// The check succeeds if a quorum of the other voters is healthy. Since the check began, each
+    /// of them must have responded to the leader, completed an fsync, and stored and applied the
     /// entries that existed then. Their disks must have space. Unless the leader is one of them,
     /// they must also reach each other. A voter with 0.1.3 or earlier is judged by its responses
     /// and its log.
     ///
     /// If the quorum needs a [witness](crate::guide::witness), its status must be `Ready`, and both
     /// servers must read its record and write to its store during the check. A server whose release
-    /// lacks this method does not test the store on request, so only its last regular check counts.
+    /// lacks this method does not test the store on request, so only its last periodic check
+    /// counts.
     ///
     /// A learner may stop, unless its promotion is pending and would leave no redundancy. So may a
-    /// node that has stopped, was removed, or is not part of a cluster. For a host, use
+    /// node that has stopped, was removed, or is not part of a cluster. For a `Host`, use
     /// [`Host::may_stop`](crate::Host::may_stop).
     ///
     /// No running member may stop while it has [corrupt files](MayStopError::CorruptFiles).
@@ -140,9 +141,10 @@ impl Raft {
         Ok(())
     }
 
-    /// Checks once whether the cluster keeps a working quorum if `server` stops now.
+    /// Checks once whether the cluster keeps a healthy quorum if `server` stops now.
     async fn check_quorum_without(&self, server: NodeId) -> Result<(), MayStopError> {
-        // Fail early if the local membership has too few other voters, even if all of them work.
+        // Fail early if the local membership has too few other voters, even if all of them are
+        // healthy.
         self.check_redundancy(server)?;
 
         let node = self.node_state();
@@ -196,7 +198,7 @@ impl Raft {
         if voters_changed { Err(MayStopError::ChangeInProgress) } else { Ok(()) }
     }
 
-    /// Checks that there would be a quorum without `server` if all other voters worked.
+    /// Checks that there would be a quorum without `server` if all other voters were healthy.
     fn check_redundancy_in(
         &self,
         server: NodeId,

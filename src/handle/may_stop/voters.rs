@@ -1,4 +1,4 @@
-//! Collects evidence that the voters that remain after a stop work.
+//! Collects evidence that the voters that remain after a stop are healthy.
 
 use std::time::{Duration, Instant};
 
@@ -65,7 +65,7 @@ impl Raft {
         self.poll_until_proven(evidence, request, survey_began_at).await
     }
 
-    /// Repeats `request` until the evidence shows a working quorum. The timeout counts from
+    /// Repeats `request` until the evidence shows a healthy quorum. The timeout counts from
     /// `began`, and depends on what is still missing.
     async fn poll_until_proven(
         &self,
@@ -80,7 +80,7 @@ impl Raft {
             let Err(error) = evidence.check() else { return Ok(()) };
 
             if matches!(error, MayStopError::NotConnected { .. }) {
-                // An election is also needed if the leader stays, but does not work. The first
+                // An election is also needed if the leader stays, but is unhealthy. The first
                 // request has not asked for link tests in that case.
                 request.linked = evidence.others().map(|voter| voter.id.to_raft()).collect();
             }
@@ -125,8 +125,8 @@ impl Evidence<'_> {
         Ok(())
     }
 
-    /// Checks that a quorum of the other voters works. The requirements become stricter with each
-    /// step, so that the error names the most basic problem.
+    /// Checks that a quorum of the other voters is healthy. The requirements become stricter with
+    /// each step, so that the error names the most basic problem.
     fn check(&self) -> Result<(), MayStopError> {
         if let Some(missing) = self.missing_for_quorum(&|voter| self.responds(voter)) {
             return Err(MayStopError::Silent { servers: labels(&missing) });
@@ -146,7 +146,7 @@ impl Evidence<'_> {
         self.check_links()
     }
 
-    /// Checks that the working voters can elect a leader, unless one of them leads already.
+    /// Checks that the healthy voters can elect a leader, unless one of them leads already.
     fn check_links(&self) -> Result<(), MayStopError> {
         let working: Vec<RaftId> = self
             .others()

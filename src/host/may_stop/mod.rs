@@ -22,8 +22,9 @@ impl Host {
     /// servers and in each group that has a replica here. Repeats the check for up to `wait` until
     /// it succeeds. [`Raft::may_stop`] describes the conditions.
     ///
-    /// The check wakes these groups, because a sleeping leader knows nothing new about its members.
-    /// An attempt checks 256 groups at a time, so it takes longer with thousands of groups.
+    /// The check wakes these groups, because the leader of an idle, sleeping group knows nothing
+    /// new about its members. An attempt checks 256 groups at a time, so it takes longer with
+    /// thousands of groups.
     ///
     /// # Errors
     ///

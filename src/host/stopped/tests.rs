@@ -138,7 +138,7 @@ fn only_a_group_without_majority_can_be_recovered_alone() {
     });
 }
 
-/// The tool is killed at each file operation in turn.
+/// The CLI is killed at each file operation in turn.
 #[cfg(feature = "slow-tests")]
 #[test]
 fn interrupted_recovery_of_all_groups_can_be_repeated() {

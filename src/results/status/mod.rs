@@ -109,8 +109,8 @@ pub struct Status {
     /// The reason why this server is not part of a cluster yet, if
     /// [`Config::cluster`](crate::Config::cluster) lists servers. The server retries automatically.
     pub join_error: Option<JoinError>,
-    /// Whether the node sleeps. A node in a [`Host`](crate::Host) does so while its group has no
-    /// traffic. Every request wakes it.
+    /// Whether the node is idle and sleeps (is quiesced), so that it sends no heartbeats. A node in
+    /// a [`Host`](crate::Host) does so while its group has no traffic. Every request wakes it.
     pub is_asleep: bool,
     /// Counters since the node started.
     pub counters: Counters,
@@ -286,7 +286,7 @@ pub enum DiskSpace {
     /// The server stores no further commands until it has space again.
     Full,
     /// Even after a compaction, two more snapshots and four segments of the log would not fit. The
-    /// server works, but takes more snapshots.
+    /// server is healthy, but takes more snapshots.
     Low,
 }
 
