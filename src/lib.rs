@@ -43,7 +43,7 @@
 struct Readme;
 
 // A request passes from `handle` to the event loop in `driver`, which uses the consensus core in
-// `core`. `docs/architecture.md` describes the folders.
+// `core`. `docs/architecture.md` describes the directories.
 #[cfg(feature = "backup")]
 pub mod backup;
 mod common;

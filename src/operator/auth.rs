@@ -15,7 +15,7 @@ use crate::common::text::BYTE_ORDER_MARK;
 pub enum Permission {
     /// The configuration and the state of one server.
     AgentRead,
-    /// Everything, including changes of the members and the restoration of a backup.
+    /// Everything, including membership changes and restoring a backup.
     Management,
     /// The state of the cluster: its members, their addresses, states and positions in the log, and
     /// the list of groups.

@@ -66,7 +66,7 @@ impl PeerContacts {
         Some(api.tolerated_failures(membership, |id| self.problem(id).is_none()))
     }
 
-    /// Returns why a server does not work, as the rest of a sentence that begins with its name.
+    /// Returns why a server is unhealthy, as the rest of a sentence that begins with its name.
     pub(super) fn problem(&self, id: NodeId) -> Option<&'static str> {
         match self.health(id) {
             Some(health) => health.problem(),

@@ -1,5 +1,5 @@
 //! The groups of a host: their list, and their changes. `no_groups.rs` replaces this file if a
-//! feature is disabled that a host needs.
+//! feature is disabled that a `Host` needs.
 
 use std::collections::BTreeMap;
 use std::num::ParseIntError;
@@ -43,7 +43,7 @@ enum Change {
         #[serde(rename = "ID")]
         id: Id,
         kind: String,
-        /// Empty to let the host select them.
+        /// Empty to let the `Host` select them.
         #[serde(default)]
         servers: Vec<String>,
     },
@@ -70,7 +70,7 @@ impl TryFrom<String> for Id {
 }
 
 impl OperatorApi {
-    /// Creates the API for a host. It serves the cluster of all servers, like that of
+    /// Creates the API for a `Host`. It serves the cluster of all servers, like that of
     /// [`Host::raft`]. The parameter `group` of a request selects a group.
     #[must_use]
     pub fn for_host(host: Host, authorizer: Arc<dyn Authorizer>, config: ApiConfig) -> Self {
@@ -82,7 +82,7 @@ impl OperatorApi {
     }
 }
 
-/// The groups of a host.
+/// The groups of a `Host`.
 pub(super) struct Groups {
     host: Host,
     /// The node's count of interruptions when a probe last found that all groups had caught up.
@@ -148,7 +148,7 @@ impl Groups {
             let order = (problem.is_none(), !is_changing);
             listed.push((order, describe(group, state, problem)));
         }
-        // The sort is stable, and the host sorts the groups by their numbers.
+        // The sort is stable, and the `Host` sorts the groups by their numbers.
         listed.sort_by_key(|(order, _)| *order);
 
         let servers = membership.members().map(|member| {
@@ -165,8 +165,8 @@ impl Groups {
         }))
     }
 
-    /// Returns how many servers may fail before a group has no majority. While a group moves, this
-    /// is 0, because its new replicas may still lack its state.
+    /// Returns how many servers may fail before a group has no quorum. While a group moves, this is
+    /// 0, because its new replicas may still lack its state.
     pub(super) fn tolerated_failures(&self, works: impl Fn(NodeId) -> bool) -> usize {
         let tolerated = |group: GroupStatus| {
             let working = group.servers.iter().filter(|server| works(**server)).count();
@@ -190,7 +190,7 @@ impl Groups {
             Some(Ok(())) => true,
             Some(Err(GroupError::Pending { .. })) => false,
             Some(Err(error)) => return Err(rejected(&error)),
-            // After a timeout, the list of groups shows whether the host has accepted the change.
+            // After a timeout, the list of groups shows whether the `Host` has accepted the change.
             None if self.is_known(&change, &servers) => false,
             None => return Err(ApiError::internal("the outcome of the change is unknown")),
         };
@@ -207,7 +207,7 @@ impl Groups {
         }
     }
 
-    /// Returns whether the host works on a change that it has not completed yet.
+    /// Returns whether the `Host` works on a change that it has not completed yet.
     fn is_known(&self, change: &Change, servers: &[NodeId]) -> bool {
         let groups = self.host.groups();
         let find = |id: &Id| groups.iter().find(|group| group.id == id.0);
@@ -310,7 +310,7 @@ const NEVER_READY: u64 = u64::MAX;
 mod tests {
     use super::*;
 
-    /// Only the heartbeats of the servers show that a group on other servers has no majority.
+    /// Only the heartbeats of the servers show that a group on other servers has no quorum.
     #[test]
     fn group_without_majority_is_reported_by_every_server() {
         let mut group = GroupStatus {

@@ -1,4 +1,4 @@
-//! Replaces `groups.rs` if a feature is disabled that a host needs.
+//! Replaces `groups.rs` if a feature is disabled that a `Host` needs.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::http::Body;
 use crate::membership::Membership;
 use crate::results::may_stop::MayStopError;
 
-/// The groups of a host, which does not exist.
+/// The groups of a `Host`, which does not exist.
 pub(super) enum Groups {}
 
 impl Groups {

@@ -15,14 +15,14 @@ impl OperatorApi {
     /// - `/live` returns 503 if the process needs a restart, because the node has stopped or its
     ///   state machine hangs. A long migration of a database is no hang.
     /// - `/ready` returns 200 only if the server can serve requests, and has caught up after a
-    ///   restart. The replicas of a host must also have opened and caught up after the start. A
+    ///   restart. The replicas of a `Host` must also have opened and caught up after the start. A
     ///   single group that fails does not affect either path. In a new cluster, this path waits
     ///   for the data version, like [`Raft::ready`](crate::Raft::ready).
     /// - `/metrics` returns the text of [`with_prometheus`](Self::with_prometheus).
     ///
-    /// [`handles_path`](Self::handles_path) omits them, because a program may have its own routes
-    /// with these paths. Pass the API all requests that the program does not handle, or route these
-    /// paths to it.
+    /// [`handles_path`](Self::handles_path) omits them, because an application may have its own
+    /// routes with these paths. Pass the API all requests that the application does not handle, or
+    /// route these paths to it.
     pub const PROBE_PATHS: [&str; 3] = [LIVE, READY, METRICS];
 
     /// Responds to a request for one of the probe paths. Returns `None` for other requests.

@@ -49,7 +49,7 @@ impl OperatorApi {
         }))
     }
 
-    /// Returns the groups of a host.
+    /// Returns the groups of a `Host`.
     pub(super) fn groups(&self) -> Result<&Groups, ApiError> {
         let single = || ApiError::new(StatusCode::NOT_FOUND, "this server has only one group");
         self.groups.as_ref().ok_or_else(single)
@@ -86,7 +86,7 @@ impl OperatorApi {
         }
     }
 
-    /// Returns the servers of a host if this API serves one of its groups.
+    /// Returns the servers of a `Host` if this API serves one of its groups.
     pub(super) fn server_list(&self) -> Option<Membership> {
         self.servers.as_ref().map(|servers| servers.status().membership)
     }

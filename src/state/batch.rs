@@ -51,7 +51,7 @@ impl Batch {
         out.freeze()
     }
 
-    /// Returns how many of the first commands can share an entry of this size. Long ones do not,
+    /// Returns how many of the first commands can share an entry of this size. Large ones do not,
     /// because they would be copied.
     pub(crate) fn first_of(commands: &[Bytes], max_bytes: u64) -> usize {
         let mut bytes = HEAD_BYTES;

@@ -18,7 +18,7 @@ use crate::storage::SnapshotMeta;
 /// An error of the application.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The result of a method of a state machine. Many programs have a `Result` of their own.
+/// The result of a method of a state machine. Many applications have a `Result` of their own.
 pub type BoxResult<T> = Result<T, BoxError>;
 
 /// The replicated state of the application. Only committed commands change it.

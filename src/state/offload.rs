@@ -215,8 +215,8 @@ async fn join<T>(thread: ThreadResult<T>) -> Result<T, BoxError> {
     }
 }
 
-/// Blocks this thread until the future is ready, so that a program without async code can use a
-/// node: `block_on(node.propose(&command))`.
+/// Blocks this thread until the future is ready, so that an application without async code can use
+/// a node: `block_on(node.propose(&command))`.
 ///
 /// The node needs a runtime with threads of its own, such as `runtime::Smol::new()`. Never call
 /// this function in an async task, because it would block the tasks of the node.

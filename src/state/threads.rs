@@ -17,7 +17,7 @@ use crate::common::lock::lock;
 #[derive(Default)]
 pub(crate) struct KeptThread {
     idle: Mutex<Option<mpsc::Sender<Job>>>,
-    /// A host has too many small states for a thread each.
+    /// A `Host` has too many small states for a thread each.
     is_large: AtomicBool,
 }
 

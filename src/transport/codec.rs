@@ -96,7 +96,7 @@ fn read_message(bytes: &mut Bytes, nesting: Nesting) -> Result<Message, DecodeEr
 fn read_address(bytes: &mut Bytes) -> Result<Arc<str>, DecodeError> {
     let encoded: Bytes = read(bytes)?;
     let address = std::str::from_utf8(&encoded).map_err(|_| invalid("address"))?;
-    // The messages of a host's groups have no address, and the default needs no allocation.
+    // The messages of a `Host`'s groups have no address, and the default needs no allocation.
     Ok(if address.is_empty() { Arc::default() } else { address.into() })
 }
 

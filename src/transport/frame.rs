@@ -2,7 +2,7 @@
 //!
 //! A frame consists of the length of the payload (`u32`, little-endian), the CRC-32C of kind and
 //! payload, the kind (one byte), the CRC-32C of these nine bytes, and the payload. The length is
-//! checked before memory is allocated. Without the second checksum, a damaged length would make the
+//! checked before memory is allocated. Without the second checksum, a corrupt length would make the
 //! reader treat megabytes of later messages as part of this payload.
 
 use std::io;
@@ -14,7 +14,7 @@ use futures::io::{AsyncRead, AsyncReadExt as _};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// The frame was damaged.
+    /// The frame is corrupt.
     #[error("a frame fails its checksum")]
     Checksum,
     /// The stream ended between two frames.

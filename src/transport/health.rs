@@ -24,7 +24,7 @@ pub(crate) struct Report {
     pub(crate) lags: bool,
 }
 
-/// Whether a member works, as another server judges it.
+/// Whether a member is healthy, as another server judges it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct MemberHealth {
     /// A round trip has ended within the last election timeout.
@@ -51,7 +51,7 @@ impl MemberHealth {
         self.responds && !self.is_leaving && self.storing == Storing::KeepsUp
     }
 
-    /// Returns why the member does not work, as the rest of a sentence that begins with its name.
+    /// Returns why the member is unhealthy, as the rest of a sentence that begins with its name.
     pub(crate) fn problem(self) -> Option<&'static str> {
         // The disk comes first, because a server does not respond before it has stored a new term.
         if self.storing == Storing::Hangs {
@@ -114,7 +114,8 @@ pub(crate) struct Survey {
     /// The leader rejects commands, because it cannot compact its log.
     pub(crate) is_log_full: bool,
     pub(crate) members: Vec<Finding>,
-    /// The members that respond, and have corrupt files. They work, but may be unable to restart.
+    /// The members that respond, and have corrupt files. They are healthy, but may be unable to
+    /// restart.
     pub(crate) corrupt: Vec<RaftId>,
 }
 

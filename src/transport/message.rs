@@ -99,7 +99,8 @@ impl Message {
             MessageBody::Host(HostMessage { message: Some(message), .. }) => {
                 return message.summary();
             }
-            // The heartbeat of a host counts as a Raft heartbeat, which transports must not delay.
+            // The heartbeat of a `Host` counts as a Raft heartbeat, which transports must not
+            // delay.
             MessageBody::Host(_) => {
                 &RaftMessage { kind: RaftKind::Heartbeat, ..Default::default() }
             }

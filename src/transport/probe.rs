@@ -17,7 +17,8 @@ use crate::common::tick::Tick;
 use crate::error::DecodeError;
 use crate::membership::LostDiskStep;
 
-/// Declares [`Probe`] with one enum for each feature, and their encoding. Each row has:
+/// Declares [`Probe`] with one enum for each component of the driver, and their encoding. Each row
+/// has:
 ///
 /// - the first byte of the probe, which must never change;
 /// - the first version of kontiki's data whose servers all know the probe;
@@ -27,7 +28,7 @@ macro_rules! probes {
         $(#[$doc:meta])*
         [$number:tt, since $since:literal, $length:ident] $variant:ident $({ $($fields:tt)+ })?,
     )+})+) => {
-        /// A decoded probe, by the feature that handles it.
+        /// A decoded probe, by the component that handles it.
         #[derive(Clone, Debug, PartialEq)]
         pub(crate) enum Probe {
             $($feature($type),)+
@@ -97,7 +98,7 @@ probes! {
         /// From the leader. The receiver shows the `step` in its status.
         [7, since 5, Extensible] Request { old: NodeId, asked_at: Tick, step: LostDiskStep },
         /// For how long the sender has received no message from `old`, and whether one of its
-        /// replicas does not work in a group that also has a replica on `old`.
+        /// replicas is unhealthy in a group that also has a replica on `old`.
         [8, since 5, Extensible] Response {
             old: NodeId, asked_at: Tick, silent_for: Duration as Nanos,
             has_failed_replica: bool as Appended,
@@ -147,7 +148,8 @@ probes! {
         /// To the leader: it should accept some commands despite full disks. It responds with a
         /// [`QueryMessage::Response`], which has the granted bytes.
         [27, since 9, Extensible] Cleanup { request: CleanupRequest },
-        /// From the leader of a catalog to a full host that lags behind: it may delete `replicas`.
+        /// From the leader of a catalog to a full `Host` that lags behind: it may delete
+        /// `replicas`.
         [28, since 9, Extensible] Discarded { replicas: Vec<NodeId> },
     }
 
@@ -173,7 +175,7 @@ probes! {
     Check(CheckMessage) {
         /// To the leader, which responds with a survey.
         [22, since 8, Extensible] Survey { number: u64, request: SurveyRequest },
-        /// To a host with replicas of the `groups`: may the host `server` be stopped?
+        /// To a `Host` with replicas of the `groups`: may `server` be stopped?
         [23, since 8, Extensible] Groups { number: u64, server: NodeId, groups: Vec<GroupId> },
     }
 

@@ -92,7 +92,7 @@ pub struct ConnectionCounters {
     pub wrong_group: u64,
     /// Rejected handshakes with a protocol version that this server does not support.
     pub wrong_version: u64,
-    /// Connections closed because of an invalid frame: too long, damaged, or without a valid
+    /// Connections closed because of an invalid frame: too long, corrupt, or without a valid
     /// message.
     pub bad_frames: u64,
     /// Connections closed because a message named another sender or group than the handshake.

@@ -251,7 +251,7 @@ impl Drop for Notifier {
 }
 
 /// The number of callers that are woken before a pause. A caller needs about a microsecond to check
-/// its condition, so thousands of callers take at most half of the time of one processor.
+/// its condition, so thousands of callers take at most half of one CPU core.
 const MAX_WOKEN: usize = 1_000;
 const PAUSE: Duration = Duration::from_millis(1);
 

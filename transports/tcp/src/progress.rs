@@ -1,5 +1,5 @@
 //! Tells the sender that its data still arrives. On a slow link, its ping may wait for minutes
-//! behind a long message, and it would take the connection for dead.
+//! behind a large message, and it would take the connection for dead.
 
 use std::io;
 use std::pin::Pin;

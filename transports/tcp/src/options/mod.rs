@@ -1,4 +1,4 @@
-//! The settings in which the servers of a program differ.
+//! The settings in which the servers of an application differ.
 
 use std::io;
 use std::path::PathBuf;
