@@ -1,6 +1,7 @@
 //! Defective implementations. Each must fail the case for the requirement that it violates.
 
 mod disks;
+mod flush_only;
 mod logs;
 mod machines;
 mod naive_log;

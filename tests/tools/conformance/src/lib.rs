@@ -45,8 +45,9 @@
 //!
 //! The tests have the same names for each fixture, so give each fixture its own module.
 //!
-//! The timeouts of the suites only detect hangs, and take minutes. If the code under test has short
-//! timeouts of its own, run it on a [`TestRuntime`], so that it also passes on a busy machine.
+//! The timeouts of the suites only detect hangs, and most of them take minutes. A `poll_close` that
+//! does not close is reported after about five seconds. If the code under test has short timeouts
+//! of its own, run it on a [`TestRuntime`], so that it also passes on a busy machine.
 //!
 //! [snapshots]: kontiki::storage::SnapshotStore
 

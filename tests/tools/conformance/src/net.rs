@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use futures::channel::oneshot;
 use futures::future::{Either, join, select};
 use futures::io::{
-    AsyncRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _, ReadHalf, WriteHalf,
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf,
 };
 use kontiki::runtime::{BoxStream, Listener, Net, Runtime};
 
@@ -20,6 +20,11 @@ use super::{
     CASE_TIMEOUT, CaseResult, Fixture, PASSED, Required as _, Violation, pattern, read_all,
     with_timeout,
 };
+
+mod closing;
+
+use self::closing::close_ends_only_the_write_half;
+pub(crate) use self::closing::detect_missing_close;
 
 /// Creates the sockets under test.
 pub trait NetFixture: Fixture {
@@ -52,8 +57,8 @@ suite! {
         each_half_wakes_its_own_task,
         /// A vectored write writes its buffers in order.
         vectored_write_keeps_order,
-        /// `poll_close` closes only the write half. The peer reads the end of the stream and can
-        /// still respond.
+        /// `poll_close` closes only the write half. The peer reads all data and the end of the
+        /// stream, and can still respond.
         close_ends_only_the_write_half,
         /// Dropping a connection closes both halves. The peer detects this when it reads or writes.
         drop_closes_both_halves,
@@ -118,20 +123,15 @@ async fn both_directions_work_concurrently(fixture: Arc<dyn NetFixture>) -> Case
 
     // The data does not fit in the socket buffers, so the test must read and write concurrently.
     let sent = pattern(1, 4 << 20);
-    let mut received = vec![0; sent.len()];
     let write = async {
         writing.write_all(&sent).await?;
-        writing.close().await
+        send_end_marker(&mut writing).await
     };
-    let read = async {
-        reading.read_exact(&mut received).await?;
-        reading.read(&mut [0]).await
-    };
-    let (written, read) = join(write, read).await;
+    let (written, received) = join(write, read_to_marker(&mut reading, sent.len())).await;
 
     written.required("writing while reading")?;
-    let more = read.required("reading while writing")?;
-    ensure!(more == 0, "more data was received than sent");
+    let received = received.required("reading while writing")?;
+    ensure!(received.len() <= sent.len(), "more data was received than sent");
     ensure!(received == sent, "the received data differs from the sent data");
     PASSED
 }
@@ -286,28 +286,13 @@ async fn vectored_write_keeps_order(fixture: Arc<dyn NetFixture>) -> CaseResult 
                 Err(error) => return Err(error),
             }
         }
-        near.close().await
+        send_end_marker(&mut near).await
     };
 
-    let mut received = Vec::new();
-    let (written, read) = join(writing, far.read_to_end(&mut received)).await;
+    let (written, received) = join(writing, read_to_marker(&mut far, sent.len())).await;
     written.required("a vectored write")?;
-    read.required("a read")?;
+    let received = received.required("a read")?;
     ensure!(received == sent, "the data of a vectored write arrived changed");
-    PASSED
-}
-
-async fn close_ends_only_the_write_half(fixture: Arc<dyn NetFixture>) -> CaseResult {
-    let (mut near, mut far) = pair(&fixture).await?;
-    near.write_all(b"request").await.required("a write")?;
-    near.close().await.required("a close")?;
-    let text = read_to_end(&mut far).await?;
-    ensure!(text == b"request", "{text:?} arrived instead of the request");
-
-    send(&mut far, b"response").await.required("a response after the end of the request")?;
-    drop(far);
-    let text = read_to_end(&mut near).await?;
-    ensure!(text == b"response", "after `close`, {text:?} arrived instead of the response");
     PASSED
 }
 
@@ -361,11 +346,11 @@ async fn unread_data_causes_backpressure(fixture: Arc<dyn NetFixture>) -> CaseRe
     let total = written + rest_of_chunk.len();
     let writing = async {
         writer.write_all(rest_of_chunk).await?;
-        writer.close().await
+        send_end_marker(&mut writer).await
     };
-    let (write_result, received) = join(writing, read_to_end(&mut reader)).await;
+    let (write_result, received) = join(writing, read_to_marker(&mut reader, total)).await;
     write_result.required("a write after a pending one")?;
-    let received = received?;
+    let received = received.required("a read")?;
     ensure!(received.len() == total, "{} of {total} bytes arrived", received.len());
     ensure!(received.chunks(chunk.len()).all(|part| part == chunk), "the data arrived changed");
     PASSED
@@ -508,7 +493,11 @@ async fn connections_are_isolated(fixture: Arc<dyn NetFixture>) -> CaseResult {
 }
 
 async fn listen(fixture: &Arc<dyn NetFixture>) -> Result<(Box<dyn Listener>, String), Violation> {
-    let listener = fixture.net().listen(&fixture.listen_address()).await.required("listening")?;
+    listen_on(&*fixture.net(), &fixture.listen_address()).await
+}
+
+async fn listen_on(net: &dyn Net, address: &str) -> Result<(Box<dyn Listener>, String), Violation> {
+    let listener = net.listen(address).await.required("listening")?;
     let address = listener.local_address().required("`local_address`")?;
     Ok((listener, address))
 }
@@ -519,9 +508,14 @@ async fn dial(fixture: &Arc<dyn NetFixture>, address: &str) -> Result<BoxStream,
 
 /// Returns both ends of a connection, the dialer's first.
 async fn pair(fixture: &Arc<dyn NetFixture>) -> Result<(BoxStream, BoxStream), Violation> {
-    let (mut listener, address) = listen(fixture).await?;
-    let (near, far) = join(dial(fixture, &address), accept(&mut *listener)).await;
-    Ok((near?, far?))
+    connect(&*fixture.net(), &fixture.listen_address()).await
+}
+
+/// Like [`pair`], for the sockets of any fixture.
+async fn connect(net: &dyn Net, listen_address: &str) -> Result<(BoxStream, BoxStream), Violation> {
+    let (mut listener, address) = listen_on(net, listen_address).await?;
+    let (near, far) = join(net.dial(&address), accept(&mut *listener)).await;
+    Ok((near.required("dialing a listener")?, far?))
 }
 
 /// Accepts a connection, and performs its handshake.
@@ -537,11 +531,40 @@ async fn send(stream: &mut BoxStream, bytes: &[u8]) -> io::Result<()> {
     stream.flush().await
 }
 
+/// Marks the end of the data without `poll_close`, which has its own case, and flushes.
+async fn send_end_marker(stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    stream.write_all(END_MARKER).await?;
+    stream.flush().await
+}
+
+/// Returns the data before the marker of [`send_end_marker`], which should have `expected_len`
+/// bytes. Unlike `read_exact`, this also ends if data was lost, and notices additional data.
+async fn read_to_marker(
+    stream: &mut (impl AsyncRead + Unpin),
+    expected_len: usize,
+) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut chunk = vec![0; 64 << 10];
+    while !bytes.ends_with(END_MARKER) {
+        if bytes.len() >= expected_len + END_MARKER.len() {
+            return Err(io::Error::other("the data arrived changed, or with additional bytes"));
+        }
+        match stream.read(&mut chunk).await? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            len => bytes.extend_from_slice(&chunk[..len]),
+        }
+    }
+    bytes.truncate(bytes.len() - END_MARKER.len());
+    Ok(bytes)
+}
+
 async fn read_to_end(stream: &mut BoxStream) -> Result<Vec<u8>, Violation> {
     let mut bytes = Vec::new();
     read_all(stream, &mut bytes).await.required("reading to the end")?;
     Ok(bytes)
 }
 
+/// Follows the data of a case. The random test data does not contain it.
+const END_MARKER: &[u8] = b"<end of the data>";
 /// The timeout of a step that needs only a few round trips.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,7 +8,9 @@ use kontiki::Config;
 use kontiki::transport::{Local, Peer, TransportError};
 use kontiki::{ClusterId, GroupId, Removed};
 
-use super::{TestServer, TransportFixture, check_delivered, cluster, local, pattern};
+use super::{
+    TestServer, TransportFixture, check_delivered, cluster, local, needing_close, pattern,
+};
 use crate::{CaseResult, PASSED, Required as _, Violation};
 
 type Fixture = Arc<dyn TransportFixture>;
@@ -235,13 +237,13 @@ pub(super) async fn removed_server_is_notified(fixture: Fixture) -> CaseResult {
     // From now on, the inbox tells its transport that the cluster has removed server 1.
     server_2.inbox.remove(server_1.local.node, removed);
     server_2.transport.disconnect(server_2.local.group, server_1.local.node);
-    server_1
-        .repeat_until("notification of the removal", || {
-            // Messages in flight are lost when the connection closes.
-            let _ = server_1.send(&server_2.peer(), "test message");
-            server_1.inbox.with(|received| !received.removed.is_empty())
-        })
-        .await?;
+    let notification = server_1.repeat_until("notification of the removal", || {
+        // Messages in flight are lost when the connection closes.
+        let _ = server_1.send(&server_2.peer(), "test message");
+        server_1.inbox.with(|received| !received.removed.is_empty())
+    });
+    // A transport over streams closes its write half, so that the peer repeats the handshake.
+    needing_close(&fixture, notification).await?;
 
     // The transport only reports the removal, and must still deliver messages.
     server_1.send_until_received(&server_2.peer(), &server_2.inbox, "after").await?;

@@ -13,6 +13,7 @@ use kontiki::runtime::{Net, Runtime, Timer};
 use kontiki::transport::{Local, Message, Peer, Transport, TransportError};
 use kontiki::{ClusterId, GroupId, NodeId};
 
+use super::net::detect_missing_close;
 use super::{CaseResult, Fixture, Violation, pattern, with_timeout};
 
 mod connections;
@@ -176,6 +177,25 @@ async fn execute(
     case: impl Future<Output = CaseResult> + Send,
 ) -> CaseResult {
     with_timeout(&*fixture.runtime(), TRANSPORT_CASE_TIMEOUT, "the end of the case", case).await?
+}
+
+/// Runs a step that may wait for the end of a stream after `poll_close`. If the step takes long,
+/// also tests the sockets of the fixture, and fails early if their `poll_close` does not close.
+async fn needing_close<T>(
+    fixture: &Arc<dyn TransportFixture>,
+    step: impl Future<Output = Result<T, Violation>>,
+) -> Result<T, Violation> {
+    let Some(net) = fixture.net() else { return step.await };
+    let runtime = fixture.runtime();
+    let missing_close = async {
+        runtime.timer(runtime.now() + CLOSE_CHECK_DELAY).await;
+        detect_missing_close(&*runtime, &*net, || fixture.listen_address()).await
+    };
+
+    match select(pin!(step), pin!(missing_close)).await {
+        Either::Left((result, _)) => result,
+        Either::Right((violation, _)) => Err(violation),
+    }
 }
 
 /// A server with one group attached.
@@ -342,6 +362,8 @@ fn check_delivered(received: &recorder::Received, sent: &BTreeSet<Bytes>) -> Res
     Ok(())
 }
 
+/// The time after which [`needing_close`] tests the sockets.
+const CLOSE_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// The first pause between two attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 /// Timeout of one step of a case.

@@ -1,0 +1,161 @@
+//! Sockets whose `poll_close` only flushes, as that of async-std's sockets does.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::io::{AsyncRead, AsyncWrite};
+use kontiki::runtime::sim::Sim;
+use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime, boxed_stream};
+use kontiki_conformance::{
+    Case, Fixture, NetFixture, Server, TransportFixture, Violation, net, transport,
+};
+use kontiki_transport_tcp::{TcpConfig, TcpTransport};
+
+use crate::transports::run_in;
+
+#[test]
+fn only_the_case_for_closing_fails_among_the_sockets() {
+    let failed = failed_cases(net::CASES, |sim| Arc::new(InSim(sim)) as _);
+    assert_eq!(failed, ["close_ends_only_the_write_half"]);
+}
+
+#[test]
+fn transport_cases_that_need_the_end_of_a_stream_name_the_cause() {
+    let failed = failed_cases(transport::CASES, |sim| Arc::new(InSim(sim)) as _);
+    assert_eq!(failed, ["removed_server_is_notified"]);
+}
+
+/// Returns the names of the cases that fail. Checks that they name the cause within seconds of
+/// virtual time, and that no other case takes a minute.
+fn failed_cases<F: Fixture + ?Sized>(
+    cases: &[Case<F>],
+    fixture: impl Fn(Sim) -> Arc<F>,
+) -> Vec<&'static str> {
+    let mut failed = Vec::new();
+    for case in cases {
+        let (name, sim) = (case.name(), Sim::new(1));
+        let result = case.check(&fixture(sim.clone()));
+        let elapsed = sim.elapsed();
+
+        let Err(violation) = result else {
+            assert!(elapsed < Duration::from_secs(60), "{name} passed after {elapsed:?}");
+            continue;
+        };
+        let text = violation.to_string();
+        assert!(text.contains("`poll_close`") && text.contains("async-std"), "{name}: {text}");
+        assert!(elapsed < Duration::from_secs(10), "{name} failed after {elapsed:?}");
+        failed.push(name);
+    }
+    failed
+}
+
+struct InSim(Sim);
+
+impl InSim {
+    fn sockets(&self) -> Arc<dyn Net> {
+        Arc::new(FlushOnly(self.0.process(0) as Arc<dyn Net>))
+    }
+}
+
+impl Fixture for InSim {
+    fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
+        run_in(&self.0, case)
+    }
+}
+
+impl NetFixture for InSim {
+    fn net(&self) -> Arc<dyn Net> {
+        self.sockets()
+    }
+
+    fn runtime(&self) -> Arc<dyn Runtime> {
+        self.0.process(0)
+    }
+}
+
+#[async_trait]
+impl TransportFixture for InSim {
+    fn runtime(&self) -> Arc<dyn Runtime> {
+        self.0.process(0)
+    }
+
+    /// Uses the timeouts of `socket_tests!`.
+    async fn server(&self) -> Server {
+        let config = TcpConfig {
+            handshake_timeout: Duration::from_millis(500),
+            stall_timeout: Duration::from_millis(500),
+            snapshot_ack_timeout: Duration::from_secs(5),
+            ..TcpConfig::default()
+        };
+        let transport = TcpTransport::bind(self.0.process(0), self.sockets(), "host:0", config);
+        let transport = transport.await.unwrap();
+        Server { address: transport.local_address().to_owned(), transport }
+    }
+
+    fn unreachable_address(&self) -> String {
+        "nowhere:1".to_owned()
+    }
+
+    fn net(&self) -> Option<Arc<dyn Net>> {
+        Some(self.sockets())
+    }
+}
+
+/// Wraps sockets, their listeners and their streams.
+#[derive(Debug)]
+struct FlushOnly<T>(T);
+
+#[async_trait]
+impl Net for FlushOnly<Arc<dyn Net>> {
+    async fn dial(&self, address: &str) -> io::Result<BoxStream> {
+        Ok(boxed_stream(FlushOnly(self.0.dial(address).await?)))
+    }
+
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+        Ok(Box::new(FlushOnly(self.0.listen(address).await?)))
+    }
+}
+
+#[async_trait]
+impl Listener for FlushOnly<Box<dyn Listener>> {
+    async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
+        let (stream, peer) = self.0.accept().await?;
+        Ok((boxed_stream(FlushOnly(stream)), peer))
+    }
+
+    fn local_address(&self) -> io::Result<String> {
+        self.0.local_address()
+    }
+}
+
+impl AsyncRead for FlushOnly<BoxStream> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_read(cx, into)
+    }
+}
+
+impl AsyncWrite for FlushOnly<BoxStream> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_flush(cx)
+    }
+}
