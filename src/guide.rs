@@ -1,6 +1,6 @@
 //! How to use kontiki, one page for each task.
 //!
-//! Start with [`service`]. The [front page](crate#guide) lists the pages by topic.
+//! Start with the [tutorial](service). The [front page](crate#guide) lists the pages by topic.
 
 /// Includes pages of `docs/guide`. A page defines its links to other pages and to the API with
 /// relative paths, which work in the repository. The definitions in `guide/links.md` come first,
@@ -41,10 +41,12 @@ pages! {
     service => "service.md",
     sizing => "sizing.md",
     smol => "smol.md",
+    stack => "stack.md",
     state_machines => "state_machines.md",
     time => "time.md",
     transports => "transports.md",
     troubleshooting => "troubleshooting.md",
+    write_transport => "write_transport.md",
     writes => "writes.md",
     witness => "witness.md",
 }

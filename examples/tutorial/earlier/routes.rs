@@ -1,0 +1,30 @@
+use kontiki::Node;
+use kontiki::service::{HttpError, HttpResult, Request, StatusCode, json, read_json};
+
+use crate::state::{Command, Leases};
+
+pub async fn routes(node: Node<Leases>, request: Request) -> HttpResult {
+    let name = request.uri().path().strip_prefix("/leases/");
+    let name = name.ok_or_else(HttpError::not_found)?.to_owned();
+
+    let command = match request.method().as_str() {
+        "GET" => return show(&node, &name).await,
+        "PUT" => {
+            let (holder, seconds) = read_json(request).await?;
+            Command::Acquire { name, holder, seconds }
+        }
+        _ => return Err(HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")),
+    };
+
+    match node.propose(&command).await? {
+        Ok(()) => json(&"ok"),
+        Err(reason) => Err(HttpError::new(StatusCode::CONFLICT, reason)),
+    }
+}
+
+async fn show(node: &Node<Leases>, name: &str) -> HttpResult {
+    let lease = node.read(|leases| leases.get(name)).await?;
+    let lease = lease.ok_or_else(HttpError::not_found)?;
+    let time_left = lease.expires.saturating_duration_since(node.log_time());
+    json(&(lease.holder, time_left.as_secs()))
+}

@@ -1,0 +1,58 @@
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki::{LogId, LogTime, State};
+use serde::{Deserialize, Serialize};
+
+/// The replicated state: all current leases, by name.
+#[derive(Clone, Default, Deserialize, Serialize)]
+pub struct Leases(BTreeMap<String, Lease>);
+
+#[derive(Clone, Deserialize, Serialize)]
+pub struct Lease {
+    pub holder: String,
+    pub expires: LogTime,
+}
+
+#[derive(Deserialize, Serialize)]
+pub enum Command {
+    Acquire { name: String, holder: String, seconds: u64 },
+}
+
+impl State for Leases {
+    type Command = Command;
+    type Response = Result<(), String>;
+
+    fn apply(&mut self, _at: LogId, command: Command) -> Result<(), String> {
+        match command {
+            Command::Acquire { name, holder, seconds } => {
+                self.check_holder(&name, &holder)?;
+                let expires = LogTime::now() + Duration::from_secs(seconds);
+                self.0.insert(name, Lease { holder, expires });
+            }
+        }
+        Ok(())
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.0.values().map(|lease| lease.expires).min()
+    }
+
+    fn expire(&mut self, _at: LogId, now: LogTime) {
+        self.0.retain(|_, lease| lease.expires > now);
+    }
+}
+
+impl Leases {
+    pub fn get(&self, name: &str) -> Option<Lease> {
+        self.0.get(name).cloned()
+    }
+
+    /// Fails if someone else holds the lease.
+    fn check_holder(&self, name: &str, holder: &str) -> Result<(), String> {
+        match self.0.get(name) {
+            Some(lease) if lease.holder != holder => Err(format!("{} holds {name}", lease.holder)),
+            _ => Ok(()),
+        }
+    }
+}
