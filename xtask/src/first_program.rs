@@ -49,10 +49,10 @@ fn run(folder: &Path, dependencies: &str) -> Result<(), String> {
     project::create(&project, dependencies, code_block(&readme, "rust,no_run")?)?;
     output(project::cargo(&project, "build --quiet")?.env("PROTOC", "/nonexistent"))?;
     let addresses = [reserve_address()?, reserve_address()?, reserve_address()?];
-    for expected in ["starts: 3\n", "starts: 6\n"] {
+    for expected in ["starts: 3", "starts: 6"] {
         let servers = (0..3).map(|number| Server::start(&project, number, &addresses));
         let mut servers = servers.collect::<Result<Vec<_>, _>>()?;
-        let lines = servers.iter_mut().map(Server::first_line).collect::<Result<Vec<_>, _>>()?;
+        let lines = servers.iter_mut().map(Server::count).collect::<Result<Vec<_>, _>>()?;
         if lines.iter().any(String::is_empty)
             || lines.iter().max().is_none_or(|max| max != expected)
         {
@@ -74,11 +74,17 @@ impl Server {
         command.spawn().map(Self).map_err(|error| format!("{command:?}: {error}"))
     }
 
-    /// Returns an empty line if the program has failed. Each of its steps has a timeout.
-    fn first_line(&mut self) -> Result<String, String> {
-        let (stdout, mut line) = (self.0.stdout.as_mut().ok_or("no output")?, String::new());
-        BufReader::new(stdout).read_line(&mut line).map_err(|error| error.to_string())?;
-        Ok(line)
+    /// Skips the log, and returns the line with the count. Returns an empty line if the program has
+    /// failed. Each of its steps has a timeout.
+    fn count(&mut self) -> Result<String, String> {
+        let stdout = self.0.stdout.as_mut().ok_or("no output")?;
+        for line in BufReader::new(stdout).lines() {
+            let line = line.map_err(|error| error.to_string())?;
+            if line.starts_with("starts: ") {
+                return Ok(line);
+            }
+        }
+        Ok(String::new())
     }
 }
 
