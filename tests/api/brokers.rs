@@ -10,8 +10,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::channel::mpsc;
-use kontiki::Node;
+use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::Sim;
+use kontiki::{Config, Node};
 use kontiki_transport_messages::{Carrier, Messages, TcpConfig};
 
 use crate::harness::{Journal, address};
@@ -29,12 +30,17 @@ struct Broker {
     topics: Topics,
     received: futures::lock::Mutex<mpsc::UnboundedReceiver<Bytes>>,
     has_failed: AtomicBool,
+    /// The error for a topic without a server, if the broker reports one.
+    unknown_topic: Option<io::ErrorKind>,
 }
 
 #[async_trait]
 impl Carrier for Broker {
     async fn send(&self, address: &str, message: Bytes) -> io::Result<()> {
         let topic = self.topics.lock().unwrap().get(address).cloned();
+        if let (None, Some(kind)) = (&topic, self.unknown_topic) {
+            return Err(kind.into());
+        }
         // As with most brokers, messages to an unknown topic are lost.
         topic.into_iter().for_each(|topic| drop(topic.unbounded_send(message.clone())));
         Ok(())
@@ -51,10 +57,21 @@ impl Carrier for Broker {
 
 /// Starts one of three servers, which form a cluster.
 async fn start(sim: &Sim, n: u64, topics: &Topics, config: TcpConfig) -> Node<Journal> {
+    start_reporting(sim, n, topics, config, None).await
+}
+
+/// Like [`start`], with a broker whose `send` to an unknown topic can fail.
+async fn start_reporting(
+    sim: &Sim,
+    n: u64,
+    topics: &Topics,
+    config: TcpConfig,
+    unknown_topic: Option<io::ErrorKind>,
+) -> Node<Journal> {
     let (sender, received) = mpsc::unbounded();
     topics.lock().unwrap().insert(address(n), sender);
     let (topics, has_failed) = (Arc::clone(topics), AtomicBool::new(false));
-    let broker = Broker { topics, received: received.into(), has_failed };
+    let broker = Broker { topics, received: received.into(), has_failed, unknown_topic };
     let messages = Messages::new(broker, address(n)).config(config);
     let builder =
         Node::builder(sim.process(n), Journal::default()).data_dir("data").transport(messages);
@@ -88,4 +105,42 @@ fn restarted_server_can_always_connect() {
         }
         nodes[2].ready(Duration::from_secs(200)).await.unwrap();
     });
+}
+
+#[test]
+fn only_a_refusal_of_the_carrier_causes_a_fast_failover() {
+    let election_timeout = Config::default().election_timeout;
+
+    let outage = failover_time(Some(io::ErrorKind::ConnectionRefused));
+    assert!(outage < election_timeout / 10, "{outage:?}");
+
+    for error in [None, Some(io::ErrorKind::NotFound)] {
+        let outage = failover_time(error);
+        assert!(outage > election_timeout / 2, "{error:?}: {outage:?}");
+    }
+}
+
+/// Kills the leader, and returns the virtual time that a read on a follower then takes.
+fn failover_time(unknown_topic: Option<io::ErrorKind>) -> Duration {
+    let simulation = Sim::new(5);
+    let sim = simulation.clone();
+    let test = async move {
+        let (topics, mut nodes) = (Topics::default(), BTreeMap::new());
+        for n in 1..=3 {
+            let node = start_reporting(&sim, n, &topics, TcpConfig::default(), unknown_topic).await;
+            nodes.insert(n, node);
+        }
+        let clock = sim.process(0);
+        clock.timer(clock.now() + Duration::from_secs(5)).await;
+        let (&leader, _) = nodes.iter().find(|(_, node)| node.status().can_serve).unwrap();
+
+        sim.kill(leader);
+        topics.lock().unwrap().remove(&address(leader));
+        nodes.remove(&leader);
+
+        let killed_at = clock.now();
+        nodes.values().next().unwrap().read(|_| ()).await.unwrap();
+        clock.now() - killed_at
+    };
+    simulation.run_until(Duration::from_secs(600), test).unwrap()
 }

@@ -42,6 +42,20 @@ use self::net::MessageNet;
 pub trait Carrier: Send + Sync + 'static {
     /// Sends a message to the server at `address`. It may wait, for example until the broker has
     /// accepted the message.
+    ///
+    /// # Errors
+    ///
+    /// An error ends the connection to which the message belongs. The transport opens a new one.
+    ///
+    /// Return [`ConnectionRefused`](io::ErrorKind::ConnectionRefused) if the carrier knows that no
+    /// process receives at `address`, as a Unix datagram socket does after a crash. This permits a
+    /// fast failover: if that server was the leader, its followers elect a new one as soon as their
+    /// messages to it are refused. After any other error, such as
+    /// [`NotFound`](io::ErrorKind::NotFound) for a deleted socket file, or if messages are silently
+    /// lost, the followers wait for the election timeout.
+    ///
+    /// If the broker itself refuses a connection, return another kind of error. Otherwise, a short
+    /// failure of the broker looks like a crash of the leader.
     async fn send(&self, address: &str, message: Bytes) -> io::Result<()>;
 
     /// Waits for the next message to this server. An error does not end the transport.
