@@ -44,12 +44,13 @@ struct Scan {
 fn main() -> Result<(), kontiki::Error> {
     tracing_subscriber::fmt::init();
     let Options { server, database, http, token } = Options::parse();
-    let signal = kontiki::shutdown_signal()?;
     let store = Store::open(database)?;
 
     smol::block_on(async {
         let raft = server.apply(Raft::builder(Smol::new(), store.machine()));
         let raft = raft.exactly_once().start().await?;
+        // Until this call, Ctrl-C ends the process at once, even during a long start.
+        let signal = kontiki::shutdown_signal()?;
 
         let routes = move |raft, request| routes(raft, store.clone(), request);
         let service = raft.http_service(http).routes(routes).reject_cross_site();

@@ -33,6 +33,8 @@ async fn main() -> Result<(), Error> {
     let settings = Settings::load().map_err(BoxError::from)?;
     let log = tracing_subscriber::fmt().with_max_level(settings.log);
     log.with_writer(stderr).with_ansi(stderr().is_terminal()).init();
+    // The first process of a container ignores SIGTERM unless it has a handler. So install the
+    // handler before the start, and let each long step wait for the signal, too.
     let mut signal = kontiki::shutdown_signal()?;
     // A node publishes its metrics only if the exporter exists when it starts.
     let metrics = collect_metrics()?;
@@ -44,7 +46,10 @@ async fn main() -> Result<(), Error> {
             let RecoveryError::Storage(StorageError::Busy { .. }) = error else {
                 return Err(error.into());
             };
-            time::sleep(Duration::from_secs(1)).await;
+            tokio::select! {
+                () = time::sleep(Duration::from_secs(1)) => {}
+                () = &mut signal => return Ok(()),
+            }
         }
     }
     Ok(())

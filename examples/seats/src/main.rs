@@ -25,10 +25,11 @@ struct Options {
 fn main() -> Result<(), kontiki::Error> {
     tracing_subscriber::fmt::init();
     let Options { server, http, token } = Options::parse();
-    let signal = kontiki::shutdown_signal()?;
     smol::block_on(async {
         let node = server.apply(Node::builder(Smol::new(), Seats::default()));
         let node = node.exactly_once().start().await?;
+        // Until this call, Ctrl-C ends the process at once, even during a long start.
+        let signal = kontiki::shutdown_signal()?;
         node.spawn_while_leading(|node, _| confirm_bookings(node));
         let service = node.http_service(http).routes(routes).reject_cross_site();
         let service = service.operator_api(TokenList::new(token));

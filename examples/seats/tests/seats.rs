@@ -27,8 +27,10 @@ fn state_survives_crashes_and_partitions() {
 
 #[cfg(unix)]
 mod service {
+    use std::fs::File;
     use std::io::{BufRead as _, BufReader, Lines, Read as _, Write as _};
-    use std::net::TcpStream;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::unix::process::ExitStatusExt as _;
     use std::path::Path;
     use std::process::{Child, ChildStdout, Command, Stdio};
 
@@ -105,5 +107,26 @@ mod service {
         assert!(response(long_poll).starts_with("503 "), "the shutdown ends the long poll");
         assert!(server.process.wait().unwrap().success());
         assert_eq!(Server::start(data.path()).request("GET /seats/1", ""), "200 \"Booked\"");
+    }
+
+    #[test]
+    fn signal_ends_the_process_during_its_start() {
+        // The start waits while it reads the token of a witness from a named pipe.
+        let directory = tempfile::tempdir().unwrap();
+        let pipe = directory.path().join("token");
+        assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let witness = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_seats"));
+        command.args(["--http", "127.0.0.1:0", "--data-dir"]).arg(directory.path().join("data"));
+        command.arg(format!("--witness=http://{}/seats", witness.local_addr().unwrap()));
+        let mut process = command.arg("--witness-token-file").arg(&pipe).spawn().unwrap();
+
+        // Opening the pipe waits for the reader. Closing it fails a start that ignores the signal.
+        let writer = File::create(&pipe).unwrap();
+        Command::new("kill").arg(process.id().to_string()).status().unwrap();
+        drop(writer);
+
+        let sigterm = 15;
+        assert_eq!(process.wait().unwrap().signal(), Some(sigterm));
     }
 }
