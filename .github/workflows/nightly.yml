@@ -58,6 +58,7 @@ jobs:
           - kubernetes
           - s3
           - arm64
+          - book
           - clone
           - package
           - protoc
@@ -108,6 +109,8 @@ jobs:
       # The Chromium of the runner has no usable sandbox.
       - if: matrix.part == 'console'
         run: sudo ln --symbolic "$(command -v google-chrome)" /usr/local/bin/chromium
+      - if: matrix.part == 'book'
+        run: cargo install --locked --debug mdbook
       - if: matrix.packages
         run: |
           sudo apt-get update

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use self::Action::{Options, Plain};
 use crate::{
-    ci, deployments, first_program, fuzz, instructions, links, minimal_versions, nightly, package,
-    patches, porcupine, protoc, released, sim, steps, systems, weak_tests,
+    book, ci, deployments, first_program, fuzz, instructions, links, minimal_versions, nightly,
+    package, patches, porcupine, protoc, released, sim, steps, systems, weak_tests,
 };
 
 /// Runs the command that the first word names.
@@ -92,13 +92,14 @@ const SUITES: &[Command] = &[
 ];
 
 const CODE: &[Command] = &[
+    ("book", "Builds the book, and fails on broken links (needs mdBook).", Plain(book::build)),
     ("clippy", "Lints all packages, targets and features.", Plain(steps::clippy)),
     (
         "deny",
         "Checks the licenses and sources of the dependencies.",
         Options("[advisories]", steps::deny),
     ),
-    ("docs", "Builds the documentation, and fails on broken links.", Plain(steps::docs)),
+    ("docs", "Runs rustdoc on all packages, and fails on broken links.", Plain(steps::docs)),
     ("features", "Compiles the library with each single feature.", Plain(steps::features)),
     ("fjall", "Lints and tests the example on fjall.", Plain(steps::fjall)),
     ("fmt", "Checks the formatting.", Plain(steps::fmt)),

@@ -1,5 +1,6 @@
 //! Commands for developers and CI. `cargo xtask` lists them, and `cargo xtask check` runs CI.
 
+mod book;
 mod ci;
 mod commands;
 mod deployments;

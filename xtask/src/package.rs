@@ -109,7 +109,7 @@ fn modules(source: &Path, text: &str) -> Vec<PathBuf> {
 }
 
 /// Resolves `..` without reading the file system. A path outside of the package keeps it.
-fn normalize(path: &Path) -> PathBuf {
+pub(crate) fn normalize(path: &Path) -> PathBuf {
     path.components().fold(PathBuf::new(), |mut done, part| {
         match part {
             Component::ParentDir if done.file_name().is_some() => _ = done.pop(),

@@ -233,6 +233,12 @@ pub(super) const PARTS: &[Part] = &[
         needs: &[],
     },
     Part {
+        name: "book",
+        command: "book",
+        summary: "the book is built, and its links are checked",
+        needs: &[],
+    },
+    Part {
         name: "clone",
         command: "clone",
         summary: "the README's program in a new project",
