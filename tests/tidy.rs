@@ -375,6 +375,18 @@ fn every_feature_is_documented() {
     fail_with(missing.map(str::to_owned).collect());
 }
 
+/// The separate workspaces are built with `--locked`, or only late in the release check.
+#[test]
+fn lock_files_have_the_current_version_of_the_library() {
+    let manifest = include_str!("../Cargo.toml");
+    let version = manifest.lines().find(|line| line.starts_with("version = ")).unwrap();
+    let package = format!("name = \"kontiki\"\n{version}\n");
+    each(sources(&["examples", "tests/tools"], "/Cargo.lock"), |path, text| {
+        let is_current = text.contains(&package) || with_slashes(path).contains("/target/");
+        if is_current { Vec::new() } else { vec!["run `cargo update --workspace`".to_owned()] }
+    });
+}
+
 /// Returns the paths in backquotes that do not exist.
 fn missing_paths(text: &str, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let quoted = text.split('`').skip(1).step_by(2);
@@ -389,8 +401,13 @@ fn paths_in_docs_and_comments_exist() {
     let root = root();
     let exists_in = |folder: &Path, path: &str| root.join(folder).join(path).exists();
     let exists = |path: &str| exists_in(Path::new(""), path);
-    each(sources(&["docs", "README.md", "tests/tools/README.md"], ".md"), |_, text| {
-        missing_paths(text, exists)
+    // The tutorial and its sequels name the files of the reader's project.
+    let tutorial = ["service.md", "stack.md", "write_transport.md"];
+    let project = ["examples/tutorial", "examples/tutorial/src"].map(Path::new);
+    let is_in_project = |path: &str| project.iter().any(|folder| exists_in(folder, path));
+    each(sources(&["docs", "README.md", "tests/tools/README.md"], ".md"), |page, text| {
+        let is_tutorial = tutorial.iter().any(|name| page.ends_with(name));
+        missing_paths(text, |path| exists(path) || (is_tutorial && is_in_project(path)))
     });
     each(sources(&["src"], ".rs"), |path, text| {
         let comments = text.lines().filter(|line| line.trim_start().starts_with("//"));

@@ -95,17 +95,75 @@ fn file_of(label: &str) -> Option<PathBuf> {
 
 /// Returns whether a source file is the module, or declares the item, that a path of the API names.
 fn defines(file: &Path, item: &str) -> bool {
-    let name = item.split(['#', '(']).next().unwrap().rsplit("::").next().unwrap();
-    let source = std::fs::read_to_string(root().join(file)).unwrap_or_default();
-    let declares = |line: &str| {
-        let line = line.trim_start();
-        let is_item = ["pub ", "fn ", "async fn ", "const ", "type ", name]
-            .iter()
-            .any(|start| line.starts_with(start));
-        is_item && has_word(line, name)
-    };
+    let path = item.split(['#', '(']).next().unwrap();
+    let name = path.rsplit("::").next().unwrap();
     let module = if name == "crate" { "lib" } else { name };
-    module_of(file).last().is_some_and(|last| last == module) || source.lines().any(declares)
+    let source = std::fs::read_to_string(root().join(file)).unwrap_or_default();
+    module_of(file).last().is_some_and(|last| last == module) || declares(&source, path)
+}
+
+/// Returns whether source code declares the last name of a path. A use of the name is not enough.
+fn declares(source: &str, path: &str) -> bool {
+    let mut names = path.rsplit("::");
+    let name = names.next().unwrap();
+    let Some(owner) = names.next().filter(|owner| owner.starts_with(char::is_uppercase)) else {
+        return source.lines().any(|line| line.starts_with("pub ") && declared(line) == Some(name));
+    };
+
+    // A member is in a block that begins with a line such as `impl Node {` or `pub enum Role {`.
+    let (mut is_in_owner, mut is_in_enum) = (false, false);
+    source.lines().any(|line| {
+        if line.starts_with("impl") || line.starts_with("pub ") {
+            is_in_owner = has_word(line, owner);
+            is_in_enum = line.starts_with("pub enum ");
+        } else if line == "}" {
+            is_in_owner = false;
+        }
+        let is_variant = is_in_enum && words(line).next() == Some(name);
+        is_in_owner && (is_variant || declared(line) == Some(name))
+    })
+}
+
+/// Returns the name of the item or of the public field that a line declares.
+fn declared(line: &str) -> Option<&str> {
+    let keywords = ["async", "const", "enum", "fn", "mod", "pub", "struct", "trait", "type"];
+    let mut words = words(line).skip_while(|word| keywords.contains(word));
+    let begins_with_keyword = keywords.contains(&line.split_whitespace().next()?);
+    words.next().filter(|_| begins_with_keyword)
+}
+
+/// Returns the words of a line before its comment.
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    let code = line.split("//").next().unwrap();
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
+
+#[test]
+fn use_of_a_name_is_no_declaration() {
+    let source = "\
+pub use crate::Config;
+pub enum Role {
+    Voter,
+}
+impl Raft {
+    pub async fn start(parts: Parts) -> Status {
+        Role::Learner
+    }
+    pub fn join(
+        address: &str,
+    ) {}
+}
+pub struct Member {
+    pub id: NodeId,
+}
+";
+    for path in ["crate::Role", "crate::Role::Voter", "crate::Raft::start", "crate::Member::id"] {
+        assert!(declares(source, path), "{path}");
+    }
+    let used = ["Config", "Parts", "Status", "NodeId", "Role::Learner", "Raft::address"];
+    for path in used.into_iter().chain(["Node::start"]) {
+        assert!(!declares(source, &format!("crate::{path}")), "{path}");
+    }
 }
 
 #[test]
@@ -172,5 +230,16 @@ fn front_page_leads_to_every_page() {
     each(sources(&["docs/guide"], ".md"), |path, _| {
         let is_linked = linked.iter().chain(&unlisted).any(|file| file == path);
         if is_linked { Vec::new() } else { vec![format!("{front_page} does not lead here")] }
+    });
+}
+
+/// `cargo xtask book` has the same rule, but needs mdBook.
+#[test]
+fn table_of_contents_of_the_book_lists_every_page() {
+    let (contents, text) = &sources(&["docs/SUMMARY.md"], ".md")[0];
+    let listed: Vec<PathBuf> = targets(text).map(|link| resolve(contents, link)).collect();
+    each(pages(), |path, _| {
+        let is_listed = path == contents || listed.iter().any(|file| file == path);
+        if is_listed { Vec::new() } else { vec!["add this page to docs/SUMMARY.md".to_owned()] }
     });
 }
