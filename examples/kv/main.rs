@@ -234,7 +234,7 @@ async fn serve<R: Runtime + Net + Clone>(
     };
     let raft = node.raft().clone();
     let api = ApiConfig { region: options.region.clone(), ..ApiConfig::default() };
-    let operator = OperatorApi::new(raft.clone(), authorizer, api);
+    let operator = OperatorApi::new(raft.clone(), authorizer, api).with_exact_paths();
     let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
     front.serve(Service { node, operator });
 

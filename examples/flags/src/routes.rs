@@ -18,6 +18,7 @@ pub(crate) fn router(node: &Node<Flags>, token: Option<&str>, metrics: Prometheu
     }
     let tokens = Arc::new(TokenList::new(token));
     let operator = OperatorApi::new(node.raft().clone(), tokens, ApiConfig::default())
+        .with_exact_paths()
         .with_prometheus(move || metrics.render());
     Router::new()
         .route("/flags/{name}", get(read).put(write))
