@@ -1,5 +1,6 @@
 //! A cluster of one server, for the examples.
 
+pub mod bridge;
 pub mod websockets;
 
 use std::sync::Arc;
@@ -19,7 +20,8 @@ impl State for Sum {
     type Response = u64;
 
     fn apply(&mut self, _: LogId, number: u64) -> u64 {
-        self.0 += number;
+        // Clients choose the number, and a panic in `apply` would stop the node.
+        self.0 = self.0.saturating_add(number);
         self.0
     }
 }

@@ -1,112 +1,137 @@
-//! The operator API in an application with tide, which is unmaintained.
+//! A service on tide, which is unmaintained. `src/bridge.rs` converts the requests and responses.
 //!
-//! `cargo run --bin tide`, then open `http://127.0.0.1:8080/ui/raft`.
+//! ```sh
+//! cargo run --bin tide
+//! curl -X POST 127.0.0.1:8080/sum/5
+//! curl 127.0.0.1:8080/sum
+//! curl 127.0.0.1:8080/ready
+//! ```
+//!
+//! The console is at `http://127.0.0.1:8080/ui/raft`.
 
-use std::io;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::sync::Arc;
 
-use futures::future::{Either, select};
-use futures::io::{AsyncRead, BufReader};
-use kontiki::http::{Body, Handler as _};
+use async_std::net::TcpListener;
+use kontiki::Node;
 use kontiki::operator::OperatorApi;
-use kontiki::runtime::{AsyncStd, ByteReader};
+use kontiki::runtime::AsyncStd;
+use kontiki_frameworks::{Sum, bridge};
+use tide::http::Response;
+use tide::{Status as _, StatusCode};
 
-type Request = tide::Request<Arc<OperatorApi>>;
+type Request = tide::Request<Node<Sum>>;
 
-/// Converts the request and the response, because tide has its own types for them.
-async fn operate(mut request: Request) -> tide::Result {
-    let url = request.url();
-    let query = url.query().map_or_else(String::new, |query| format!("?{query}"));
-    let uri = format!("{}{query}", url.path());
-    let mut converted = http::Request::builder().method(request.method().as_ref()).uri(uri);
-    for (name, values) in &request {
-        for value in values {
-            converted = converted.header(name.as_str(), value.as_str());
-        }
-    }
-    let body = Body::Stream(Box::pin(request.take_body()));
+#[async_std::main]
+async fn main() -> Result<(), kontiki::Error> {
+    let (node, api) = kontiki_frameworks::start(AsyncStd::new()).await?;
+    let signal = kontiki::shutdown_signal()?;
 
-    let (head, body) = request.state().handle(converted.body(body)?).await.into_parts();
+    let listener = TcpListener::bind("127.0.0.1:8080").await?;
+    async_std::task::spawn(app(node.clone(), api).listen(listener));
 
-    let mut response = tide::Response::new(head.status.as_u16());
-    for (name, value) in &head.headers {
-        response.append_header(name.as_str(), value.to_str()?);
-    }
-    match body {
-        Body::Full(bytes) => response.set_body(bytes.to_vec()),
-        Body::Stream(reader) => {
-            let reader = BufReader::new(SyncReader(Mutex::new(reader)));
-            response.set_body(tide::Body::from_reader(reader, None));
-        }
-        _ => {}
-    }
-
-    // tide sets another content type together with the body.
-    if let Some(content_type) = head.headers.get("content-type") {
-        response.insert_header("content-type", content_type.to_str()?);
-    }
-    Ok(response)
+    Ok(node.run_until(signal).await?)
 }
 
-/// tide requires readers that can be shared between threads.
-struct SyncReader(Mutex<ByteReader>);
+fn app(node: Node<Sum>, api: Arc<OperatorApi>) -> tide::Server<Node<Sum>> {
+    let mut app = tide::with_state(node);
+    app.at("/sum").get(show);
+    app.at("/sum/:number").post(add);
 
-impl AsyncRead for SyncReader {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        let reader = self.0.get_mut().expect("no other thread uses the reader");
-        reader.as_mut().poll_read(cx, buffer)
-    }
-}
-
-fn app(api: Arc<OperatorApi>) -> tide::Server<Arc<OperatorApi>> {
-    let mut app = tide::with_state(api);
-    app.at("/v1/*").all(operate);
-    app.at("/ui/raft").all(operate);
+    // The operator API gets all other requests: /live, /ready, /ui/raft and /v1/…
+    app.at("/*").all(move |request: Request| {
+        let api = Arc::clone(&api);
+        async move { bridge::serve(&*api, request.into()).await }
+    });
     app
 }
 
-#[async_std::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut shutdown = kontiki::shutdown_signal()?;
-    let (node, api) = kontiki_frameworks::start(AsyncStd::new()).await?;
-
-    let server = Box::pin(app(api).listen("127.0.0.1:8080"));
-    if let Either::Right((served, _)) = select(&mut shutdown, server).await {
-        served?;
+async fn show(request: Request) -> tide::Result<Response> {
+    match request.state().read(|sum| sum.0).await {
+        Ok(sum) => Ok(sum.to_string().into()),
+        Err(error) => bridge::error_response(error),
     }
-    Ok(node.shutdown().await?)
+}
+
+async fn add(request: Request) -> tide::Result<Response> {
+    let number = request.param("number")?.parse::<u64>().status(StatusCode::BadRequest)?;
+    match request.state().propose(&number).await {
+        Ok(sum) => Ok(sum.to_string().into()),
+        Err(error) => bridge::error_response(error),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use tide::http::{Method, Request, Url};
+    use kontiki::http::OUTCOME_HEADER;
+    use tide::http::Method::{self, Get, Post, Put};
 
     use super::*;
 
+    type App = tide::Server<Node<Sum>>;
+
+    async fn start() -> App {
+        let (node, api) = kontiki_frameworks::start(AsyncStd::new()).await.unwrap();
+        app(node, api)
+    }
+
+    fn request(method: Method, path: &str) -> tide::http::Request {
+        tide::http::Request::new(method, format!("http://localhost{path}").as_str())
+    }
+
+    async fn send(app: &App, method: Method, path: &str) -> Response {
+        app.respond(request(method, path)).await.unwrap()
+    }
+
+    /// Returns the body of a successful response.
+    async fn text(app: &App, method: Method, path: &str) -> String {
+        let mut response = send(app, method, path).await;
+        assert_eq!(response.status(), 200, "{method} {path}");
+        response.body_string().await.unwrap()
+    }
+
     #[async_std::test]
-    async fn api_can_be_mounted() {
-        let (_node, api) = kontiki_frameworks::start(AsyncStd::new()).await.unwrap();
-        let app = app(api);
-        let request = |method, path: &str| {
-            Request::new(method, Url::parse(&format!("http://localhost{path}")).unwrap())
-        };
-        let send = async |request| -> Vec<u8> {
-            let mut response: tide::Response = app.respond(request).await.unwrap();
-            assert_eq!(response.status(), 200);
-            response.take_body().into_bytes().await.unwrap()
-        };
-        let leader = send(request(Method::Get, "/v1/status/leader")).await;
-        assert!(leader.starts_with(b"\"127.0.0.1:"), "{leader:?}");
-        let backup = send(request(Method::Get, "/v1/operator/snapshot")).await;
-        let mut restore = request(Method::Put, "/v1/operator/snapshot");
+    async fn routes_probes_and_operator_api_share_the_server() {
+        let app = start().await;
+
+        assert_eq!(text(&app, Post, "/sum/5").await, "5");
+        assert_eq!(text(&app, Get, "/sum").await, "5");
+        assert_eq!(send(&app, Post, "/sum/five").await.status(), 400);
+        assert_eq!(text(&app, Post, &format!("/sum/{}", u64::MAX)).await, u64::MAX.to_string());
+
+        assert_eq!(text(&app, Get, "/live").await, "live\n");
+        assert_eq!(text(&app, Get, "/ready").await, "ready\n");
+        assert!(text(&app, Get, "/v1/status/leader").await.starts_with("\"127.0.0.1:"));
+        assert!(text(&app, Get, "/ui/raft").await.starts_with("<!doctype html>"));
+        assert_eq!(send(&app, Get, "/unknown").await.status(), 404);
+    }
+
+    #[async_std::test]
+    async fn backup_is_streamed_and_restored() {
+        let app = start().await;
+        assert_eq!(text(&app, Post, "/sum/5").await, "5");
+        let mut response = send(&app, Get, "/v1/operator/snapshot").await;
+        assert_eq!(response.len(), None, "a stream has no known length");
+        let backup = response.body_bytes().await.unwrap();
+        assert_eq!(text(&app, Post, "/sum/1").await, "6");
+
+        let mut restore = request(Put, "/v1/operator/snapshot");
         restore.set_body(backup);
-        assert_eq!(send(restore).await, b"");
-        assert!(send(request(Method::Get, "/ui/raft")).await.starts_with(b"<!doctype html>"));
+        let response: Response = app.respond(restore).await.unwrap();
+
+        assert_eq!(response.status(), 200);
+        assert_eq!(text(&app, Get, "/sum").await, "5");
+    }
+
+    #[async_std::test]
+    async fn stopped_node_responds_with_503_and_the_outcome() {
+        let app = start().await;
+        app.state().clone().shutdown().await.unwrap();
+
+        let response = send(&app, Post, "/sum/5").await;
+        assert_eq!(response.status(), 503);
+        assert_eq!(response[OUTCOME_HEADER], "not-applied");
+        for path in ["/sum", "/live", "/ready"] {
+            assert_eq!(send(&app, Get, path).await.status(), 503, "{path}");
+        }
     }
 }
