@@ -21,7 +21,6 @@ async fn run() -> Result<(), kontiki::Error> {
     let [data_dir, http_address, raft_address, ..] = &args[..] else {
         return Err("usage: leases DATA_DIR HTTP_ADDRESS RAFT_ADDRESS...".into());
     };
-    let signal = kontiki::shutdown_signal()?; // Ctrl-C or SIGTERM
 
     let node = Node::builder(Smol::new(), Leases::default())
         .data_dir(data_dir)
@@ -30,6 +29,7 @@ async fn run() -> Result<(), kontiki::Error> {
         .exactly_once()
         .start()
         .await?;
+    let signal = kontiki::shutdown_signal()?; // Ctrl-C or SIGTERM
 
     let service = node.http_service(http_address).routes(routes).reject_cross_site();
     let tokens = TokenList::new(env::var("OPERATOR_TOKEN").ok());

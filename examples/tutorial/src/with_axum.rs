@@ -18,7 +18,6 @@ async fn main() -> Result<(), kontiki::Error> {
     let [data_dir, http_address, raft_address, ..] = &args[..] else {
         return Err("usage: leases DATA_DIR HTTP_ADDRESS RAFT_ADDRESS...".into());
     };
-    let signal = kontiki::shutdown_signal()?;
 
     let node = Node::builder(Tokio::current(), Leases::default())
         .data_dir(data_dir)
@@ -27,6 +26,7 @@ async fn main() -> Result<(), kontiki::Error> {
         .exactly_once()
         .start()
         .await?;
+    let signal = kontiki::shutdown_signal()?;
 
     let tokens = Arc::new(TokenList::new(env::var("OPERATOR_TOKEN").ok()));
     let operator = OperatorApi::new(node.raft().clone(), tokens, ApiConfig::default());
