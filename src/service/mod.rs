@@ -1,8 +1,8 @@
 //! An HTTP service on the runtime of a node: the routes of the application, the operator API, the
 //! console, probes and metrics on one port.
 //!
-//! It needs no web framework, and works on every runtime. The [guide](crate::guide::smol) has a
-//! complete program on smol.
+//! It needs no web framework, and works on every runtime. The [tutorial](crate::guide::service)
+//! has a complete program on smol.
 //!
 //! ```no_run
 //! # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
