@@ -27,8 +27,7 @@ impl Raft {
     pub async fn ready(&self, timeout: Duration) -> Result<(), WaitError> {
         let deadline = self.runtime().now() + timeout.min(LONGEST);
         self.wait_until_serving(deadline).await?;
-        self.wait_for_first_activation(deadline).await;
-        Ok(())
+        self.wait_for_first_activation(deadline).await
     }
 
     /// Waits until the node has stopped, because of [`shutdown`](Self::shutdown) or a failure, and
@@ -105,14 +104,28 @@ impl Raft {
         }
     }
 
-    /// Waits while a new cluster activates its usual version, but not beyond `deadline`.
-    pub(crate) async fn wait_for_first_activation(&self, deadline: Instant) {
+    /// Waits while a new cluster activates its usual version, but not beyond `deadline`. Fails
+    /// only if the server has stopped serving in the meantime.
+    pub(crate) async fn wait_for_first_activation(
+        &self,
+        deadline: Instant,
+    ) -> Result<(), WaitError> {
+        let is_activating = || self.with_state(|node| node.is_activating());
+        if !is_activating() {
+            return Ok(());
+        }
+
         let mut watch = self.watch();
-        while self.with_state(|node| node.is_activating()) {
+        while is_activating() {
             if !self.wait_for_change(&mut watch, deadline).await {
-                return;
+                break;
             }
         }
+
+        if self.status().health() == Health::Ready {
+            return Ok(());
+        }
+        self.wait_until_serving(deadline).await
     }
 
     /// Waits for the status to change, or a few ticks, because not every reason for a retry changes

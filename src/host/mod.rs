@@ -145,8 +145,7 @@ impl Host {
         }
 
         // This wait comes last, because it may use up the time, which is no error.
-        self.raft().wait_for_first_activation(deadline).await;
-        Ok(())
+        self.raft().wait_for_first_activation(deadline).await
     }
 
     /// Returns the handle of a group with a typed state.

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use http::StatusCode;
 use kontiki::host::{Host, Kind};
 use kontiki::http::{Body, Handler as _};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
 use kontiki::transport::Bound;
-use kontiki::{Change, GroupId, Node, Status};
+use kontiki::{Change, GroupId, Health, Node, Status};
 
 use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, other_than, run, run_with_seed};
@@ -106,6 +106,22 @@ fn timeout_of_ready_during_the_wait_for_a_dead_founder_is_no_error() {
         let began = machines.sim.elapsed();
         nodes[0].ready(SECOND / 2).await.unwrap();
         assert_eq!(machines.sim.elapsed() - began, SECOND / 2);
+    });
+}
+
+#[test]
+fn ready_fails_if_the_quorum_is_lost_during_the_wait_for_a_dead_founder() {
+    run(|machines| async move {
+        let nodes = lose_third_founder(&machines).await;
+        nodes[0].read(|_| ()).await.unwrap();
+
+        let lose_quorum = async {
+            machines.pause(SECOND / 10).await;
+            machines.sim.kill(2);
+        };
+        let (ready, ()) = join(nodes[0].ready(10 * SECOND), lose_quorum).await;
+        let health = ready.unwrap_err().health;
+        assert!(matches!(health, Health::NoLeader { .. }), "{health:?}");
     });
 }
 
