@@ -70,6 +70,10 @@ fn commands_show_and_change_groups() {
         assert_eq!(lines[23], "3 more groups, which --all prints");
         assert_eq!(run(address, "groups --all").await.1.lines().count(), 26);
 
+        // In the first ticks of a group, the status also says that TTLs wait.
+        let has_ttls = |status: &kontiki::Status| status.pending_expiry.is_none();
+        let group = host.group(GroupId(7)).unwrap();
+        group.wait_until(Duration::from_secs(30), has_ttls).await.unwrap();
         let (code, text) = run(address, "status --group 7").await;
         assert!(code == 0 && text.starts_with("Leader: one (term "), "{text}");
         let (_, text) = run(address, "operator raft list-peers -group=7").await;

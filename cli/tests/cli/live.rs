@@ -78,6 +78,9 @@ fn commands_of_nomad_work() {
         let (code, text) = run(address, "server members -token secret").await;
         assert!(code == 0 && text.contains("one.global") && text.contains("alive"), "{text}");
 
+        // In the first ticks of a single server, the status also says that TTLs wait.
+        let has_ttls = |status: &kontiki::Status| status.pending_expiry.is_none();
+        raft.wait_until(Duration::from_secs(30), has_ttls).await.unwrap();
         let (code, text) = run(address, "status -token secret").await;
         assert_eq!(code, 0, "{text}");
         let first = "Leader: one (term 2)\nServers that may still fail: 0\n\nName";
