@@ -14,9 +14,23 @@ pub(super) struct Space {
     database_bytes: u64,
     /// The files of other programs.
     foreign_bytes: u64,
+    /// A state is growing beyond the size of the volume.
+    is_outgrown: bool,
 }
 
 impl Cluster {
+    /// Records that a state begins to outgrow the small volumes. This is a fault like any other
+    /// full disk: from now on, a client may get no response from such a server.
+    pub(crate) fn begin_outgrowth(&self) {
+        for n in self.options.servers().filter(|&n| self.has_small_volume(n)) {
+            self.with(n, |server| server.space.is_outgrown = true);
+        }
+    }
+
+    pub(crate) fn is_outgrown(&self, n: u64) -> bool {
+        self.with(n, |server| server.space.is_outgrown)
+    }
+
     /// Puts a new machine with a large volume in the place of one that is no member.
     pub(crate) fn install_large_machine(&self, n: u64) {
         self.kill(n);

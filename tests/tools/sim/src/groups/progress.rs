@@ -46,7 +46,8 @@ impl Cluster {
     }
 
     fn contact(&self, a: u64, b: u64, is_broken: bool) -> Contact {
-        let is_slow = |n| is_broken || self.links.is_disturbed(n) || self.has_slow_disk(n);
+        let has_disk_fault = |n| self.has_slow_disk(n) || self.is_outgrown(n);
+        let is_slow = |n| is_broken || self.links.is_disturbed(n) || has_disk_fault(n);
         let now = self.sim.elapsed();
         let is_off = |n| self.state(n) != State::Up || self.checker.was_paused(self.id(n), now);
         if is_off(a) || is_off(b) {

@@ -35,6 +35,7 @@ impl Run {
         }
 
         self.has_begun_to_grow = true;
+        self.cluster.begin_outgrowth();
         self.fill_disks(&growing, outgrowth);
         self.apply_remedy(&growing, outgrowth);
         self.wait_until_normal(&format!("after {outgrowth:?}"));
