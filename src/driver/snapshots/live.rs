@@ -112,7 +112,7 @@ pub(super) struct LiveState(Arc<Mutex<ResendBuffer>>);
 /// The unread part of a snapshot, and the most recently read chunks, which can be sent again.
 struct ResendBuffer {
     unread: ByteReader,
-    chunks: VecDeque<Bytes>,
+    chunks: VecDeque<Chunk>,
     /// The offsets of the first byte of `chunks`, and of the byte after them.
     start: u64,
     end: u64,
@@ -128,6 +128,12 @@ struct ResendBuffer {
     /// bytes that are no longer buffered.
     cannot_resume: bool,
     limits: Arc<Limits>,
+}
+
+/// The bytes of one read, and their offset in the snapshot.
+struct Chunk {
+    offset: u64,
+    bytes: Bytes,
 }
 
 impl LiveState {
@@ -190,8 +196,8 @@ impl LiveSource {
         let Some(mut rest) = part.bytes.checked_sub(buffer.start) else { return false };
         let mut hash = buffer.hash.clone();
         for chunk in &buffer.chunks {
-            let len = usize::try_from(rest).unwrap_or(usize::MAX).min(chunk.len());
-            hash.update(&chunk[..len]);
+            let len = usize::try_from(rest).unwrap_or(usize::MAX).min(chunk.bytes.len());
+            hash.update(&chunk.bytes[..len]);
             rest -= len as u64;
         }
 
@@ -268,29 +274,29 @@ impl ResendBuffer {
         while self.limits.max_resent_bytes.is_exceeded(self.end - self.start)
             && let Some(oldest) = self.chunks.pop_front()
         {
-            self.hash.update(&oldest);
-            self.start += oldest.len() as u64;
+            self.hash.update(&oldest.bytes);
+            self.start += oldest.bytes.len() as u64;
         }
 
-        self.end += bytes.len() as u64;
         if !bytes.is_empty() {
-            self.chunks.push_back(Bytes::copy_from_slice(bytes));
+            self.chunks.push_back(Chunk { offset: self.end, bytes: Bytes::copy_from_slice(bytes) });
         }
+        self.end += bytes.len() as u64;
     }
 
     /// Copies bytes from the offset `offset` on, up to the end of their chunk.
     fn copy(&self, offset: u64, into: &mut [u8]) -> usize {
-        let mut start = self.end;
-        for chunk in self.chunks.iter().rev() {
-            start -= chunk.len() as u64;
-            if let Some(skip) = offset.checked_sub(start) {
-                let rest = &chunk[usize::try_from(skip).expect("it is within the chunk")..];
-                let len = rest.len().min(into.len());
-                into[..len].copy_from_slice(&rest[..len]);
-                return len;
-            }
-        }
-        unreachable!("only the last reader drops chunks, and only those that it has read")
+        // A transport with small reads causes many chunks, so a linear search for each read would
+        // take quadratic time.
+        let next = self.chunks.partition_point(|chunk| chunk.offset <= offset);
+        let index = next.checked_sub(1).expect("only chunks before the last reader are dropped");
+        let chunk = &self.chunks[index];
+
+        let skip = usize::try_from(offset - chunk.offset).expect("it is within the chunk");
+        let rest = &chunk.bytes[skip..];
+        let len = rest.len().min(into.len());
+        into[..len].copy_from_slice(&rest[..len]);
+        len
     }
 }
 
@@ -341,6 +347,20 @@ mod tests {
         block_on(source.open(400_000).unwrap().read_to_end(&mut read)).unwrap();
         assert!(read == all);
         block_on(first.read(&mut [0])).unwrap_err();
+    }
+
+    /// A linear search among the chunks would need five billion steps here.
+    #[test]
+    fn reader_repeats_many_small_chunks() {
+        let (all, state) = (content(100_000), live(100_000, 100_000));
+        for _attempt in 0..2 {
+            let mut reader = state.source().open(0).unwrap();
+            let mut read = vec![0; all.len()];
+            for byte in read.chunks_mut(1) {
+                block_on(reader.read_exact(byte)).unwrap();
+            }
+            assert!(read == all);
+        }
     }
 
     #[test]
