@@ -71,7 +71,7 @@ fn commands_show_and_change_groups() {
         assert_eq!(run(address, "groups --all").await.1.lines().count(), 26);
 
         // In the first ticks of a group, the status also says that TTLs wait.
-        let has_ttls = |status: &kontiki::Status| status.pending_expiry.is_none();
+        let has_ttls = |status: &Status| status.pending_expiry.is_none();
         let group = host.group(GroupId(7)).unwrap();
         group.wait_until(Duration::from_secs(30), has_ttls).await.unwrap();
         let (code, text) = run(address, "status --group 7").await;
