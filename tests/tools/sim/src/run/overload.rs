@@ -60,11 +60,6 @@ impl Run {
             report(clients, Invariant::OutcomeKnown, &what);
         }
 
-        // Reads at a follower time out if its link cannot carry the admitted commands.
-        if reordering_link_capacity(&group.options) < u64::from(fault.capacity) {
-            return;
-        }
-
         // If the leader's own reads reach a low `max_pending_requests`, those of followers fail.
         let failed_reads: u32 = tallies.iter().map(|tally| tally.failed_reads).sum();
         if failed_reads > 0 && !group.options.has_low_request_limit() {
@@ -160,20 +155,6 @@ fn catch_up_capacity(options: &Options) -> u64 {
     let reads = 1_000 * options.election_ms() / options.read_us.max(1);
     let sharing_followers = if options.limits.contains_key("max_fetches") { 2 } else { 1 };
     per_append.saturating_mul(reads) / sharing_followers
-}
-
-/// Returns how many commands a link carries in an election timeout, if it is slow and reorders
-/// messages. A follower rejects an append that has overtaken another, and the engine then repeats
-/// all unacknowledged entries, so each command crosses the link about three times.
-fn reordering_link_capacity(options: &Options) -> u64 {
-    let reorders = !options.network.is_streams() && options.delay_us > options.min_delay_us;
-    if options.bytes_per_second == 0 || !reorders {
-        return u64::MAX;
-    }
-
-    let command_bytes = (options.command_bytes as u64).max(MIN_COMMAND_BYTES);
-    let link_bytes = options.bytes_per_second * options.election_ms() / 1_000;
-    link_bytes / (3 * command_bytes)
 }
 
 /// Returns how many commands a small volume takes in an election timeout, in the long run. Each one
