@@ -115,6 +115,11 @@ impl Core {
         self.positions.of_id(self.engine.log().last_id())
     }
 
+    /// Returns the last entry as the messages of Raft name it, and not as a position.
+    pub(crate) fn last_entry(&self) -> LogId {
+        self.engine.log().last_id()
+    }
+
     /// Returns the number of commands between two positions. Other entries count as one.
     pub(crate) fn commands_between(&self, from: u64, to: u64) -> u64 {
         let from_entry = self.positions.entry(from).0;

@@ -26,6 +26,7 @@ mod commands;
 mod context;
 mod directory;
 mod dispatch;
+mod early_appends;
 mod env;
 mod existing_data;
 mod foreign_database;
@@ -63,6 +64,7 @@ use self::commands::Commands;
 use self::commands::group_commit::GroupCommit;
 use self::context::NodeContext;
 use self::directory::Directory;
+use self::early_appends::EarlyAppends;
 pub(crate) use self::forming::first_members::cluster_of;
 use self::forming::state::Forming;
 use self::health::HealthExchange;
@@ -111,6 +113,7 @@ struct Driver {
     node: NodeContext,
     commands: Commands,
     directory: Directory,
+    early_appends: EarlyAppends,
     forming: Forming,
     health: HealthExchange,
     leader_watch: LeaderWatch,

@@ -9,6 +9,7 @@ mod commit_index;
 mod comparisons;
 mod counters;
 mod disk_space;
+mod early_appends;
 mod fairness;
 mod fake_transport;
 mod faulty_snapshots;

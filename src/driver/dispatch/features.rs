@@ -30,8 +30,9 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             node, leader_watch, snapshots,
-            commands: _, directory: _, event_loop: _, forming: _, health: _, leadership: _, log: _,
-            log_time: _, machine: _, members: _, reads: _, sleep: _, space: _, witness: _,
+            commands: _, directory: _, early_appends: _, event_loop: _, forming: _, health: _,
+            leadership: _, log: _, log_time: _, machine: _, members: _, reads: _, sleep: _,
+            space: _, witness: _,
         } = self;
 
         if let Some(config) = node.shared.take_changed_config() {
@@ -188,6 +189,8 @@ impl Driver {
             directory: _, witness: _,
             // The request to sleep is a message of the leader, which ends any test.
             leader_watch: _,
+            // The leader stays awake until this server has all entries.
+            early_appends: _,
         } = self;
 
         node.shared.check_member().is_err()
@@ -213,7 +216,7 @@ impl Driver {
             node, commands, forming, leader_watch, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
-            health: _, space: _,
+            early_appends: _, health: _, space: _,
         } = self;
 
         for call in node.shared.calls.close() {
@@ -233,8 +236,9 @@ impl Driver {
 
     /// Handles a change of the term or the leader.
     pub(crate) fn handle_leader_change(&mut self) {
-        let Self { node, log_time, machine, reads, snapshots, .. } = self;
+        let Self { node, early_appends, log_time, machine, reads, snapshots, .. } = self;
         node.requests.resume();
+        early_appends.clear();
         machine.replacement.handle_leader_change();
         log_time.handle_leader_change();
         snapshots.cancel_transfers();
@@ -277,7 +281,7 @@ impl Driver {
 
     /// Drops everything that only pending work needs. A process may have thousands of nodes.
     pub(crate) fn free_memory(&mut self) {
-        let Self { node, commands, reads, event_loop, .. } = self;
+        let Self { node, commands, early_appends, reads, event_loop, .. } = self;
         node.core.free_memory();
         node.shared.calls.free_memory();
         node.shared.inbound.free_memory();
@@ -285,6 +289,7 @@ impl Driver {
         node.shared.status.free_memory();
 
         commands.own.free_memory();
+        early_appends.clear();
         reads.free_memory();
         event_loop.deduplicator.free_memory();
         event_loop.timings.free_memory();

@@ -61,8 +61,24 @@ impl Driver {
         is_id_unambiguous
     }
 
+    /// Passes a Raft message to the core. The appends of the leader get their order back first.
+    fn handle_raft_message(&mut self, from: NodeId, raft: RaftMessage) {
+        let core = &self.node.core;
+        let is_from_leader = core.leader() == Some(from.to_raft()) && raft.term == core.term();
+        if raft.kind != RaftKind::Append || !is_from_leader {
+            self.pass_to_core(from, raft);
+            return;
+        }
+
+        let mut next = self.early_appends.keep_if_early(&self.node, raft);
+        while let Some(append) = next {
+            self.pass_to_core(from, append);
+            next = self.early_appends.take_fitting(&self.node);
+        }
+    }
+
     /// Passes a Raft message to the core, without the entries for which the disk has no space.
-    fn handle_raft_message(&mut self, from: NodeId, mut raft: RaftMessage) {
+    fn pass_to_core(&mut self, from: NodeId, mut raft: RaftMessage) {
         if !raft.entries.is_empty() {
             self.space.limit_append(&self.node, &mut raft);
         }

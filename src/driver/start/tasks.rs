@@ -21,9 +21,9 @@ use crate::driver::report::reporter::{Reporter, Source};
 use crate::driver::snapshots::restore::Restored;
 use crate::driver::witness::numbers::RecordNumbers;
 use crate::driver::{
-    Clock, Commands, Directory, Driver, EventLoop, Forming, GroupCommit, HealthExchange,
-    LeaderWatch, Leadership, LogClock, LogWriter, Machine, Members, NodeContext, Reads,
-    RequestDeduplicator, SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
+    Clock, Commands, Directory, Driver, EarlyAppends, EventLoop, Forming, GroupCommit,
+    HealthExchange, LeaderWatch, Leadership, LogClock, LogWriter, Machine, Members, NodeContext,
+    Reads, RequestDeduplicator, SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
 };
 use crate::parts::Parts;
 use crate::results::operations::StartError;
@@ -196,6 +196,7 @@ fn new_driver(
     Box::new(Driver {
         commands: Commands::new(&node),
         directory,
+        early_appends: EarlyAppends::default(),
         forming: Forming::new(
             shared.local().cluster,
             summary.database_without_log,
