@@ -55,7 +55,7 @@ impl LogMaintenance {
             scrubber: Scrubber::new(Arc::clone(&files), format),
             recycled: RecycledSegments::new(Arc::clone(&files), segment_bytes),
             snapshots: UnfinishedSnapshots::default(),
-            space: Mutex::new(Space::new(segment_bytes)),
+            space: Mutex::new(Space::new(format, segment_bytes)),
             has_backlog: false.into(),
             may_remove_files: true.into(),
             has_started: false.into(),

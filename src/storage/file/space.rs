@@ -11,11 +11,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::segment::Format;
 use crate::storage::{Claim, Room};
 
 #[derive(Default)]
 pub(super) struct Space {
     segment_bytes: u64,
+    reserve: u64,
     /// The last measurement of the disk, or `None` if it cannot be measured.
     pub(super) free: Option<u64>,
     /// What the snapshots have in addition to `free`, because they are on another volume.
@@ -51,8 +53,14 @@ pub(super) struct LogUse {
 }
 
 impl Space {
-    pub(super) fn new(segment_bytes: u64) -> Self {
-        Self { segment_bytes, ..Self::default() }
+    pub(super) fn new(format: Format, segment_bytes: u64) -> Self {
+        let min_reserve = match format {
+            Format::Single => MIN_RESERVE_BYTES,
+            // The reserve must fit into a segment, beside its first record and some commands.
+            Format::Shared => MIN_SHARED_RESERVE_BYTES.min(segment_bytes / 4),
+        };
+        let reserve = (segment_bytes / 16).max(min_reserve).min(MAX_RESERVE_BYTES);
+        Self { segment_bytes, reserve, ..Self::default() }
     }
 
     /// Replaces the claim of a node. `None` removes the node.
@@ -189,7 +197,7 @@ impl Space {
     }
 
     pub(super) fn reserve(&self) -> u64 {
-        (self.segment_bytes / 16).clamp(1 << 10, 1 << 20)
+        self.reserve
     }
 
     /// Returns the margin. Each group of a `Host` needs a part of it for its votes and checkpoints.
@@ -261,6 +269,11 @@ impl Space {
 }
 
 const RECOMMENDED_SEGMENTS: u64 = 4;
+const MIN_RESERVE_BYTES: u64 = 1 << 10;
+/// To move a group, a `Host` stores several membership changes of that group, and the commands of
+/// the catalog.
+const MIN_SHARED_RESERVE_BYTES: u64 = 16 << 10;
+const MAX_RESERVE_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -282,7 +295,7 @@ mod tests {
 
     #[test]
     fn commands_get_only_what_the_fullest_database_can_spare() {
-        let mut space = Space::new(64 << 10);
+        let mut space = Space::new(Format::Single, 64 << 10);
         space.free = Some(1_000_000);
         let usual = space.room().unwrap();
         let claim = |spare| Some(Claim { database_spare_bytes: Some(spare), ..Claim::default() });
@@ -302,7 +315,7 @@ mod tests {
 
     #[test]
     fn next_segment_leaves_space_for_the_snapshot_if_the_reserve_fits_beside_it() {
-        let mut space = Space::new(64 << 10);
+        let mut space = Space::new(Format::Single, 64 << 10);
         space.set_claim(1, Some(Claim { snapshot_bytes: 2_000, ..Claim::default() }));
         for free in (7_200..20_000).step_by(100) {
             space.free = Some(free);

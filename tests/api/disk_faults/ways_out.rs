@@ -310,17 +310,7 @@ fn full_hosts_delete_a_group_that_is_removed_or_moved() {
 
                 if moves {
                     let target = [hosts[3].raft().id()];
-                    let mut moved = hosts[2].place(GroupId(1), &target).await;
-
-                    // The move can use up the reserve of such small segments on all hosts; see
-                    // docs/guide/known_issues.md. It must then end as soon as a few bytes are free.
-                    let may_lack_reserve = has_other_files && small_disks.len() == 3;
-                    if may_lack_reserve && matches!(moved, Err(GroupError::Pending { .. })) {
-                        limit_disks(&machines, small_disks, 16 << 10);
-                        machines.pause(5 * SECOND).await;
-                        moved = hosts[2].place(GroupId(1), &target).await;
-                    }
-                    moved.unwrap();
+                    hosts[2].place(GroupId(1), &target).await.unwrap();
                 } else {
                     hosts[2].remove(GroupId(1)).await.unwrap();
                 }

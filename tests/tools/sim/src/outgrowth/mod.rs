@@ -83,9 +83,9 @@ impl Options {
         self.command_bytes = self.command_bytes.min(2_000);
 
         // Without any free byte, the way out depends on the reserve of the log. That of a tiny
-        // segment holds only two membership changes, and the catalog of a host gets only half.
+        // segment holds only two membership changes.
         if outgrowth.has_foreign_files {
-            self.segment_bytes = if self.groups > 0 { 256 << 10 } else { 128 << 10 };
+            self.segment_bytes = 128 << 10;
         }
     }
 
