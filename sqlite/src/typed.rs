@@ -151,7 +151,8 @@ impl<C: Command> Sqlite<C> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Read`] without a quorum, and otherwise the error of `read`.
+    /// Returns [`Error::Read`] without a quorum, or if the leader rejects such a migration for ten
+    /// seconds, for example while it loads a backup. Otherwise, returns the error of `read`.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,

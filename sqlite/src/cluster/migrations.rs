@@ -59,7 +59,7 @@ pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(
         return Ok(());
     }
 
-    match run_pending(server, &peers, None).await {
+    match run_pending_patiently(server, &peers).await {
         // This server could not catch up with a leader, so the request would wait in vain, too.
         Err(Error::Read(error)) => Err(error.into()),
         // The old schema serves the commands that do not need the new one.
@@ -69,6 +69,32 @@ pub(crate) async fn ensure_schema(server: &Server, min_version: u32) -> Result<(
             reason: "this release does not contain it".to_owned(),
         }),
         result => result,
+    }
+}
+
+/// Like [`run_pending`], but retries while the leader rejects proposals for a passing reason. The
+/// migration can run in that case, so a request must not get the old schema instead.
+///
+/// After a restore, for example, the leader rejects proposals until it has loaded the backup, which
+/// this server may have done earlier.
+async fn run_pending_patiently(server: &Server, peers: &Peers) -> Result<(), Error> {
+    let runtime = server.runtime()?;
+    let deadline = runtime.now() + MAX_REJECTED_TIME;
+    loop {
+        match run_pending(server, peers, None).await {
+            Err(Error::Propose(
+                ProposeError::NoLeader(_)
+                | ProposeError::Overloaded { .. }
+                | ProposeError::StateReplaced
+                | ProposeError::Superseded,
+            )) => {}
+            result => return result,
+        }
+
+        if runtime.now() >= deadline {
+            return Err(ReadError::TimedOut.into());
+        }
+        server.sleep(RETRY_INTERVAL).await?;
     }
 }
 
@@ -278,3 +304,7 @@ fn runnable_migration(server: &Server, peers: &Peers) -> Option<u32> {
 /// The application version for a round that waits for no migration. Every cluster has reached it.
 const ANY_VERSION: u32 = 0;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a request waits for a migration that the leader keeps rejecting. The documentation of
+/// `Sqlite::read` contains it.
+const MAX_REJECTED_TIME: Duration = Duration::from_secs(10);

@@ -1,12 +1,16 @@
 //! A command never runs on an older schema than it needs.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use futures::future::join;
-use kontiki::wrapper::{self, Apply, Wrapper};
-use kontiki::{BoxResult, Bytes, Parts, StateMachine};
-use kontiki_sqlite::Options;
+use futures::future::{join, select};
+use kontiki::runtime::Runtime as _;
+use kontiki::wrapper::{self, Apply, Restore, Wrapper};
+use kontiki::{BoxResult, Bytes, Parts, ReadError, StateMachine};
+use kontiki_conformance::TestRuntime;
+use kontiki_sqlite::{Error, Options};
 
 use crate::replica::{Replica, attempt, needing};
 use crate::run;
@@ -48,7 +52,7 @@ fn commands_around_the_restore_of_an_older_backup_get_the_new_schema() {
             let write = async |n: usize| {
                 while !is_restored.load(Ordering::Relaxed) {
                     match servers[n].propose(&Sql(INSERT.to_owned(), 2)).await {
-                        Ok(_) | Err(kontiki_sqlite::Error::Propose(_)) => {}
+                        Ok(_) | Err(Error::Propose(_)) => {}
                         Err(error) => panic!("the command was not proposed again: {error}"),
                     }
                 }
@@ -56,6 +60,52 @@ fn commands_around_the_restore_of_an_older_backup_get_the_new_schema() {
             join(restore, futures::future::join_all((0..9).map(|n| write(n % 3)))).await;
             assert_eq!(servers.number(n, "SELECT max(price) FROM items").await, 500);
         }
+        servers.stop_all().await;
+    });
+}
+
+/// Restores a backup from before the second migration through server 1. The leader needs
+/// `load_time` to load it, and rejects all proposals meanwhile.
+async fn restore_with_slow_leader(runtime: &TestRuntime, load_time: Duration) -> Servers {
+    let mut servers = Servers::start_all(runtime, 3, |it| it.migrations([ITEMS])).await;
+    servers.content().await;
+    let backup = servers.backup(0).await;
+    servers.roll(&[2, 1], |it| it.migrations([ITEMS, CENTS])).await;
+
+    servers.stop(0).await;
+    let slow = SlowRestore { runtime: runtime.clone(), load_time };
+    let wrap = |mut parts: Parts| {
+        parts.state_machine = wrapper::machine(slow, parts.state_machine);
+        parts
+    };
+    let builder = servers.builder(0, |it: Options| it.migrations([ITEMS, CENTS])).unwrap();
+    servers.launch(0, builder.wrap_parts(wrap)).await;
+    servers.lead(0).await;
+    servers.reach_schema(2).await;
+
+    let has_loaded = servers.until(async || servers[1].database().schema_version() == 1);
+    let restore = servers.restore(1, &backup);
+    select(pin!(has_loaded), pin!(restore)).await;
+    servers
+}
+
+#[test]
+fn read_waits_for_the_migration_while_the_leader_still_loads_a_backup() {
+    run(async |runtime| {
+        let servers = restore_with_slow_leader(runtime, Duration::from_secs(3)).await;
+        assert_eq!(servers.number(1, "SELECT price FROM items").await, 500);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn read_fails_instead_of_getting_the_old_schema_if_the_leader_loads_for_long() {
+    run(async |runtime| {
+        let servers = restore_with_slow_leader(runtime, Duration::from_secs(15)).await;
+        let read = servers[1].read(|_| Ok(())).await;
+        assert!(matches!(read, Err(Error::Read(ReadError::TimedOut))), "{read:?}");
+
+        assert_eq!(servers.number(1, "SELECT price FROM items").await, 500);
         servers.stop_all().await;
     });
 }
@@ -95,5 +145,26 @@ impl Wrapper for Observer {
         let has_flag = call.commands.iter().any(|command| command.data[1] & 4 != 0);
         self.0.fetch_or(has_flag, Ordering::Relaxed);
         call.forward(inner).await
+    }
+}
+
+/// Takes a long time to load a backup.
+struct SlowRestore {
+    runtime: TestRuntime,
+    load_time: Duration,
+}
+
+#[async_trait::async_trait]
+impl Wrapper for SlowRestore {
+    async fn restore(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        call: Restore<'_>,
+    ) -> BoxResult<bool> {
+        let is_replaced = call.forward(inner).await?;
+        if is_replaced {
+            self.runtime.timer(self.runtime.now() + self.load_time).await;
+        }
+        Ok(is_replaced)
     }
 }
