@@ -92,8 +92,12 @@ impl HealthModel {
 
     /// Returns the members that have ignored this server for long.
     pub(crate) fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let is_listed =
-            |record: &&Record| record.silence.is_reported && !self.are_attempts_outdated(record);
+        // A member that has responded since the last tick is still reported, but no longer silent.
+        let is_listed = |record: &&Record| {
+            record.silence.is_reported
+                && self.is_silent(record)
+                && !self.are_attempts_outdated(record)
+        };
         self.members.iter().filter(is_listed).map(|record| record.id)
     }
 

@@ -125,6 +125,20 @@ fn follower_that_cannot_send_stays_unready_under_a_new_leader() {
 }
 
 #[test]
+fn follower_does_not_call_its_leader_unreachable_after_a_long_partition() {
+    run(3, async |cluster| {
+        cluster.set(&[1, 2], |it| it.blocked = vec![3]);
+        cluster.pause(30_000).await;
+        cluster.set(&[1, 2], |it| it.blocked.clear());
+        for _ in 0..100 {
+            cluster.pause(50).await;
+            assert_ne!(cluster.health(3), Health::LeaderUnreachable);
+        }
+        assert_eq!(cluster.health(3), Health::Ready);
+    });
+}
+
+#[test]
 fn follower_is_not_ready_before_it_has_caught_up_after_a_partition() {
     run(3, async |cluster| {
         cluster.set(&[1, 2], |it| it.blocked = vec![3]);
