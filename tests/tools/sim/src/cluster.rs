@@ -7,6 +7,7 @@ mod images;
 mod network;
 mod parts;
 mod program;
+mod readiness;
 mod volumes;
 
 use std::collections::BTreeMap;

@@ -125,7 +125,8 @@ pub enum Invariant {
     LeaderStable = 23,
     /// A leader without contact to a quorum steps down in time.
     LeaderIsolated = 24,
-    /// The reported results of membership changes and leadership transfers are correct.
+    /// The reported results of membership changes and leadership transfers are correct. A new
+    /// cluster is ready only after it has waited for its first version with TTLs.
     ReportedResults = 25,
     /// The outcome of a request is known if no server has failed. Only checked in runs whose only
     /// faults are changes of members and leaders, during a spike, and if the response to a command

@@ -29,6 +29,7 @@ impl Cluster {
     /// The main function of the simulated server `n`: starts its node, and runs it until it stops.
     /// The simulator then restarts the process, as a supervisor would.
     pub(super) async fn serve(self: Arc<Self>, n: u64, process: Arc<SimProcess>) {
+        let started_at = process.now();
         let id = self.own_id(n);
         self.prepare_log(n, &process).await;
         // Without further groups, the server is a plain node. With them, it is a multi-group host.
@@ -52,6 +53,7 @@ impl Cluster {
         }
         // A client writes and reads at once, while the node may not know a leader yet.
         self.spawn_early_client(n, &raft);
+        self.watch_first_ready(n, &raft, started_at);
 
         // Report each status to the checker, until the node stops, or learns that it was removed as
         // a failed server and must join again.
