@@ -70,7 +70,8 @@ async fn start_reporting(
 ) -> Node<Journal> {
     let (sender, received) = mpsc::unbounded();
     topics.lock().unwrap().insert(address(n), sender);
-    let (topics, has_failed) = (Arc::clone(topics), AtomicBool::new(false));
+    let topics = Arc::clone(topics);
+    let has_failed = AtomicBool::new(false);
     let broker = Broker { topics, received: received.into(), has_failed, unknown_topic };
     let messages = Messages::new(broker, address(n)).config(config);
     let builder =
@@ -81,7 +82,8 @@ async fn start_reporting(
 #[test]
 fn servers_receive_messages_after_an_error_of_the_broker() {
     in_sim(|sim| async move {
-        let (topics, mut nodes) = (Topics::default(), Vec::new());
+        let topics = Topics::default();
+        let mut nodes = Vec::new();
         for n in 1..=3 {
             nodes.push(start(&sim, n, &topics, TcpConfig::default()).await);
         }
@@ -94,7 +96,8 @@ fn servers_receive_messages_after_an_error_of_the_broker() {
 fn restarted_server_can_always_connect() {
     in_sim(|sim| async move {
         let config = TcpConfig { max_connections: 8, ..TcpConfig::default() };
-        let (topics, mut nodes) = (Topics::default(), Vec::new());
+        let topics = Topics::default();
+        let mut nodes = Vec::new();
         for n in 1..=3 {
             nodes.push(start(&sim, n, &topics, config.clone()).await);
         }
@@ -125,7 +128,8 @@ fn failover_time(unknown_topic: Option<io::ErrorKind>) -> Duration {
     let simulation = Sim::new(5);
     let sim = simulation.clone();
     let test = async move {
-        let (topics, mut nodes) = (Topics::default(), BTreeMap::new());
+        let topics = Topics::default();
+        let mut nodes = BTreeMap::new();
         for n in 1..=3 {
             let node = start_reporting(&sim, n, &topics, TcpConfig::default(), unknown_topic).await;
             nodes.insert(n, node);

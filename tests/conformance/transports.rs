@@ -21,6 +21,9 @@ mod proxied;
 #[cfg(feature = "slow-tests")]
 mod quic;
 mod sockets;
+mod wrapped_sockets;
+
+pub(crate) use self::wrapped_sockets::WrappedSockets;
 
 pub(crate) fn run_in(sim: &Sim, case: BoxFuture<'static>) -> Result<(), Violation> {
     let day = Duration::from_secs(86_400);

@@ -111,7 +111,8 @@ fn declares(source: &str, path: &str) -> bool {
     };
 
     // A member is in a block that begins with a line such as `impl Node {` or `pub enum Role {`.
-    let (mut is_in_owner, mut is_in_enum) = (false, false);
+    let mut is_in_owner = false;
+    let mut is_in_enum = false;
     source.lines().any(|line| {
         if line.starts_with("impl") || line.starts_with("pub ") {
             is_in_owner = has_word(line, owner);
@@ -127,9 +128,11 @@ fn declares(source: &str, path: &str) -> bool {
 /// Returns the name of the item or of the public field that a line declares.
 fn declared(line: &str) -> Option<&str> {
     let keywords = ["async", "const", "enum", "fn", "mod", "pub", "struct", "trait", "type"];
-    let mut words = words(line).skip_while(|word| keywords.contains(word));
-    let begins_with_keyword = keywords.contains(&line.split_whitespace().next()?);
-    words.next().filter(|_| begins_with_keyword)
+    let first_word = line.split_whitespace().next()?;
+    if !keywords.contains(&first_word) {
+        return None;
+    }
+    words(line).find(|word| !keywords.contains(word))
 }
 
 /// Returns the words of a line before its comment.

@@ -334,8 +334,10 @@ mod tests {
 
     #[test]
     fn reader_continues_only_after_the_same_recent_bytes() {
-        let (all, state) = (content(1_000_000), live(1_000_000, 1_000_000));
-        let (source, mut read) = (state.source(), vec![0; 500_000]);
+        let all = content(1_000_000);
+        let state = live(1_000_000, 1_000_000);
+        let source = state.source();
+        let mut read = vec![0; 500_000];
         let mut first = source.open(0).unwrap();
         block_on(first.read_exact(&mut read)).unwrap();
         assert!(source.begins_with(part(&all[..400_000])));
@@ -352,7 +354,8 @@ mod tests {
     /// A linear search among the chunks would need five billion steps here.
     #[test]
     fn reader_repeats_many_small_chunks() {
-        let (all, state) = (content(100_000), live(100_000, 100_000));
+        let all = content(100_000);
+        let state = live(100_000, 100_000);
         for _attempt in 0..2 {
             let mut reader = state.source().open(0).unwrap();
             let mut read = vec![0; all.len()];

@@ -9,23 +9,21 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::io::{AsyncRead, AsyncWrite};
 use kontiki::runtime::sim::Sim;
-use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime, boxed_stream};
-use kontiki_conformance::{
-    Case, Fixture, NetFixture, Server, TransportFixture, Violation, net, transport,
-};
-use kontiki_transport_tcp::{TcpConfig, TcpTransport};
+use kontiki::runtime::{BoxStream, Listener, Net, boxed_stream};
+use kontiki_conformance::{Case, Fixture, net, transport};
+use kontiki_transport_tcp::TcpConfig;
 
-use crate::transports::run_in;
+use crate::transports::WrappedSockets;
 
 #[test]
 fn only_the_case_for_closing_fails_among_the_sockets() {
-    let failed = failed_cases(net::CASES, |sim| Arc::new(InSim(sim)) as _);
+    let failed = failed_cases(net::CASES, |sim| flush_only(sim) as _);
     assert_eq!(failed, ["close_ends_only_the_write_half"]);
 }
 
 #[test]
 fn transport_cases_that_need_the_end_of_a_stream_name_the_cause() {
-    let failed = failed_cases(transport::CASES, |sim| Arc::new(InSim(sim)) as _);
+    let failed = failed_cases(transport::CASES, |sim| flush_only(sim) as _);
     assert_eq!(failed, ["removed_server_is_notified"]);
 }
 
@@ -37,7 +35,8 @@ fn failed_cases<F: Fixture + ?Sized>(
 ) -> Vec<&'static str> {
     let mut failed = Vec::new();
     for case in cases {
-        let (name, sim) = (case.name(), Sim::new(1));
+        let name = case.name();
+        let sim = Sim::new(1);
         let result = case.check(&fixture(sim.clone()));
         let elapsed = sim.elapsed();
 
@@ -53,56 +52,16 @@ fn failed_cases<F: Fixture + ?Sized>(
     failed
 }
 
-struct InSim(Sim);
-
-impl InSim {
-    fn sockets(&self) -> Arc<dyn Net> {
-        Arc::new(FlushOnly(self.0.process(0) as Arc<dyn Net>))
-    }
-}
-
-impl Fixture for InSim {
-    fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
-        run_in(&self.0, case)
-    }
-}
-
-impl NetFixture for InSim {
-    fn net(&self) -> Arc<dyn Net> {
-        self.sockets()
-    }
-
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        self.0.process(0)
-    }
-}
-
-#[async_trait]
-impl TransportFixture for InSim {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        self.0.process(0)
-    }
-
-    /// Uses the timeouts of `socket_tests!`.
-    async fn server(&self) -> Server {
-        let config = TcpConfig {
-            handshake_timeout: Duration::from_millis(500),
-            stall_timeout: Duration::from_millis(500),
-            snapshot_ack_timeout: Duration::from_secs(5),
-            ..TcpConfig::default()
-        };
-        let transport = TcpTransport::bind(self.0.process(0), self.sockets(), "host:0", config);
-        let transport = transport.await.unwrap();
-        Server { address: transport.local_address().to_owned(), transport }
-    }
-
-    fn unreachable_address(&self) -> String {
-        "nowhere:1".to_owned()
-    }
-
-    fn net(&self) -> Option<Arc<dyn Net>> {
-        Some(self.sockets())
-    }
+/// Returns the fixture, with the timeouts of `socket_tests!`.
+fn flush_only(sim: Sim) -> Arc<WrappedSockets> {
+    let config = TcpConfig {
+        handshake_timeout: Duration::from_millis(500),
+        stall_timeout: Duration::from_millis(500),
+        snapshot_ack_timeout: Duration::from_secs(5),
+        ..TcpConfig::default()
+    };
+    let sockets = Arc::new(FlushOnly(sim.process(0) as Arc<dyn Net>));
+    Arc::new(WrappedSockets { sim, sockets, config })
 }
 
 /// Wraps sockets, their listeners and their streams.

@@ -5,7 +5,6 @@ use std::io;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
 use kontiki::http::{Body, Client, Handler, ServerConfig};
 use kontiki::runtime::{BoxStream, Listener, boxed_stream};
-use kontiki_conformance::NetFixture;
 
 use super::*;
 
@@ -67,56 +66,15 @@ impl Listener for GreetingListener {
     }
 }
 
-struct InSim(Sim);
-
-impl InSim {
-    fn sockets(&self) -> Arc<dyn Net> {
-        Arc::new(Greeting(self.0.process(0)))
-    }
-}
-
-impl Fixture for InSim {
-    fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
-        run_in(&self.0, case)
-    }
-}
-
-impl NetFixture for InSim {
-    fn net(&self) -> Arc<dyn Net> {
-        self.sockets()
-    }
-
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        self.0.process(0)
-    }
-}
-
-#[async_trait]
-impl TransportFixture for InSim {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        self.0.process(0)
-    }
-
-    async fn server(&self) -> Server {
-        let config = TcpConfig::default();
-        let transport = TcpTransport::bind(self.0.process(0), self.sockets(), ANY, config);
-        let transport = transport.await.unwrap();
-        Server { address: transport.local_address().to_owned(), transport }
-    }
-
-    fn unreachable_address(&self) -> String {
-        "nowhere:1".to_owned()
-    }
-
-    fn net(&self) -> Option<Arc<dyn Net>> {
-        Some(self.sockets())
-    }
+fn greeting_sockets(sim: Sim) -> WrappedSockets {
+    let sockets = Arc::new(Greeting(sim.process(0)));
+    WrappedSockets { sim, sockets, config: TcpConfig::default() }
 }
 
 mod with_handshake_and_buffer {
     use super::*;
-    kontiki_conformance::net_tests!(InSim(Sim::new(1)));
-    kontiki_conformance::transport_tests!(InSim(Sim::new(1)));
+    kontiki_conformance::net_tests!(greeting_sockets(Sim::new(1)));
+    kontiki_conformance::transport_tests!(greeting_sockets(Sim::new(1)));
 }
 
 /// Opens a connection that sends nothing, and returns the time until the server closes it.
@@ -130,10 +88,10 @@ async fn stay_silent(sim: &Sim, address: &str) -> Duration {
 #[test]
 fn transport_closes_a_connection_whose_handshake_takes_too_long() {
     let sim = Sim::new(1);
-    let fixture = InSim(sim.clone());
+    let fixture = greeting_sockets(sim.clone());
     let test = async move {
         let server = fixture.server().await;
-        assert_eq!(stay_silent(&fixture.0, &server.address).await.as_secs(), 3);
+        assert_eq!(stay_silent(&fixture.sim, &server.address).await.as_secs(), 3);
         assert_eq!(server.transport.stats().counters.bad_handshakes, 1);
     };
     run_in(&sim, Box::pin(test)).unwrap();
@@ -151,9 +109,10 @@ impl Handler for Hello {
 #[test]
 fn http_server_performs_the_handshake_beside_a_silent_client() {
     let sim = Sim::new(1);
-    let fixture = InSim(sim.clone());
+    let fixture = greeting_sockets(sim.clone());
     let test = async move {
-        let (sim, sockets, config) = (&fixture.0, fixture.sockets(), ServerConfig::default());
+        let WrappedSockets { sim, sockets, .. } = fixture;
+        let config = ServerConfig::default();
         let client = Client::new(sim.process(0), Arc::clone(&sockets));
         let server =
             kontiki::http::Server::bind(sim.process(0), sockets, ANY, Arc::new(Hello), config);
@@ -164,7 +123,7 @@ fn http_server_performs_the_handshake_beside_a_silent_client() {
             (response.into_body(), sim.elapsed().as_secs())
         };
         let (silence, response) =
-            futures::future::join(stay_silent(sim, server.local_address()), request).await;
+            futures::future::join(stay_silent(&sim, server.local_address()), request).await;
         assert_eq!((silence.as_secs(), response), (10, ("hello".into(), 0)));
     };
     run_in(&sim, Box::pin(test)).unwrap();
@@ -173,7 +132,7 @@ fn http_server_performs_the_handshake_beside_a_silent_client() {
 #[test]
 fn tls_begins_after_the_handshake_of_the_sockets() {
     let sim = Sim::new(1);
-    let sockets = crate::tls::certificate().wrap(InSim(sim.clone()).sockets()).unwrap();
+    let sockets = crate::tls::certificate().wrap(greeting_sockets(sim.clone()).sockets).unwrap();
     let test = async move {
         let mut listener = sockets.listen(ANY).await.unwrap();
         let address = listener.local_address().unwrap();

@@ -50,7 +50,8 @@ pub fn apply_diff(file: &str, diff: &str) -> String {
             let lines = hunk.lines().filter(|line| !line.starts_with(sign));
             lines.map(|line| format!("{}\n", line.get(1..).unwrap_or_default())).collect()
         };
-        let (before, after) = (without('+'), without('-'));
+        let before = without('+');
+        let after = without('-');
         assert_eq!(file.matches(&before).count(), 1, "this hunk does not fit:\n{hunk}");
         file = file.replace(&before, &after);
     }
@@ -59,7 +60,9 @@ pub fn apply_diff(file: &str, diff: &str) -> String {
 
 /// Returns whether `actual` is the output that the page shows, where `…` stands for any text.
 pub fn is_shown(expected: &str, actual: &str) -> bool {
-    let (expected, actual) = (mask(expected.trim()), mask(actual.trim()));
+    let expected = mask(expected.trim());
+    let actual = mask(actual.trim());
+
     // A line with only `…` stands for any number of lines, or for none.
     let expected = expected.replace("\n…\n", "…");
     let parts: Vec<&str> = expected.split('…').collect();
