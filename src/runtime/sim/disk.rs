@@ -318,13 +318,13 @@ impl Inode {
 
     fn set_len(&mut self, len: usize) {
         self.shortest = Some(self.shortest.unwrap_or(self.data.len()).min(len));
-        self.data.resize(len, 0);
+        resize(&mut self.data, len);
     }
 
     fn sync(&mut self) {
         if let Some(shortest) = self.shortest.take() {
             self.durable.truncate(shortest);
-            self.durable.resize(self.data.len(), 0);
+            resize(&mut self.durable, self.data.len());
         }
         for sector in std::mem::take(&mut self.dirty) {
             let range = sector * SECTOR..((sector + 1) * SECTOR).min(self.data.len());
@@ -354,7 +354,7 @@ impl Inode {
             && rng.bool()
         {
             surviving.truncate(shortest);
-            surviving.resize(self.data.len(), 0);
+            resize(&mut surviving, self.data.len());
         }
 
         // Each sector with unsynced writes may survive, as far as it lies within the file.
@@ -376,6 +376,24 @@ impl Inode {
 
         self.durable.clone_from(&surviving);
         self.data = surviving;
+    }
+}
+
+/// Truncates `bytes`, or extends them with zeros.
+///
+/// Users run their tests without optimizations, where `Vec::resize` writes one byte at a time. That
+/// takes about a second for a log segment of the default size.
+fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+
+    let old_len = bytes.len();
+    if len > 2 * old_len {
+        // The operating system provides zeroed pages only when they are used.
+        let mut grown = vec![0; len];
+        grown[..old_len].copy_from_slice(bytes);
+        *bytes = grown;
+    } else {
+        bytes.extend_from_slice(&vec![0; len - old_len]);
     }
 }
 
