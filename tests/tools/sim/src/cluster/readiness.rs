@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kontiki::runtime::Runtime as _;
-use kontiki::{Membership, Raft};
+use kontiki::{Membership, NodeId, Raft};
 
 use super::Cluster;
 use crate::checker::Invariant;
@@ -38,9 +38,13 @@ impl Cluster {
     }
 
     /// Returns whether the activation of a version only waits for a founder other than `n`.
+    ///
+    /// A founder has the first id of its machine. With a later id, it has replaced a founder in a
+    /// cluster that may be old.
     fn awaits_other_founder(&self, n: u64, membership: &Membership) -> bool {
-        let has_not_announced = |founder| {
-            membership.member(self.id(founder)).is_some_and(|member| member.version.is_unknown())
+        let has_not_announced = |machine| {
+            let founder = membership.member(NodeId::from(machine));
+            founder.is_some_and(|founder| founder.version.is_unknown())
         };
         let mut others = (1..=self.options.voters).filter(|founder| *founder != n);
         !membership.is_version_held() && others.any(has_not_announced)
