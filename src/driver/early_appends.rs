@@ -71,6 +71,13 @@ impl EarlyAppends {
         (is_current && fits).then(|| first.remove())
     }
 
+    /// Ends the wait for the next entry, because it has arrived and found no disk space. Only the
+    /// rejection of the next append makes the leader send it again.
+    pub(super) fn stop_waiting(&mut self, node: &NodeContext) {
+        self.waiting.clear();
+        self.gap = Some(Gap { after: node.core.last_entry(), wait_until: node.now });
+    }
+
     /// Drops all appends, because their leader or their entries are no longer current.
     pub(super) fn clear(&mut self) {
         *self = Self::default();

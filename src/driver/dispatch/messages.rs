@@ -79,13 +79,20 @@ impl Driver {
 
     /// Passes a Raft message to the core, without the entries for which the disk has no space.
     fn pass_to_core(&mut self, from: NodeId, mut raft: RaftMessage) {
-        if !raft.entries.is_empty() {
+        let entries = raft.entries.len();
+        if entries > 0 {
             self.space.limit_append(&self.node, &mut raft);
         }
+        let is_shortened = raft.entries.len() < entries;
+
         if raft.kind == RaftKind::TimeoutNow {
             self.node.reporter.leadership_received(from, raft.term);
         }
         self.node.core.handle_message(from.to_raft(), raft);
+
+        if is_shortened {
+            self.early_appends.stop_waiting(&self.node);
+        }
     }
 
     /// Tells the health model that a message has arrived. A response also proves a round trip.

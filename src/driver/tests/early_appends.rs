@@ -1,6 +1,7 @@
 //! A follower whose link reorders or loses appends.
 
 use super::server::TestServer;
+use crate::DatabaseSpace;
 use crate::common::id::LogId;
 use crate::storage::Entry;
 use crate::transport::{MessageBody, RaftKind, RaftMessage};
@@ -68,6 +69,16 @@ fn lost_append_is_reported_after_one_tick() {
     // The next gap gets a wait of its own.
     assert!(!is_rejected(&server, append(base, 1, b"x")));
     assert!(!is_rejected(&server, append(base, 3, b"x")));
+}
+
+#[test]
+fn append_without_disk_space_is_reported_at_once() {
+    let (server, base) = follower();
+    server.raft.set_database_space(DatabaseSpace { available_bytes: 0, reserved_bytes: 1 });
+    assert!(!is_rejected(&server, append(base, 1, b"x")));
+    assert_eq!(server.raft.status().last, base);
+
+    assert!(is_rejected(&server, append(base, 2, b"x")));
 }
 
 #[test]
