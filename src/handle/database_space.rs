@@ -19,6 +19,9 @@ impl Raft {
     /// [`StorageFull`](crate::ProposeError::StorageFull) before the database fills its disk. The
     /// operator can then still [delete data](Self::allow_cleanup).
     ///
+    /// A follower also rejects a snapshot of the leader that is larger than the available space,
+    /// instead of failing to load it. It then stays behind, and reports a full disk.
+    ///
     /// `kontiki-sqlite` calls this method. With [your own database](crate::guide::own_database),
     /// call it after each `apply`, and about once per second. If the file keeps its size after a
     /// deletion, deduct its free pages from the reserve, or the disk would stay full.
@@ -26,6 +29,8 @@ impl Raft {
         let signed = |bytes: u64| bytes.min(MAX_BYTES).cast_signed();
         let spare_bytes = signed(space.available_bytes) - signed(space.reserved_bytes);
         *lock(&self.shared().database_spare_bytes) = Some(spare_bytes);
+
+        self.shared().reception.set_database_volume(space.available_bytes);
     }
 }
 

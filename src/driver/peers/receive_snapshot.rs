@@ -79,6 +79,20 @@ impl SharedNode {
         })
     }
 
+    /// Rejects a snapshot that the database could not load. The installation deletes the log, so a
+    /// failure after it would stop this server until the disk is enlarged.
+    fn check_database_space(&self, part: &ReceivedSnapshot) -> Result<(), StreamRejected> {
+        if self.reception.fits_database(part) {
+            return Ok(());
+        }
+
+        let size_bytes = part.meta.size_bytes;
+        let needed_bytes = size_bytes.saturating_add(part.bytes);
+        self.reception.refused_bytes.store(needed_bytes, Ordering::Relaxed);
+        let reason = format!("the database has no disk space to load {size_bytes} bytes");
+        Err(StreamRejected::Failed(reason))
+    }
+
     fn store_failed(&self, meta: &SnapshotMeta, error: &StorageError) -> StreamRejected {
         if error.is_disk_full() {
             self.reception.refused_bytes.store(meta.size_bytes, Ordering::Relaxed);
@@ -139,6 +153,8 @@ impl Receiving<'_> {
             part.hash.update(&chunk[..read]);
             part.bytes = total;
             self.shared.reception.bytes.fetch_add(read as u64, Ordering::Relaxed);
+
+            self.shared.check_database_space(&part)?;
             self.part = Some(part);
         }
     }

@@ -73,7 +73,7 @@ pub(crate) struct SharedNode {
     pub(crate) companion: Option<Arc<dyn Companion>>,
     pub(crate) queries: PendingQueries,
     pub(crate) skipped_positions: SkippedPositions,
-    pub(super) reception: SnapshotReception,
+    pub(crate) reception: SnapshotReception,
     config: Mutex<SharedConfig>,
     /// Held while an application changes the settings. Protects no value, so that foreign code may
     /// panic.

@@ -5,22 +5,23 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::fake_transport::FakeTransport;
 use super::gate::lock;
 use super::server::{Fault, TestServer};
-use crate::common::id::GroupId;
+use crate::common::id::{GroupId, LogId};
 use crate::config::Config;
 use crate::driver::HostShare;
 use crate::membership::Member;
 use crate::results::operations::ProposeError;
-use crate::runtime::ByteReader;
 use crate::runtime::sim::Sim;
+use crate::runtime::{ByteReader, Runtime as _};
 use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
 use crate::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig, SnapshotMeta};
-use crate::transport::{MessageBody, RaftKind};
-use crate::{Parts, Raft};
+use crate::transport::{MessageBody, RaftKind, StreamRejected};
+use crate::{DatabaseSpace, Parts, Raft};
 
 /// A state whose snapshot has 2 MB.
 struct Large;
@@ -124,6 +125,31 @@ fn full_leader_rejects_commands_only_if_the_others_need_it() {
     server.clear_fault();
     run_without_server_3(200);
     assert!(command.poll().is_some_and(|result| result.is_ok()), "there is space again");
+}
+
+#[test]
+fn follower_rejects_a_snapshot_until_its_database_has_space_to_load_it() {
+    let server = TestServer::new(|_| {});
+    server.become_follower(&[b"a"]);
+    let status = server.raft.status();
+    let at = LogId { term: status.term, index: 100 };
+
+    let transfer_with = |available_bytes| {
+        server.raft.set_database_space(DatabaseSpace { available_bytes, reserved_bytes: 0 });
+        let transfer = server.stream_snapshot(&status.membership, 2, status.term, at);
+        let (task, result) = transfer.remote_handle();
+        server.sim.process(1).spawn(Box::pin(task));
+        server.ticks(1);
+        result.now_or_never().expect("the transfer has ended")
+    };
+
+    // The snapshot has 8 bytes, and its file may be on the volume of the database.
+    let reason = "the database has no disk space to load 8 bytes".to_owned();
+    assert_eq!(transfer_with(15), Err(StreamRejected::Failed(reason)));
+    assert_eq!(server.raft.status().last, status.last);
+
+    assert_eq!(transfer_with(16), Ok(()));
+    assert_eq!(server.raft.status().applied, at.index);
 }
 
 /// The rest of the space is for all groups of the host. Their nodes would stop together.

@@ -30,6 +30,7 @@ use crate::storage::{
 use crate::transport::probe::{AppliedMessage, Probe, SleepMessage};
 use crate::transport::{
     Inbox, Message, MessageBody, Peer, RaftKind, RaftMessage, Rejection, Reply, Request, Response,
+    StreamRejected,
 };
 use crate::{BootstrapError, Parts, Raft, StartError};
 
@@ -361,6 +362,18 @@ impl TestServer {
         term: u64,
         log_id: LogId,
     ) {
+        let receiving = self.stream_snapshot(membership, from, term, log_id);
+        self.sim.process(1).spawn(Box::pin(async move { receiving.await.unwrap() }));
+    }
+
+    /// Returns the transfer of a snapshot with 8 bytes.
+    pub(super) fn stream_snapshot(
+        &self,
+        membership: &Membership,
+        from: u64,
+        term: u64,
+        log_id: LogId,
+    ) -> impl Future<Output = Result<(), StreamRejected>> + use<> {
         let inbox = self.inbox();
         let system = membership.encode();
         let raft = RaftMessage {
@@ -370,11 +383,10 @@ impl TestServer {
             ..RaftMessage::default()
         };
         let head = self.message(from, MessageBody::Raft(raft));
-        self.sim.process(1).spawn(Box::pin(async move {
-            // There are no sessions, and the state is empty.
-            let empty = Box::pin(futures::io::Cursor::new([0; 8]));
-            inbox.receive_stream(head, empty).await.unwrap();
-        }));
+
+        // There are no sessions, and the state is empty.
+        let empty = Box::pin(futures::io::Cursor::new([0; 8]));
+        async move { inbox.receive_stream(head, empty).await }
     }
 
     /// Delivers the responses of correct followers, which agree to sleep. Returns whether there
