@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::{DatabaseSpace, DiskSpace, Status};
+use kontiki::{DatabaseSpace, DiskSpace, Status, WitnessStatus};
 
 use super::{Action, Run};
 use crate::checker::Invariant;
@@ -125,10 +125,11 @@ impl Run {
         let disks = self.describe_disks();
         cluster.checker.note(|| format!("the disks are full\n{disks}"));
 
-        if outgrowth.has_power_failure {
+        let may_lose_leader = !has_lost_two_of_three_votes(growing);
+        if outgrowth.has_power_failure && may_lose_leader {
             self.cut_power();
         }
-        if let Some(after_ms) = outgrowth.crash_after_ms {
+        if let Some(after_ms) = outgrowth.crash_after_ms.filter(|_| may_lose_leader) {
             let crash = Fault::Crash { target: Target::Leader, down_ms: DOWN_MS };
             self.schedule_at(self.now_ms() + after_ms, Action::Fault(crash));
         }
@@ -212,6 +213,16 @@ impl Run {
         let members = self.cluster.running_members().into_iter();
         members.map(|n| self.cluster.describe_volume(n)).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Returns whether the witness of a pair is lost, while its follower is full and lacks committed
+/// entries. The leader may finish its term alone, but no later leader could commit anything.
+fn has_lost_two_of_three_votes(pair: &Arc<Cluster>) -> bool {
+    let commit = pair.statuses().map(|status| status.commit).max().unwrap_or(0);
+    let reports_loss = |status: Status| matches!(status.witness, Some(WitnessStatus::Lost { .. }));
+    let is_stuck =
+        |status: Status| status.disk_space == DiskSpace::Full && status.last.index < commit;
+    pair.statuses().any(reports_loss) && pair.statuses().any(is_stuck)
 }
 
 /// A server may need a minute to notice a smaller state, and its follower another one.
