@@ -97,6 +97,15 @@ impl Snapshots {
             self.drop_older(node);
         }
 
+        // No compaction ends a lasting shortage. But a follower with a database has reserved no
+        // space for a snapshot, so it needs that of its entries to receive a smaller state.
+        self.upkeep.needs_room_to_receive = shortage == Some(Shortage::Lasting)
+            && !node.core.is_leader()
+            && !self.source.has_state_in_file(node);
+        if self.upkeep.needs_room_to_receive {
+            self.drop_older(node);
+        }
+
         // Only another snapshot can free the later entries. If automatic snapshots are disabled (a
         // threshold of 0), only corruption justifies one.
         let is_permitted = is_log_corrupt || node.env.config.snapshot_after_entries > 0;
@@ -148,7 +157,7 @@ impl Snapshots {
         }
 
         self.upkeep.pruning = Pruning::Done(kept);
-        if self.upkeep.must_compact {
+        if self.upkeep.must_compact || self.upkeep.needs_room_to_receive {
             node.core.compact_fully(kept.index);
         }
     }

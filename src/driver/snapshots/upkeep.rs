@@ -12,6 +12,8 @@ pub(super) struct Upkeep {
     pub(super) wants_snapshot: bool,
     /// Whether the log must lose all entries that the newest snapshot contains.
     pub(super) must_compact: bool,
+    /// Whether this full follower removes its entries to make room for the state of the leader.
+    pub(super) needs_room_to_receive: bool,
     /// Whether commands had no space at the last tick.
     pub(super) was_short: bool,
     pub(super) pruning: Pruning,
@@ -46,6 +48,7 @@ impl Upkeep {
         let mut upkeep = Self {
             wants_snapshot: false,
             must_compact: false,
+            needs_room_to_receive: false,
             was_short: false,
             pruning: Pruning::NotBefore(node.now),
             has_older: true,
