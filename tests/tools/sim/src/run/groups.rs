@@ -252,18 +252,26 @@ impl Run {
         }
         self.cluster.checker.sometimes("all groups slept");
 
-        self.check_groups_are_silent();
+        // The catalog stays awake. When its log makes a small volume tight, the `Host` wakes its
+        // groups once, so that they compact.
+        let has_small_volumes = self.cluster.options.volume_bytes().is_some();
+        let mut change = self.watch_group_messages();
+        if change.is_some() && has_small_volumes && self.wait_until_groups_sleep(&groups) {
+            change = self.watch_group_messages();
+        }
+        if let Some(change) = change {
+            let what = format!("sleeping groups have sent messages: {change}");
+            self.violated(Invariant::GroupsSleep, &what);
+        }
     }
 
-    /// Checks that the groups, which all sleep, send no messages for 20 election timeouts.
-    fn check_groups_are_silent(&mut self) {
+    /// Counts the messages of the groups for 20 election timeouts. Describes the counters if they
+    /// have changed.
+    fn watch_group_messages(&mut self) -> Option<String> {
         let before = self.cluster.group_messages();
         self.run_for(20 * self.cluster.options.election_timeout());
         let after = self.cluster.group_messages();
-        if before != after {
-            let what = format!("sleeping groups have sent messages: {before:?}, {after:?}");
-            self.violated(Invariant::GroupsSleep, &what);
-        }
+        (before != after).then(|| format!("{before:?}, {after:?}"))
     }
 
     /// Waits until all groups sleep, and returns whether they do so in time.
