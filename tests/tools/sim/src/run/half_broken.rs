@@ -316,7 +316,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn statuses(&self) -> impl Iterator<Item = Status> {
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = Status> {
         self.running_members().into_iter().filter_map(|n| Some(self.raft(n)?.status()))
     }
 }

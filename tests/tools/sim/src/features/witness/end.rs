@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
-use kontiki::{Change, WitnessStatus};
+use kontiki::{Change, DiskSpace, Status, WitnessStatus};
 
 use super::store::{MAX_DELAY_TIMEOUTS, Record};
 use super::{TIMEOUTS_PER_CHECK, VERSION, WitnessFault, is_changing};
@@ -150,7 +150,16 @@ impl Run {
         });
 
         self.run_for(2 * self.cluster.options.election_timeout());
-        self.expect_ready_pair("after an outage under load");
+        // On a distant link, a small disk may not hold the commands of a few round trips. Such a
+        // follower catches up only without the load, which the caller checks next.
+        if self.wait_for_pair().is_none() && self.cluster.may_have_witness() {
+            let is_short = |status: Status| status.disk_space != DiskSpace::Enough;
+            let is_distant = self.cluster.options.min_delay_us >= DISTANT_US;
+            if !(is_distant && self.cluster.statuses().any(is_short)) {
+                let what = "the witness does not become ready after an outage under load";
+                self.violated(Invariant::Progress, what);
+            }
+        }
         is_done.store(true, Ordering::Relaxed);
     }
 
@@ -372,6 +381,8 @@ impl Failure {
 
 /// The time between two regular reads of each server.
 const READ_INTERVAL: Duration = Duration::from_secs(10);
+/// The one-way delay from which a link counts as distant.
+const DISTANT_US: u64 = 50_000;
 /// Longer than the rest of the run.
 const LONG_MS: u64 = 1_000_000_000;
 /// The operations that are permitted for two periodic rewrites of the record, each with a
