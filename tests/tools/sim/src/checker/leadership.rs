@@ -42,6 +42,8 @@ pub(super) struct Leadership {
     starts_transfers: bool,
     /// `true` if messages can be delayed for a long time. A late vote may then depose a leader.
     late_messages: bool,
+    /// `true` if an operator has begun to remove this group.
+    is_being_removed: bool,
 }
 
 /// The fsyncs of a log.
@@ -143,6 +145,12 @@ impl Checker {
     /// Records that a link delays its messages and later delivers them all at once.
     pub(crate) fn link_clogged(&self) {
         self.lock().leadership.late_messages = true;
+    }
+
+    /// Records that an operator removes this group. Its followers may stop before their leader,
+    /// which steps down as soon as their announcements leave it without a quorum.
+    pub(crate) fn removal_requested(&self) {
+        self.lock().leadership.is_being_removed = true;
     }
 
     /// Records that the shutdown of a server is requested. A leader transfers its leadership first.
@@ -487,6 +495,7 @@ impl State {
         let is_voter = membership.voters().any(|voter| voter.id == id);
         let may_step_down = self.leadership.handed_over.contains(&(id, term));
         may_get_late_vote
+            || self.leadership.is_being_removed
             || has_lost_directory
             || is_membership_changing
             || !is_voter

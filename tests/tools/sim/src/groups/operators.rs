@@ -76,6 +76,10 @@ impl Cluster {
 
     /// Removes a group.
     pub(crate) async fn remove_group(&self, group: u64) {
+        for current in self.current_groups().iter().filter(|current| current.number == group) {
+            current.cluster.checker.removal_requested();
+        }
+
         let Some(host) = self.any_host() else { return };
         self.groups.change(group, GroupChange::Removal);
         self.groups.lock().existence.removal_began(group);
