@@ -217,6 +217,40 @@ fn checkpoint_waits_for_space_too() {
     });
 }
 
+/// The follower will need that space to receive the database, after its data was deleted.
+#[test]
+fn full_follower_gives_up_its_old_entries_and_a_full_leader_keeps_them() {
+    run(async |servers| {
+        servers.lead(0).await;
+        servers.execute(&insert(1)).await;
+        servers.content().await;
+        for n in 0..3 {
+            servers[n].raft().snapshot().await.unwrap();
+        }
+        let keeps_old_entries = |n: usize| {
+            let status = servers[n].raft().status();
+            status.base < status.snapshot
+        };
+        servers.until(async || (0..3).all(keeps_old_entries)).await;
+
+        // A leader would hand over to a follower that still has space.
+        for n in [2, 1] {
+            servers.disks[n].fill();
+            servers.until(async || !keeps_old_entries(n)).await;
+        }
+
+        servers.disks[0].fill();
+        servers.until(async || servers[0].raft().status().disk_space == DiskSpace::Full).await;
+        servers.sleep(Duration::from_secs(1)).await;
+        assert!(keeps_old_entries(0));
+
+        for disk in &servers.disks {
+            disk.free();
+        }
+        servers.stop_all().await;
+    });
+}
+
 #[test]
 fn command_that_the_peers_have_rejected_does_not_run_again_when_there_is_space() {
     run(async |mut servers| {
@@ -291,6 +325,8 @@ fn full_cluster_gets_a_new_command_that_deletes_data() {
         grow_until_full(&servers).await;
         for n in 0..3 {
             servers.stop(n).await;
+            // The disk was barely full, and a restart frees the WAL.
+            servers.disks[n].resize(23);
         }
         for n in 0..3 {
             servers.start_with(n, |options| options.migrations([TABLE, ""])).await;
