@@ -129,7 +129,9 @@ impl Run {
         if outgrowth.has_power_failure && may_lose_leader {
             self.cut_power();
         }
-        if let Some(after_ms) = outgrowth.crash_after_ms.filter(|_| may_lose_leader) {
+        if let Some(after_ms) = outgrowth.crash_after_ms
+            && may_lose_leader
+        {
             let crash = Fault::Crash { target: Target::Leader, down_ms: DOWN_MS };
             self.schedule_at(self.now_ms() + after_ms, Action::Fault(crash));
         }
