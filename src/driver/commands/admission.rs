@@ -112,7 +112,12 @@ impl Admission {
         target: Duration,
     ) {
         let own_commands = self.job.take().map_or(0, |job| job.own_commands);
-        self.slow_start.record_applied(node.now, own_commands, MAX_LATENCY_JOBS * target);
+
+        // The leader's commands fill the same links as those of its followers, so it holds them
+        // back as a follower would. An outage in this measurement lowers the limit only briefly.
+        let min_delay = FOLLOWER_CROSSINGS * self.commit_time.latest();
+        let period = MAX_LATENCY_JOBS * target;
+        self.slow_start.record_applied(node.now, own_commands, period, min_delay);
         if work.count == 0 {
             return;
         }
@@ -155,8 +160,8 @@ impl Admission {
         // A command normally waits for two jobs. If it waits longer, the log or a link is the
         // bottleneck. That delay counts fully, because it grows faster than it can be measured.
         let apply_time = self.speed.time_for(job_commands);
-        let delay = self.slow_start.delay();
-        // A busy state machine hides such a delay, so the measured latency is a lower bound.
+        let delay = self.delay(node);
+        // Each measurement can miss a part of the delay, so the whole latency is a lower bound.
         let latency = self.time_until_applied.estimate().max(self.slow_start.latency());
         let job_time = apply_time.saturating_add(delay).max(latency / 2);
         let timeout = node.env.config.request_timeout;
@@ -166,8 +171,9 @@ impl Admission {
         let margin = job_time.min(timeout) * jobs + timeout / RESERVE_PART;
 
         // A command that is slower than its timeout must still get into the log.
-        let is_log_slow = delay > 2 * apply_time || self.slow_start.latency() > 4 * apply_time;
-        margin.min(if is_log_slow { timeout * 3 / 4 } else { timeout / 2 })
+        let is_log_slow = delay > apply_time || self.slow_start.latency() > 4 * apply_time;
+        let max_margin = if is_log_slow || loses_commands { timeout * 3 / 4 } else { timeout / 2 };
+        margin.min(max_margin)
     }
 
     /// Returns the time that the state machine needs for the committed commands. One command of
@@ -189,6 +195,14 @@ impl Admission {
     /// Returns the limit for the error of a refused command.
     pub(super) fn limit(&self, node: &NodeContext, queue: &Queue) -> usize {
         self.window.min(self.slow_start.limit(node, queue.first_command_bytes()))
+    }
+
+    /// Returns how long an admitted command waits for anything but the state machine.
+    fn delay(&self, node: &NodeContext) -> Duration {
+        // A state machine that is almost as slow as a link is rarely idle, and hides the delay.
+        // The time until a commit still shows it.
+        let crossings = if node.core.is_leader() { 1 } else { FOLLOWER_CROSSINGS };
+        self.slow_start.delay().max(crossings * self.commit_time.estimate())
     }
 
     /// Returns how many commands the jobs after `last` should have.
@@ -267,6 +281,9 @@ const MAX_JOB_PART: u32 = 8;
 pub(super) const RESERVE_PART: u32 = 20;
 /// Whatever the bottleneck, an admitted command should take no longer than this many jobs.
 const MAX_LATENCY_JOBS: u32 = 4;
+/// A follower's command waits twice in a full link from the leader: as an entry, and as the news of
+/// its commit. The follower's time until a commit measures only the second wait.
+const FOLLOWER_CROSSINGS: u32 = 2;
 /// A leader that waits for a slower member lets its own state machine idle for this part of the
 /// time that it works.
 const PAUSE_PART: u32 = 4;

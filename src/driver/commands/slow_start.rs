@@ -49,7 +49,15 @@ impl SlowStart {
 
     /// Counts applied own commands. If no more are unapplied than one `period` completes, each of
     /// them takes at most that time (Little's law).
-    pub(super) fn record_applied(&mut self, now: Instant, commands: usize, period: Duration) {
+    ///
+    /// `min_delay` is a part of the delay that is known even if the state machine is never idle.
+    pub(super) fn record_applied(
+        &mut self,
+        now: Instant,
+        commands: usize,
+        period: Duration,
+        min_delay: Duration,
+    ) {
         if self.period_ends <= now {
             // Periods without any job have passed, too.
             let mut ended = self.period_ends;
@@ -68,7 +76,8 @@ impl SlowStart {
         // Commands that have travelled for several periods may all arrive in the same one. The
         // delay counts twice, because the commands of followers cross a full link twice.
         let most = self.periods.into_iter().max().unwrap_or(0);
-        let travel_time = (2 * self.delay()).max(period);
+        let delay = self.delay().max(min_delay);
+        let travel_time = (2 * delay).max(period);
         let per_period = most as u128 * period.as_nanos() / travel_time.as_nanos().max(1);
         self.per_period = usize::try_from(per_period).unwrap_or(most);
     }
@@ -92,7 +101,7 @@ impl SlowStart {
         self.max_commands.min(burst + proven)
     }
 
-    /// Returns how long an admitted command waits for anything but the state machine.
+    /// Returns how long the state machine is idle while an admitted command is on its way.
     pub(super) fn delay(&self) -> Duration {
         self.delay.estimate()
     }

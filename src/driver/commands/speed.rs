@@ -77,6 +77,13 @@ impl Latency {
         let [earlier, last] = self.last_two;
         last.min(earlier.max(self.waited))
     }
+
+    /// Returns the last time, or the unfinished one if that is longer. It follows a rise at once,
+    /// but may include an outage.
+    pub(super) fn latest(&self) -> Duration {
+        let [_, last] = self.last_two;
+        last.max(self.waited)
+    }
 }
 
 fn saturate(count: usize) -> u32 {

@@ -39,6 +39,8 @@ pub(crate) struct Slow {
     runtime: Arc<dyn Runtime>,
     slowdown: f64,
     call_cost: Duration,
+    /// The time for each command, in addition to what the command says.
+    command_cost: Duration,
     deadline: Option<LogTime>,
     applied: Arc<AtomicUsize>,
     expired: Arc<AtomicUsize>,
@@ -50,6 +52,7 @@ impl Slow {
             runtime,
             slowdown: 1.0,
             call_cost: Duration::ZERO,
+            command_cost: Duration::ZERO,
             deadline: None,
             applied: Arc::default(),
             expired: Arc::default(),
@@ -62,6 +65,7 @@ impl StateMachine for Slow {
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut cost = self.call_cost;
         for command in &commands {
+            cost += self.command_cost;
             cost += Duration::from_micros(str::from_utf8(&command.data)?.parse()?);
         }
 

@@ -1,10 +1,10 @@
-//! Clients offer more than the network can carry, while the state machine idles.
+//! Clients offer more than the network can carry.
 
 use futures::future::join;
 use kontiki::Config;
 use kontiki::runtime::sim::{Link, Sim};
 
-use super::{CLIENTS, Clients, MS, SECOND, Servers};
+use super::{CLIENTS, Clients, MS, SECOND, Servers, Slow};
 use crate::harness::Cluster;
 use crate::network::TestNetwork;
 
@@ -45,6 +45,25 @@ fn full_link_causes_no_unknown_outcome_and_fails_no_read() {
 
             let spike = spike.now();
             assert!(spike.other_errors.is_empty() && spike.successes() > 1_000, "{spike:?}");
+        });
+    }
+}
+
+/// The link needs about 30 ms for each command, so the state machine is busy most of the time.
+#[test]
+fn busy_state_machine_does_not_hide_a_full_link() {
+    for command_cost in [14 * MS, 18 * MS, 22 * MS] {
+        run(|cluster| async move {
+            let slow_down = |_, machine: &mut Slow| machine.command_cost = command_cost;
+            let servers = Servers::start_with(cluster, slow_down).await;
+            let normal = Clients { cost: 40 * MS, bytes: 2_000, load: 1.0, ..CLIENTS };
+            servers.offer(normal, 10).await;
+
+            let spike = servers.offer(Clients { load: 5.0, ..normal }, 20).await;
+            servers.cluster.pause(10_000).await;
+
+            let spike = spike.now();
+            assert!(spike.other_errors.is_empty() && spike.successes() > 600, "{spike:?}");
         });
     }
 }
