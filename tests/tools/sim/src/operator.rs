@@ -461,19 +461,24 @@ impl Cluster {
         }
     }
 
-    /// Removes a member that does not return. The voter of a pair leaves with the witness.
+    /// Removes a member that does not return.
     pub(crate) async fn remove_lost_member(&self, id: NodeId) {
-        loop {
-            let members = self.checker.membership();
-            let change = if members.has_witness() && members.voters().any(|voter| voter.id == id) {
-                Change::RemoveWithWitness(id)
-            } else {
-                Change::Remove(id)
-            };
-            match self.change(change).await {
-                Ok(()) | Err(MembershipError::NotFound { .. }) => return,
-                Err(_) => self.wait_election_timeout().await,
-            }
+        while self.try_to_remove(id).await.is_err() {
+            self.wait_election_timeout().await;
+        }
+    }
+
+    /// Succeeds if `id` is no member afterwards. The voter of a pair leaves with the witness.
+    pub(crate) async fn try_to_remove(&self, id: NodeId) -> Result<(), MembershipError> {
+        let members = self.checker.membership();
+        let change = if members.has_witness() && members.voters().any(|voter| voter.id == id) {
+            Change::RemoveWithWitness(id)
+        } else {
+            Change::Remove(id)
+        };
+        match self.change(change).await {
+            Err(MembershipError::NotFound { .. }) => Ok(()),
+            result => result,
         }
     }
 

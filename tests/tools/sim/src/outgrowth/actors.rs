@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::GroupId;
+use kontiki::{DiskSpace, GroupId, MembershipError};
 
 use crate::cluster::Cluster;
 
@@ -59,9 +59,9 @@ impl Cluster {
             servers.sort_by_key(|&n| self.raft(n).map(|raft| raft.status().last.index));
         }
 
-        for n in servers {
+        while !servers.is_empty() {
             let has_successor = self.add_large_server().await.is_some();
-            self.remove_lost_member(self.id(n)).await;
+            let n = self.remove_one_of(&mut servers).await;
             while self.leader().is_none() {
                 self.wait_election_timeout().await;
             }
@@ -73,6 +73,24 @@ impl Cluster {
             }
         }
         self.checker.sometimes("full servers were replaced");
+    }
+
+    /// Removes the first of `servers` from the cluster and from the list, and returns it. A server
+    /// that has found space again must stay while no quorum has any, so a full one then goes first.
+    async fn remove_one_of(&self, servers: &mut Vec<u64>) -> u64 {
+        let has_space = |&n: &u64| {
+            let status = self.raft(n).map(|raft| raft.status());
+            status.is_some_and(|status| status.disk_space != DiskSpace::Full)
+        };
+
+        loop {
+            match self.try_to_remove(self.id(servers[0])).await {
+                Ok(()) => return servers.remove(0),
+                Err(MembershipError::WouldLoseQuorum { .. }) => servers.sort_by_key(has_space),
+                Err(_) => {}
+            }
+            self.wait_election_timeout().await;
+        }
     }
 
     /// Moves a group to the large ones of `hosts`, or else to a new host. Removes the group if the
