@@ -81,17 +81,11 @@ impl Core {
             return self.is_membership_confirmed();
         }
 
-        // This follower and its leader know the membership, and may be a quorum already.
-        let membership = self.membership();
-        if let Some(leader) = self.leader()
-            && membership.has_majority(|id| id == leader || id == self.raft_id())
-        {
-            return true;
-        }
-
-        // In a larger cluster, wait until the leader must have had a quorum since the commit.
+        // A follower does not learn who has stored the commit. Even the leader may not have, since
+        // it announces a commit before it writes it. So wait until the leader must have had a
+        // quorum after the commit.
         let followed = &self.confirmations.followed;
-        followed.membership_index == membership.index
+        followed.membership_index == self.membership().index
             && followed.ticks > TIMEOUTS_OF_CUT_LEADER * self.health().election_ticks()
     }
 

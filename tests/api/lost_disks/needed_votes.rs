@@ -35,6 +35,44 @@ fn removed_sixth_voter_keeps_its_vote_if_only_one_follower_knows() {
     });
 }
 
+/// A leader announces a commit before it has stored it, so it may forget the commit in a crash.
+#[test]
+fn removed_voter_keeps_its_vote_while_the_leader_has_not_stored_the_commit() {
+    run(|machines| async move {
+        let nodes = machines.led_by_first(4, |_| {}).await;
+        machines.begin_removal(&nodes, 4, Sim::kill).await;
+
+        // All three store the entry, but the leader does not receive the responses yet.
+        [2, 3].into_iter().for_each(|n| machines.sim.pause(n));
+        machines.sim.resume(1);
+        machines.pause(SECOND / 10).await;
+        machines.sim.pause(1);
+        [2, 3].into_iter().for_each(|n| machines.sim.resume(n));
+        machines.pause(SECOND / 10).await;
+
+        // Only server 2 stores the commit.
+        let log_of_leader = || machines.sim.process(1).files("data/log");
+        log_of_leader().set_stalled(true);
+        machines.network.partition(&address(1), &address(3));
+        machines.sim.resume(1);
+        machines.pause(SECOND / 5).await;
+        let knows = |n: usize| nodes[n - 1].status().membership.members().count() == 3;
+        assert!(knows(2) && !knows(3));
+
+        let removed = machines.one_of(4, 4).start().await.unwrap();
+        machines.pause(2 * SECOND).await;
+        assert_eq!(removed.status().removed, None);
+
+        // Servers 1 and 3 still have four voters, and need the vote of the removed one.
+        machines.sim.kill(1);
+        machines.sim.kill(2);
+        log_of_leader().set_stalled(false);
+        machines.network.heal();
+        let restarted = start(machines.one_of(1, 4)).await;
+        assert_eq!(restarted.propose(&"y".to_owned()).await.unwrap(), 2);
+    });
+}
+
 #[test]
 fn replaced_voter_keeps_its_vote_while_the_others_are_in_the_joint_configuration() {
     run(|machines| async move {
