@@ -103,6 +103,9 @@ fn database_of_another_server_fails_the_start_unless_a_removal_is_reported() {
         };
         fails(&first.copy()).await;
         machines.mount_late(&third, &nodes[0]).await;
+
+        // A follower reports the removal only when its leader must have stored it.
+        machines.pause(5 * SECOND).await;
         (1..=2).for_each(|n| machines.sim.pause(n));
         fails(&third).await;
         machines.sim.resume(1);
