@@ -180,6 +180,11 @@ impl Checker {
         self.lock().newest_term()
     }
 
+    /// Returns the leader of the newest term, even if it no longer leads.
+    pub(crate) fn newest_leader(&self) -> Option<NodeId> {
+        self.lock().leaders.last_key_value().map(|(_, &leader)| leader)
+    }
+
     /// Returns how many backups have replaced the state. A restarted server may repeat all of them.
     pub(crate) fn backup_count(&self) -> u32 {
         u32::try_from(self.lock().backups.len()).unwrap_or(u32::MAX)

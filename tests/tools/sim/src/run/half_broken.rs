@@ -207,6 +207,11 @@ impl Run {
             return;
         }
 
+        // Only the last leader still reaches a quorum, and Raft cannot elect it with a shorter log.
+        if fault.defect == Defect::FollowersApart && self.cluster.has_leader_lost_entries() {
+            return;
+        }
+
         let groups = self.cluster.describe_groups();
         self.violated(Invariant::Available, &format!("{what} during {fault:?}\n{groups}"));
     }
@@ -314,6 +319,20 @@ impl Cluster {
             }
             client.pause(self.options.tick_ms).await;
         }
+    }
+
+    /// Returns whether the newest leader has lost entries in a crash, which at least half of the
+    /// voters have.
+    fn has_leader_lost_entries(&self) -> bool {
+        let leader = self.checker.newest_leader();
+        let Some(leader) = self.statuses().find(|status| Some(status.id) == leader) else {
+            return false;
+        };
+
+        let voters: Vec<_> = leader.membership.voters().map(|voter| voter.id).collect();
+        let is_ahead =
+            |status: &Status| voters.contains(&status.id) && status.last.index > leader.last.index;
+        2 * self.statuses().filter(is_ahead).count() >= voters.len()
     }
 
     pub(crate) fn statuses(&self) -> impl Iterator<Item = Status> {
