@@ -43,11 +43,13 @@ fn removed_voter_keeps_its_vote_while_the_leader_has_not_stored_the_commit() {
         machines.begin_removal(&nodes, 4, Sim::kill).await;
 
         // All three store the entry, but the leader does not receive the responses yet.
-        [2, 3].into_iter().for_each(|n| machines.sim.pause(n));
+        machines.sim.pause(2);
+        machines.sim.pause(3);
         machines.sim.resume(1);
         machines.pause(SECOND / 10).await;
         machines.sim.pause(1);
-        [2, 3].into_iter().for_each(|n| machines.sim.resume(n));
+        machines.sim.resume(2);
+        machines.sim.resume(3);
         machines.pause(SECOND / 10).await;
 
         // Only server 2 stores the commit.
