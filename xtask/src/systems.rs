@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use self::toolchain::Toolchain;
 use self::wine::Wine;
+use crate::steps::OPTIMIZED;
 
 type Part = fn() -> Result<(), String>;
 
@@ -43,7 +44,9 @@ fn windows() -> Result<(), String> {
     }
     require(MINGW, "apt-get install gcc-mingw-w64-x86-64-win32")?;
     let toolchain = Toolchain::for_target(WINDOWS)?;
-    let cargo = |line: &str| toolchain.cargo(&format!("{line} {EVERYTHING} --target {WINDOWS}"));
+    // Without an optimized library, the second tier of tests would take five times as long.
+    let options = format!("--locked {OPTIMIZED} --target {WINDOWS}");
+    let cargo = |line: &str| toolchain.cargo(&format!("{line} {options}"));
     let build = Build::run(cargo("build --all-targets")?)?;
     let tested = Wine::start().and_then(|wine| {
         let mut results = vec![wine.run_demo(&build.programs)];
