@@ -46,7 +46,8 @@ impl Raft {
         let mut command = command.into();
         let prepared = match self.prepare(self.command_kind(), slice::from_mut(&mut command)) {
             Ok(prepared) => prepared,
-            Err(refusal) => return only(refusal.into_results(1).await),
+            // Without the box, this rare case would enlarge the future of every call.
+            Err(refusal) => return only(Box::pin(refusal.into_results(1)).await),
         };
         let Some(kind) = prepared.kind else {
             return only(self.propose_after_wait(vec![command]).await);
