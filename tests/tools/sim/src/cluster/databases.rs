@@ -178,6 +178,7 @@ impl Cluster {
         self.with(n, |server| {
             server.has_hidden_database = false;
             server.has_changed_database |= has_run;
+            server.had_database_fault |= has_run;
         });
     }
 
