@@ -9,7 +9,11 @@ pub(super) struct Skipped {
 }
 
 pub(super) const SKIPPED: &[Skipped] = &[
-    Skipped { target: "api", tests: &["quic_on_smol::", "quic_on_tokio::"], reason: QUIC },
+    Skipped {
+        target: "api",
+        tests: &["quic_on_smol::", "quic_on_tokio::", "quic_uses_its_options"],
+        reason: QUIC,
+    },
     Skipped { target: "conformance", tests: &["transports::quic::"], reason: QUIC },
     Skipped {
         target: "conformance",
