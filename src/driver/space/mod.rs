@@ -27,7 +27,7 @@ use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::common::codec::encode;
 use crate::common::id::{LogId, NodeId};
 use crate::common::lock::lock;
-use crate::core::DiskDetails;
+use crate::core::{DiskDetails, disk_bytes};
 use crate::membership::{Member, Role};
 use crate::results::event::EventKind;
 use crate::results::status::DiskSpace;
@@ -188,7 +188,8 @@ impl Space {
 
         // A follower may exceed its space by half of the margin.
         let excess = room.margin / 2;
-        let usual_bytes = room.for_commands.saturating_add_unsigned(excess).max(0).unsigned_abs();
+        let free_bytes = room.for_commands.saturating_add_unsigned(excess).max(0).unsigned_abs();
+        let usual_bytes = share_of_append(node, append, free_bytes);
         // Otherwise, a full `Host` would never learn that it can delete a group.
         let max_bytes = usual_bytes.max(catalog_spare_bytes(node).unwrap_or(0));
 
@@ -581,6 +582,21 @@ fn describe_free_space(node: &NodeContext) -> String {
         Some(bytes) => format!("the volume of the log has {bytes} bytes available"),
         None => String::new(),
     }
+}
+
+/// Returns how many of the `free_bytes` of a follower one append may use.
+///
+/// A database grows by the commands too, and that counts only once they are in the log. So a
+/// follower that catches up takes a long append in parts, which keeps the reserve of its database
+/// free. A single entry may use all the space, as it does on the leader.
+fn share_of_append(node: &NodeContext, append: &RaftMessage, free_bytes: u64) -> u64 {
+    if database_spare_bytes(node).is_none() {
+        return free_bytes;
+    }
+
+    let sizes = append.entries.iter().map(|entry| disk_bytes(&entry.data));
+    let largest_entry = sizes.max().unwrap_or(0);
+    largest_entry.clamp(free_bytes / 2, free_bytes)
 }
 
 fn entry_bytes(append: &RaftMessage) -> u64 {

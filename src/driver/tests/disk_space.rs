@@ -152,6 +152,49 @@ fn follower_rejects_a_snapshot_until_its_database_has_space_to_load_it() {
     assert_eq!(server.raft.status().applied, at.index);
 }
 
+/// The commands take their size twice: in the log, and in the database.
+#[test]
+fn follower_that_catches_up_leaves_space_for_the_growth_of_its_database() {
+    let server = follower_with_database(100_000);
+    let before = server.raft.status();
+
+    let command: &[u8] = &[7; 1_000];
+    server.append(before.term, &[command; 90]);
+    server.ticks(10);
+
+    let stored = server.raft.status().last.index - before.last.index;
+    assert!((45..=55).contains(&stored), "{stored} commands do not take half of the space");
+}
+
+#[test]
+fn follower_with_a_database_stores_a_single_command_that_fits_only_once() {
+    let server = follower_with_database(100_000);
+    let before = server.raft.status();
+
+    server.append(before.term, &[&[7; 70_000]]);
+    server.ticks(10);
+
+    assert_eq!(server.raft.status().last.index, before.last.index + 1);
+}
+
+/// Returns a follower whose log is in files, and whose database may grow by `spare_bytes`.
+fn follower_with_database(spare_bytes: u64) -> TestServer {
+    let sim = Sim::new(1);
+    sim.set_free_disk_bytes(1, Some(10 * spare_bytes));
+    let segments = FileStoreConfig { segment_bytes: 16 << 10 };
+    let open = FileLogStore::open(sim.process(1).files("log"), segments);
+    let log = sim.run_until(Duration::from_secs(1), open).unwrap().unwrap();
+
+    let server = TestServer::in_sim(sim, |parts| parts.log = Box::new(log));
+    server.wait_for(&mut server.form()).unwrap();
+    server.become_follower(&[b"a"]);
+    server.ticks(10);
+
+    let space = DatabaseSpace { available_bytes: 2 * spare_bytes, reserved_bytes: spare_bytes };
+    server.raft.set_database_space(space);
+    server
+}
+
 /// The rest of the space is for all groups of the host. Their nodes would stop together.
 #[test]
 fn full_leader_in_a_host_lets_another_server_lead() {
