@@ -202,7 +202,14 @@ impl Run {
         if all_have_leader && operations > Self::max_idle_operations(&servers, period) {
             self.violated(Invariant::Quiet, &format!("{operations} operations"));
         }
-        if new_record.map(|record| record.end) <= old_record.map(|record| record.end) {
+
+        // A server counts the interval in ticks, and misses those during which a snapshot occupies
+        // its threads.
+        let may_miss_ticks = cluster.options.threads > 0 && cluster.options.snapshot_ms > 0;
+        let delay = if may_miss_ticks { period } else { Duration::ZERO };
+        let end_of = |record: Option<Record>| record.map(|record| record.end);
+        let has_moved = |run: &Self| end_of(run.cluster.objects().record()) > end_of(old_record);
+        if !self.until(delay, has_moved) {
             self.violated(Invariant::WitnessTruthful, "the end of the record does not move");
         }
 
