@@ -19,7 +19,8 @@ fn options_determine_the_directory_and_the_steps_of_each_round() {
         .compared_commands(1)
         .in_directory(parent)
         .before_start(move |directory, _| {
-            assert!(directory.starts_with(parent));
+            // After a cross-compilation for Windows, `parent` lacks the letter of its drive.
+            assert!(directory.starts_with(std::path::absolute(parent).unwrap()));
             record("start");
         })
         .after_kill(move |_| record("kill"))
