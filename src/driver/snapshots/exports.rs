@@ -147,6 +147,13 @@ impl Snapshots {
         sends: Vec<(RaftId, SnapshotMeta)>,
     ) {
         for (to, meta) in sends {
+            // Raft requests the snapshot again after the next heartbeat.
+            if self.backoff.must_wait(node, to) {
+                node.core.handle_snapshot_sent(to, false);
+                self.live.keep_log(node, to);
+                continue;
+            }
+
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
             let has_state = self.source.has_state_in_file(node);
             if has_state && node.core.snapshot() == Some(&meta) && !self.stays_corrupt() {
@@ -171,6 +178,9 @@ impl Snapshots {
         let is_waiting = |id: &RaftId| node.core.awaits_snapshot(*id) && !has_member(&newest, *id);
         let waiting: Vec<RaftId> = members.filter(is_waiting).collect();
         for to in waiting {
+            if self.backoff.must_wait(node, to) {
+                continue;
+            }
             node.core.pause_for_snapshot(to, newest.log_id.index);
             self.send_database(node, to);
         }
@@ -249,6 +259,9 @@ impl Snapshots {
         node.core.handle_snapshot_sent(peer, arrived);
         let is_live = self.live.contains(peer);
         self.live.attempt_ended(node, peer, arrived);
+        if !arrived {
+            self.backoff.transfer_failed(node, peer);
+        }
 
         // The transfer may also have shown whether the database or the file is readable.
         match read_failure {

@@ -96,6 +96,13 @@ impl LiveTransfers {
         }
     }
 
+    /// Keeps the log after the state that is captured for `to`, if there is one.
+    pub(super) fn keep_log(&self, node: &mut NodeContext, to: RaftId) {
+        if let Some(transfer) = self.transfers.get(&to) {
+            node.core.keep_log_for(to, transfer.meta.log_id.index);
+        }
+    }
+
     /// Drops the snapshot transfers that can no longer help their followers. Each one holds a
     /// point-in-time view of the database, which keeps the database from reusing disk space.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {

@@ -9,10 +9,12 @@
 //! snapshots are only checkpoints (`database.rs`). `exports.rs` gives it to followers and backups.
 //!
 //! `scrub.rs` looks for corrupt files. `reclaim.rs` gets rid of them, and frees a full disk.
-//! `full_followers.rs` frees those of other servers.
+//! `full_followers.rs` frees those of other servers, and `backoff.rs` delays the transfers that
+//! these reject.
 
 use std::time::Duration;
 
+mod backoff;
 pub(super) mod checked_write;
 mod cost;
 mod database;
@@ -35,6 +37,7 @@ mod source;
 mod upkeep;
 mod verify;
 
+use self::backoff::Backoff;
 use self::cost::Costs;
 use self::live_transfers::LiveTransfers;
 use self::need::SnapshotNeed;
@@ -61,6 +64,7 @@ pub(super) struct Snapshots {
     callers: Vec<(u64, Responder<SnapshotResult>)>,
     schedule: SnapshotSchedule,
     transfers: SnapshotTransfers,
+    backoff: Backoff,
     exports: PendingExports,
     live: LiveTransfers,
     source: Source,
@@ -82,6 +86,7 @@ impl Snapshots {
             callers: Vec::new(),
             schedule: SnapshotSchedule::new(node.now, seed, first),
             transfers: SnapshotTransfers::new(node.env.config.max_snapshot_rate, node.now),
+            backoff: Backoff::default(),
         }
     }
 

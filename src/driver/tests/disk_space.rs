@@ -1,6 +1,7 @@
 //! Servers whose disk is full.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,7 +11,7 @@ use futures::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::fake_transport::FakeTransport;
 use super::gate::lock;
-use super::server::{Fault, TestServer};
+use super::server::{Fault, TICK, TestServer};
 use crate::common::id::{GroupId, LogId};
 use crate::config::Config;
 use crate::driver::HostShare;
@@ -20,7 +21,8 @@ use crate::runtime::sim::Sim;
 use crate::runtime::{ByteReader, Runtime as _};
 use crate::state::machine::{BoxError, Command, Snapshot, StateMachine};
 use crate::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig, SnapshotMeta};
-use crate::transport::{MessageBody, RaftKind, StreamRejected};
+use crate::transport::probe::{Probe, SpaceMessage};
+use crate::transport::{MessageBody, RaftKind, RaftMessage, StreamRejected};
 use crate::{DatabaseSpace, Parts, Raft};
 
 /// A state whose snapshot has 2 MB.
@@ -193,6 +195,44 @@ fn follower_with_database(spare_bytes: u64) -> TestServer {
     let space = DatabaseSpace { available_bytes: 2 * spare_bytes, reserved_bytes: spare_bytes };
     server.raft.set_database_space(space);
     server
+}
+
+#[test]
+fn leader_pauses_between_failed_transfers_until_its_follower_has_space() {
+    let mut election_timeout = Duration::ZERO;
+    let server = TestServer::new(|parts| {
+        parts.config.snapshot_after_entries = 4;
+        parts.config.trailing_entries = 0;
+        election_timeout = parts.config.election_timeout;
+    });
+    server.become_leader();
+    let ticks_per_timeout = election_timeout.as_millis() / TICK.as_millis();
+
+    // Server 3 misses entries that the leader then compacts.
+    for _ in 0..3 * ticks_per_timeout {
+        drop(server.call(|raft| async move { raft.propose("x").await }));
+        server.ticks(1);
+        server.respond_as(&[2]);
+    }
+
+    let count_transfers = |space: SpaceMessage, timeouts: u128| {
+        let term = server.raft.status().term;
+        let alive = RaftMessage { kind: RaftKind::HeartbeatResponse, term, ..Default::default() };
+        for _ in 0..timeouts * ticks_per_timeout {
+            server.deliver(3, MessageBody::Probe(Probe::Space(space.clone()).encode()));
+            server.deliver(3, MessageBody::Raft(alive.clone()));
+            server.ticks(1);
+            server.respond_as(&[2]);
+        }
+        server.transport.started_streams.swap(0, Ordering::Relaxed)
+    };
+
+    let full = SpaceMessage::Full { is_compacting: false, spare_bytes: 0, snapshot_bytes: 0 };
+    let while_full = count_transfers(full, 9);
+    assert!((4..=5).contains(&while_full), "{while_full} transfers in nine election timeouts");
+
+    let with_space = count_transfers(SpaceMessage::Available, 1);
+    assert!(with_space > 5, "{with_space} transfers in one election timeout");
 }
 
 /// The rest of the space is for all groups of the host. Their nodes would stop together.

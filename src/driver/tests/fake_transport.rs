@@ -1,5 +1,6 @@
 //! A transport whose messages the test reads.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
@@ -18,6 +19,8 @@ pub(super) struct FakeTransport {
     pub(super) detaching: Gate,
     /// Blocks streams, which fail afterwards.
     pub(super) streams: Gate,
+    /// The number of streams that were started.
+    pub(super) started_streams: AtomicUsize,
     /// The reported maximum message size.
     max_bytes: Option<u64>,
     /// The reported queue size for each peer.
@@ -57,6 +60,7 @@ impl Transport for FakeTransport {
     }
 
     async fn send_stream(&self, _: &Peer, _: Message, _: ByteReader) -> Result<(), TransportError> {
+        self.started_streams.fetch_add(1, Ordering::Relaxed);
         self.streams.wait().await;
         Err(TransportError::Unreachable { reason: "streams are not supported".into() })
     }
