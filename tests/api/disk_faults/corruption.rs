@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kontiki::host::Kind;
-use kontiki::{Chain, Config, EventKind, GroupId, MayStopError, Raft};
+use kontiki::{Chain, Config, DiskSpace, EventKind, GroupId, MayStopError, Raft};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{Notes, events, group, read, refusal, write};
@@ -156,6 +156,33 @@ fn last_good_snapshot_stays_on_a_full_disk() {
         machines.pause(LIMIT).await;
         assert!(node.status().has_corrupt_files);
         assert_eq!(read(&start(builder()).await).await, "+new");
+    });
+}
+
+/// The older snapshots must stay, so only new space lets the server replace the corrupt one.
+#[test]
+fn corrupt_snapshot_on_a_full_disk_is_replaced_when_there_is_space() {
+    run(|machines| async move {
+        let builder = machines.notes(1).single_server().configure(|config| {
+            config.snapshots_to_keep = 3;
+            scrub_often(config);
+        });
+        let node = start(builder).await;
+        for command in ["200000", "+old", "+new"] {
+            write(&node, command).await;
+            node.raft().snapshot().await.unwrap();
+        }
+        machines.flip(1, "snapshots", "+new").await;
+        machines.pause(SECOND).await;
+        machines.sim.set_free_disk_bytes(1, Some(100_000));
+        machines.pause(LIMIT).await;
+        assert!(node.status().has_corrupt_files);
+        assert_eq!(node.status().disk_space, DiskSpace::Full);
+
+        machines.sim.set_free_disk_bytes(1, Some(500_000));
+        node.raft().wait_until(LIMIT, |status| !status.has_corrupt_files).await.unwrap();
+        write(&node, "+after").await;
+        assert_eq!(read(&node).await, "+old+new+after");
     });
 }
 
