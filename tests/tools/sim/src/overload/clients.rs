@@ -188,6 +188,12 @@ impl OpenLoop {
             return;
         }
 
+        // Likewise, a short inbox loses some forwarded commands. Most must still be prompt.
+        let is_lost_write = operation == Operation::Write && outcome == Outcome::Unknown;
+        if is_lost_write && !group.options.keeps_messages() {
+            return;
+        }
+
         let is_prompt = group.sim.elapsed() - began <= group.options.election_timeout();
         // A snapshot replaces commands without their responses, and delays reads.
         let is_excused = group.checker.has_installed_since(group.id(n), began);
