@@ -9,6 +9,7 @@ use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::DiskState;
+use crate::driver::shared::READ_RETRY_DELAY;
 use crate::results::status::Impairment;
 use crate::transport::health::Report;
 
@@ -116,8 +117,11 @@ impl Readiness {
 
         let is_long = self.outage_ticks >= OUTAGE_TIMEOUTS * node.env.ticks.election as u64;
 
-        // Waiting calls can also keep a server that has a leader from reading its log.
-        let is_starved = node.shared.lacked_descriptors_within(node.env.config.request_timeout);
+        // Waiting calls can also keep a server that has a leader from reading its log. The limit
+        // must last until these calls have ended, and until the next attempt to read.
+        let period = node.env.config.request_timeout.max(2 * READ_RETRY_DELAY);
+        let is_starved = node.shared.lacked_descriptors_within(period);
+
         // The calls to a removed server do not wait, and their error must name the removal.
         let is_removed = || node.shared.with_state(|state| state.removed.is_some());
         let is_limited = (is_long && is_behind) || is_starved;

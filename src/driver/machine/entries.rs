@@ -2,7 +2,6 @@
 
 use std::iter;
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -14,6 +13,7 @@ use crate::common::position::{EntryIndex, Positions};
 use crate::core::ApplyJob;
 use crate::driver::messages::AppliedEntries;
 use crate::driver::recent_responses::RecentResponses;
+use crate::driver::shared::READ_RETRY_DELAY;
 use crate::error::StopReason;
 use crate::membership::Membership;
 use crate::results::operations::ProposeError;
@@ -184,6 +184,3 @@ impl Applier {
         Ok(response)
     }
 }
-
-/// The delay before the next attempt to read the log after file descriptors ran out.
-const READ_RETRY_DELAY: Duration = Duration::from_secs(1);

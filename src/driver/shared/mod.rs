@@ -503,3 +503,5 @@ const MAX_JOBS: usize = 1 << 16;
 /// The time for which a reported lack of descriptors counts as current. It must exceed the pause
 /// between two attempts of a transport to connect.
 const DESCRIPTOR_REPORT_LIFETIME: Duration = Duration::from_secs(10);
+/// The delay before the next attempt to read the log after file descriptors ran out.
+pub(super) const READ_RETRY_DELAY: Duration = Duration::from_secs(1);

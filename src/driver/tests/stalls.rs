@@ -2,6 +2,7 @@
 
 use super::server::{Fault, TICK, TestServer, follower_response};
 use crate::common::id::LogId;
+use crate::common::limits::Limits;
 use crate::error::{NoLeader, StopReason};
 use crate::results::status::RaftRole;
 use crate::transport::{MessageBody, RaftKind, RaftMessage};
@@ -150,6 +151,38 @@ fn node_waits_for_descriptors_to_read_its_log() {
     server.clear_fault();
     server.ticks(101);
     assert!(server.raft.status().applied >= 3);
+}
+
+/// Otherwise, new calls would take the free descriptors before each attempt to read the log.
+#[test]
+fn waiting_calls_stay_limited_between_the_attempts_to_read_the_log() {
+    let server = TestServer::new(|parts| {
+        parts.config.max_log_cache_bytes = 0;
+        parts.config.request_timeout = 50 * TICK;
+    });
+    server.fail(Fault::Descriptors);
+    server.become_follower(&[b"a", b"b"]);
+
+    let load = &server.raft.shared().load;
+    let max_calls = Limits::default().max_leaderless_calls.max();
+    let is_limited = || {
+        let permits: Vec<_> = (0..=max_calls).map(|_| load.permit_wait()).collect();
+        permits.iter().any(Result::is_err)
+    };
+    let tick = || {
+        heartbeat(&server);
+        server.ticks(1);
+    };
+
+    (0..10).for_each(|_| tick());
+    for _ in 0..250 {
+        tick();
+        assert!(is_limited());
+    }
+
+    server.clear_fault();
+    (0..300).for_each(|_| tick());
+    assert!(!is_limited());
 }
 
 /// P58.
