@@ -36,6 +36,8 @@ pub(super) struct Leadership {
     paused: BTreeSet<NodeId>,
     /// The servers whose last status has shown a full disk.
     full: BTreeSet<NodeId>,
+    /// The servers whose last status has shown a stalled write or read.
+    with_stalled_disk: BTreeSet<NodeId>,
     /// The last time at which each paused server was resumed.
     resumed: BTreeMap<NodeId, Duration>,
     /// `true` if leaders start transfers themselves.
@@ -75,6 +77,11 @@ struct Leader {
 }
 
 impl Checker {
+    /// Returns whether no write of server `id` is overdue, and its last slow one was long ago.
+    pub(crate) fn has_fast_disk(&self, id: NodeId) -> bool {
+        self.lock().has_fast_disk(id)
+    }
+
     /// Records the arrival of a Raft message, so that later checks know which servers were in
     /// contact. `now` is the time of the receiver's clock.
     pub(crate) fn received(
@@ -357,10 +364,17 @@ impl State {
     /// Checks that a leader with a stalled disk steps down within two election timeouts, if a
     /// quorum of healthy followers could continue without it. `now` is the time of its own clock.
     fn check_disk(&mut self, status: &Status, now: Instant) {
-        // A full follower could store no commands for another leader either.
+        if status.disk_stalled_since.is_some() {
+            self.leadership.with_stalled_disk.insert(status.id);
+        } else {
+            self.leadership.with_stalled_disk.remove(&status.id);
+        }
+
+        // A follower whose disk is full or stalled would be no better as a leader.
         let is_healthy_follower = |peer| {
             peer != status.id
                 && !self.leadership.full.contains(&peer)
+                && !self.leadership.with_stalled_disk.contains(&peer)
                 && self.has_responded_recently(peer, status.id, now)
                 && self.has_fast_disk(peer)
         };

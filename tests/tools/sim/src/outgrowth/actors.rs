@@ -87,6 +87,8 @@ impl Cluster {
             match self.try_to_remove(self.id(servers[0])).await {
                 Ok(()) => return servers.remove(0),
                 Err(MembershipError::WouldLoseQuorum { .. }) => servers.sort_by_key(has_space),
+                // A non-voter must first free its machine for the successor of the only voter.
+                Err(MembershipError::LastVoter) => servers.rotate_left(1),
                 Err(_) => {}
             }
             self.wait_election_timeout().await;

@@ -135,11 +135,13 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let leader = cluster.leader().and_then(|n| cluster.raft(n));
         let term = cluster.checker.newest_term();
+        let was_fast = leader.as_ref().is_some_and(|raft| cluster.checker.has_fast_disk(raft.id()));
         self.run_for(6 * cluster.options.election_timeout());
 
         // The fsyncs of simulated files vary so much that the others may really be faster.
         let are_equal = fault.victim.is_none() && cluster.options.disk == DiskKind::Objects;
-        if !are_equal {
+        // They are also faster if an earlier fault has already stalled the disk of the leader.
+        if !are_equal || !was_fast {
             return;
         }
 

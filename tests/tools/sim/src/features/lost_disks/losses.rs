@@ -285,8 +285,11 @@ impl Run {
 
         let is_needed = cluster.checker.was_member(cluster.id(n)) && !self.can_lose(&[n]);
         // A running server may still become a voter before it notices the mount.
-        let may_be_needed = cluster.state(n) == State::Up
-            && cluster.lost_members().iter().any(|id| !unmounted.contains(id));
+        let may_replace_other = cluster.lost_members().iter().any(|id| !unmounted.contains(id));
+        let may_complete_pair =
+            cluster.options.voters > 1 && cluster.checker.membership().voters().count() == 1;
+        let may_be_needed =
+            cluster.state(n) == State::Up && (may_replace_other || may_complete_pair);
         !is_needed && !may_be_needed && !cluster.uses_path(n)
     }
 
