@@ -8,7 +8,7 @@ use futures::lock::Mutex;
 
 use super::server::{Call, TestServer, propose, respond};
 use crate::common::id::{LogId, SessionId};
-use crate::error::NoLeader;
+use crate::error::{NoLeader, Removed, StopReason};
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::sessions::{CommandId, decode_command};
@@ -72,6 +72,31 @@ fn forwarded_command_without_response_is_unknown() {
     assert_eq!(server.requests().len(), 1);
     server.ticks(302);
     assert_eq!(command.poll(), Some(Err(ProposeError::Unknown)));
+}
+
+/// After `NoLeader`, the caller would retry at this server forever.
+#[test]
+fn unresolved_command_hides_neither_a_removal_nor_a_stop() {
+    let server = TestServer::new(|_| {});
+    server.become_follower(&[]);
+    let next = CommandId { session: SessionId::from_random(1, 1), number: 1 };
+
+    // A resumed session cannot know whether its first command was applied.
+    let propose_after_unknown = || {
+        let mut call = server.call(move |raft| async move {
+            let mut session = raft.resume_session(next);
+            assert_eq!(session.propose("earlier").await, Err(ProposeError::Unknown));
+            session.propose("new").await
+        });
+        server.wait_for(&mut call)
+    };
+
+    let removed = Removed::new(7, false);
+    server.raft.shared().record_removal(removed);
+    assert_eq!(propose_after_unknown(), Err(ProposeError::Removed(removed)));
+
+    server.wait_for(&mut server.shut_down()).unwrap();
+    assert_eq!(propose_after_unknown(), Err(ProposeError::Stopped(StopReason::Shutdown)));
 }
 
 /// The first attempt may have been applied before the session expired.

@@ -139,9 +139,7 @@ impl Sequence {
         {
             match self.attempt(raft, earlier).await {
                 Ok(_) | Err(ProposeError::AlreadyApplied) => {}
-                // `Unknown` would be wrong for the new command, which was not proposed. `NoLeader`
-                // tells the caller that it was not applied.
-                Err(ProposeError::Unknown) => return raft.advise(Err(NoLeader::default().into())),
+                Err(ProposeError::Unknown) => return raft.advise(Err(not_proposed_error(raft))),
                 Err(error) => return Err(error),
             }
         }
@@ -189,5 +187,19 @@ impl Sequence {
             Err(_) => {}
         }
         result
+    }
+}
+
+/// Returns the error for a new command while the outcome of the previous one stays unknown.
+///
+/// `Unknown` would be wrong, because the new command was not proposed. `NoLeader` says that and
+/// invites a retry, so it must not hide that this server will never accept a command again.
+fn not_proposed_error(raft: &Raft) -> ProposeError {
+    if let Some(reason) = raft.shared().stop_reason() {
+        return reason.into();
+    }
+    match raft.status().removed {
+        Some(removed) => ProposeError::Removed(removed),
+        None => NoLeader::default().into(),
     }
 }
