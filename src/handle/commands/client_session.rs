@@ -198,7 +198,7 @@ fn not_proposed_error(raft: &Raft) -> ProposeError {
     if let Some(reason) = raft.shared().stop_reason() {
         return reason.into();
     }
-    match raft.status().removed {
+    match raft.shared().with_state(|state| state.removed) {
         Some(removed) => ProposeError::Removed(removed),
         None => NoLeader::default().into(),
     }
