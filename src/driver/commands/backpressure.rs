@@ -109,7 +109,10 @@ impl Commands {
         if self.lacks_space_since.is_some() {
             return self.admission.has_recent_job(node);
         }
-        leader_overload_limit(node).is_some() || self.room(node) == 0
+
+        // A follower needs a request for its commands, and reads may occupy all of them.
+        let lacks_request = !node.core.is_leader() && node.requests.is_full();
+        lacks_request || leader_overload_limit(node).is_some() || self.room(node) == 0
     }
 
     /// Refuses commands from the front of the queue, until one is still worth applying.

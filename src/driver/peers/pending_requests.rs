@@ -74,8 +74,12 @@ impl PendingRequests {
     /// Returns whether a request of this kind may be sent.
     pub(crate) fn has_room_for(&self, kind: &RequestKind) -> bool {
         // A joining server contacts one address after another, and some may never respond.
-        matches!(kind, RequestKind::Discover { .. } | RequestKind::Join)
-            || self.pending.len() < self.max_pending
+        matches!(kind, RequestKind::Discover { .. } | RequestKind::Join) || !self.is_full()
+    }
+
+    /// Returns whether as many requests await a response as `max_pending_requests` permits.
+    pub(crate) fn is_full(&self) -> bool {
+        self.pending.len() >= self.max_pending
     }
 
     /// Records that the last request was sent.
@@ -236,8 +240,10 @@ impl PendingRequests {
         self.pending.is_empty()
     }
 
+    /// Returns whether commands and reads must wait, either for the next tick or for a response
+    /// that makes room for their request.
     pub(crate) fn is_paused(&self) -> bool {
-        self.paused
+        self.paused || self.is_full()
     }
 
     /// Returns whether responses to forwarded commands are pending.

@@ -22,14 +22,13 @@ impl NodeContext {
             return Err(kind);
         }
 
-        // If too many requests are pending or the send fails, pause the forwarding of commands and
-        // reads until the next tick. An immediate retry would become a busy loop.
         let request = self.new_request(body, deadline);
         if !self.requests.has_room_for(&kind) {
-            self.requests.pause();
             return Err(kind);
         }
 
+        // If the send fails, pause the forwarding of commands and reads until the next tick. An
+        // immediate retry would become a busy loop.
         let is_sent = self.network.send(peer, MessageBody::Request(request));
         if !is_sent {
             self.requests.pause();

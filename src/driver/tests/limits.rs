@@ -7,7 +7,7 @@ use std::task::{Context, Wake, Waker};
 use bytes::Bytes;
 
 use super::fake_transport::FakeTransport;
-use super::server::{TestServer, propose};
+use super::server::{TestServer, propose, respond};
 use crate::common::id::LogId;
 use crate::common::limits::Limits;
 use crate::config::COMMAND_OVERHEAD_BYTES;
@@ -190,6 +190,56 @@ fn pending_requests_are_limited() {
     assert_eq!(calls[2].poll(), None);
     server.turn();
     assert_eq!(server.requests().len(), 1);
+}
+
+/// A wait for the next tick would limit the throughput to a few requests in each.
+#[test]
+fn command_is_forwarded_as_soon_as_a_request_is_free() {
+    let server = TestServer::new(|parts| parts.config.max_pending_requests = 1);
+    server.become_follower(&[]);
+
+    let _transfer = server.call(|raft| async move { raft.transfer_leadership(3.into()).await });
+    server.turn();
+    let occupying = server.requests().remove(0);
+    let _command = propose(&server, "waiting");
+    server.turn();
+    assert_eq!(server.requests(), []);
+
+    respond(&server, &occupying, Ok(Reply::Transferred));
+    let requests = server.requests();
+    assert!(matches!(requests[..], [Request { body: RequestBody::Propose { .. }, .. }]));
+}
+
+/// A command that is forwarded just before its deadline would have an unknown outcome.
+#[test]
+fn command_that_waits_too_long_for_a_free_request_is_rejected() {
+    let server = TestServer::new(|parts| parts.config.max_pending_requests = 1);
+    server.become_follower(&[]);
+    let term = server.raft.status().term;
+
+    // Another call occupies the only request.
+    let _transfer = server.call(|raft| async move { raft.transfer_leadership(3.into()).await });
+    server.turn();
+    let occupying = server.requests().remove(0);
+    let mut command = propose(&server, "late");
+
+    // The request becomes free five ticks before the deadline of the command.
+    for _ in 0..295 {
+        server.append(term, &[]);
+        server.ticks(1);
+    }
+    respond(&server, &occupying, Ok(Reply::Transferred));
+    server.ticks(2);
+
+    let result = command.poll();
+    assert!(matches!(result, Some(Err(ProposeError::Overloaded { .. }))), "{result:?}");
+    assert_eq!(server.requests(), []);
+
+    // The next command is forwarded as usual.
+    let _next = propose(&server, "next");
+    server.ticks(1);
+    let requests = server.requests();
+    assert!(matches!(requests[..], [Request { body: RequestBody::Propose { .. }, .. }]));
 }
 
 /// P34: by default, the engine sends each entry in its own message.
