@@ -210,11 +210,15 @@ impl Run {
             || clusters.iter().filter_map(|cluster| cluster.checker.longest_lease()).max();
         let options = &self.cluster.options;
         // A leader that takes a snapshot, or is replaced by a preferred one, loses some time.
-        let pauses = Duration::from_millis(4 * options.snapshot_ms + options.max_lease_ms / 10)
+        let tolerance = Duration::from_millis(4 * options.snapshot_ms + options.max_lease_ms / 10)
             + 20 * options.election_timeout();
+
         // If all servers have just restarted, none leads before they have looked up each other.
         let lookups = Duration::from_millis(options.lookup_ms * options.servers().count() as u64);
-        let tolerance = pauses + lookups;
+        let is_ready = |cluster: &Arc<Cluster>| {
+            cluster.checker.longest_lease().is_none() || cluster.leader().is_some()
+        };
+        self.until(lookups, |_| clusters.iter().all(is_ready));
 
         // A command that is still on its way may begin a longer lease.
         let mut awaited = Duration::ZERO;
