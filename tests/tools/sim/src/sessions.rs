@@ -52,7 +52,11 @@ pub(crate) struct ClientSession(Mutex<Option<(CommandId, Duration)>>);
 
 impl ClientSession {
     /// Returns the id of the next command, and a time before the last use of the session.
-    async fn next(&self, cluster: &Cluster, raft: &Raft) -> Option<(CommandId, Duration)> {
+    async fn next(
+        &self,
+        cluster: &Cluster,
+        raft: &Raft,
+    ) -> Result<(CommandId, Duration), ProposeError> {
         let mut last = self.0.lock().await;
         let (session, number, used_at) = match *last {
             Some((last, used_at)) => (last.session, last.number + 1, used_at),
@@ -61,8 +65,9 @@ impl ClientSession {
                 (cluster.register(raft).await?, 1, began)
             }
         };
-        *last = Some((CommandId { session, number }, used_at));
-        *last
+        let next = (CommandId { session, number }, used_at);
+        *last = Some(next);
+        Ok(next)
     }
 
     /// Records that a command which was proposed at this time was applied.
@@ -80,14 +85,23 @@ impl ClientSession {
 }
 
 impl Cluster {
-    /// Registers a session, in some runs at the same moment as another one.
-    async fn register(&self, raft: &Raft) -> Option<SessionId> {
+    /// Registers a session, in some runs at the same moment as another one. An error also applies
+    /// to the command that needs the session.
+    async fn register(&self, raft: &Raft) -> Result<SessionId, ProposeError> {
         let register = || self.call(raft.id(), "register", raft.register_session());
-        if self.options.drops_calls {
+        let result = if self.options.drops_calls {
             let (_, second) = join(register(), register()).await;
-            return second?.ok();
+            second
+        } else {
+            register().await
+        };
+
+        match result {
+            Some(Ok(session)) => Ok(session),
+            Some(Err(error)) if error.is_not_applied() => Err(error),
+            // Only the outcome of the registration is unknown. The command was not proposed.
+            Some(Err(_)) | None => Err(kontiki::NoLeader::default().into()),
         }
-        register().await?.ok()
     }
 
     /// Checks a session that has expired, although it was used after `used_at`.
@@ -117,8 +131,8 @@ impl Client {
         let has_sessions = cluster.options.sessions.is_some();
         let result = if has_sessions && self.number.is_multiple_of(2) {
             match self.session.next(cluster, raft).await {
-                Some((id, used_at)) => self.propose_until_known(raft, id, used_at, command).await,
-                None => Some(Err(kontiki::NoLeader::default().into())),
+                Ok((id, used_at)) => self.propose_until_known(raft, id, used_at, command).await,
+                Err(error) => Some(Err(error)),
             }
         } else {
             cluster.call(raft.id(), "propose", raft.propose(command)).await

@@ -5,7 +5,7 @@
 //! history and checker. The host lets the simulator wrap the components of every node, as if it
 //! had started the node itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -47,6 +47,8 @@ struct GroupsState {
     existence: Existence,
     /// The durable state of each replica.
     volumes: BTreeMap<NodeId, Volume>,
+    /// The replicas whose host has told the application to delete their databases.
+    deleted: BTreeSet<NodeId>,
 }
 
 /// A group from its creation to its removal. Another one may have the same number afterwards.
@@ -123,6 +125,17 @@ impl Groups {
 
     pub(crate) fn host(&self, n: u64) -> Option<Host> {
         self.lock().hosts.get(&n).cloned()
+    }
+
+    /// Returns whether server `n` stores a database of `group`. A full host deletes a replica before
+    /// its own catalog shows that.
+    pub(crate) fn has_database(&self, group: &Group, n: u64, host: &Host) -> bool {
+        if !group.has_replica_on(host) {
+            return false;
+        }
+
+        let replica = group.cluster.id(n);
+        !self.lock().deleted.contains(&replica)
     }
 
     /// Returns all running hosts, by the number of their server.

@@ -48,6 +48,11 @@ impl Cluster {
             builder = builder.single_server();
         }
 
+        let cluster = Arc::clone(self);
+        builder = builder.on_deleted(move |replica| {
+            cluster.groups.lock().deleted.insert(replica);
+        });
+
         // Register one kind of state machine for each group that the run may ever create. The kind
         // tells a starting replica to which group's checker it reports.
         for creation in 0..MAX_CREATIONS {

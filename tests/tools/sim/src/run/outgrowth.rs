@@ -67,7 +67,7 @@ impl Run {
         for n in cluster.options.servers() {
             let bytes = match (&self.growing_group, cluster.groups.host(n)) {
                 (None, _) => cluster.database_bytes(n),
-                (Some(group), Some(host)) if group.has_replica_on(&host) => {
+                (Some(group), Some(host)) if cluster.groups.has_database(group, n, &host) => {
                     group.cluster.database_bytes(n)
                 }
                 (Some(_), Some(_)) => 0,
