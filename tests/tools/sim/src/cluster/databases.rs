@@ -189,6 +189,10 @@ impl Cluster {
 
     /// Records that two data directories of a machine have used its database.
     pub(crate) fn share_database(&self, n: u64) {
-        self.with(n, |server| server.has_shared_database = true);
+        self.with(n, |server| {
+            server.has_shared_database = true;
+            // Only the other directory has accepted a changed database, so the next start may fail.
+            server.has_changed_database |= server.had_database_fault;
+        });
     }
 }

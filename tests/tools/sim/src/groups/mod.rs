@@ -127,8 +127,8 @@ impl Groups {
         self.lock().hosts.get(&n).cloned()
     }
 
-    /// Returns whether server `n` stores a database of `group`. A full host deletes a replica before
-    /// its own catalog shows that.
+    /// Returns whether server `n` stores a database of `group`. A full host deletes a replica
+    /// before its own catalog shows that.
     pub(crate) fn has_database(&self, group: &Group, n: u64, host: &Host) -> bool {
         if !group.has_replica_on(host) {
             return false;

@@ -88,7 +88,11 @@ impl Run {
         }
         let duration = Duration::from_millis(clients.fault.ms);
         self.run_for(duration);
-        let waiting = options.servers().map(|n| clients.waiting_calls(n)).max().unwrap_or(0);
+
+        // The leader of a pair continues with its witness, so the limit does not apply to it.
+        let leader = clients.group.leader().filter(|_| options.witness);
+        let leaderless = options.servers().filter(|&n| Some(n) != leader);
+        let waiting = leaderless.map(|n| clients.waiting_calls(n)).max().unwrap_or(0);
 
         cluster.sim.heal();
         cluster.links.heal();
