@@ -243,7 +243,7 @@ impl Driver {
             // The commit index that this server must apply after a restart before it is ready.
             RequestKind::FirstCommit => node.reporter.catch_up.handle_response(&result),
             RequestKind::Join => {
-                let write = forming.handle_join_response(node, result);
+                let write = forming.handle_join_response(node, id.number, result);
                 self.start_first_write(write);
             }
             // A response to a proposal or a read may reveal that this server was removed.

@@ -368,6 +368,7 @@ impl Forming {
         self.state = Phase::Joining(Joining {
             addresses,
             requests: 0,
+            last_earlier_request: node.requests.last_number(),
             next_request: node.now,
             deadline,
             responder,
@@ -408,6 +409,7 @@ impl Forming {
     pub(super) fn handle_join_response(
         &mut self,
         node: &mut NodeContext,
+        request_number: u64,
         result: Result<Reply, Rejection>,
     ) -> Option<FirstWrite> {
         // After one request was accepted, the responses to the others do not matter.
@@ -422,6 +424,8 @@ impl Forming {
             }
             // Without a usable response, the requests continue.
             Ok(_) | Err(Rejection::Unknown) => return None,
+            // The reason for which an earlier attempt was rejected may be gone by now.
+            Err(_) if request_number <= joining.last_earlier_request => return None,
             Err(rejection) => rejection,
         };
 

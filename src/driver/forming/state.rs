@@ -83,6 +83,8 @@ pub(super) struct Joining {
     pub(super) addresses: Vec<String>,
     /// The number of requests that were sent.
     pub(super) requests: usize,
+    /// The number of the last request that this server has sent before this attempt.
+    pub(super) last_earlier_request: u64,
     pub(super) next_request: Instant,
     pub(super) deadline: Instant,
     /// `Responder::None` if one of the listed servers has reported the cluster.

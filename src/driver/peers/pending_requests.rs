@@ -71,6 +71,10 @@ impl PendingRequests {
         self.last_number
     }
 
+    pub(crate) fn last_number(&self) -> u64 {
+        self.last_number
+    }
+
     /// Returns whether a request of this kind may be sent.
     pub(crate) fn has_room_for(&self, kind: &RequestKind) -> bool {
         // A joining server contacts one address after another, and some may never respond.

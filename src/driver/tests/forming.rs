@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::server::{Fault, TestServer};
+use super::server::{Fault, TestServer, respond};
 use crate::common::id::{ClusterId, LogId};
 use crate::membership::{Cluster, Introduction, Member, Membership};
 use crate::results::operations::{BootstrapError, JoinError};
@@ -84,6 +84,29 @@ fn search_continues_after_the_cluster_has_rejected_the_server() {
     }));
     let accepted = Ok(Reply::Joined { cluster: cluster.id });
     assert!(run_until(&server, Some(&cluster), &accepted, |status| status.cluster == cluster.id));
+}
+
+/// The operator may have removed the reason for that rejection just before the call.
+#[test]
+fn rejection_of_an_earlier_attempt_does_not_fail_a_call_to_join() {
+    let server = TestServer::uninitialized(|_| {});
+    let join = || server.call(|raft| async move { raft.join(["a2", "a3"]).await });
+    let rejected = || Err(Rejection::NotApproved);
+
+    // The first call ends while one of its requests is still pending.
+    let mut first = join();
+    server.ticks(40);
+    let earlier = server.requests();
+    respond(&server, &earlier[0], rejected());
+    assert_eq!(first.poll(), Some(Err(JoinError::NotApproved)));
+
+    let mut second = join();
+    server.turn();
+    respond(&server, &earlier[1], rejected());
+    assert_eq!(second.poll(), None);
+
+    respond(&server, &server.requests()[0], rejected());
+    assert_eq!(second.poll(), Some(Err(JoinError::NotApproved)));
 }
 
 /// It explains more than the missing response.
