@@ -7,6 +7,8 @@ pub(super) struct SnapshotUse {
     pub(super) needed_bytes: u64,
     /// The part of that growth that is on the disk. `None` if new entries need no space for growth.
     pub(super) written_growth: Option<u64>,
+    /// The size of the newest snapshot, or of a later attempt that was larger and has failed.
+    pub(super) state_bytes: u64,
     /// The older snapshots, which a compaction may free.
     pub(super) older_bytes: u64,
     /// Whether several attempts have shown that the next snapshot does not fit.

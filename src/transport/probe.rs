@@ -136,7 +136,7 @@ probes! {
     Space(SpaceMessage) {
         /// To the leader, with each heartbeat: the sender has no space for further commands, at
         /// least until its compaction ends. If needed, it can store `spare_bytes` nevertheless.
-        /// `snapshot_bytes` is the size of its newest snapshot.
+        /// `snapshot_bytes` is the size of its newest snapshot, or of a larger attempt that failed.
         [16, since 8, Extensible] Full {
             is_compacting: bool, spare_bytes: u64, snapshot_bytes: u64 as Appended,
         },

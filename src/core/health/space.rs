@@ -29,7 +29,7 @@ pub(crate) struct DiskDetails {
     pub(crate) is_compacting: bool,
     /// What the member can still store if the leader needs it: half of its free space.
     pub(crate) spare_bytes: u64,
-    /// The size of its newest snapshot, or 0 if that is unknown.
+    /// The size of its newest snapshot, or of a larger attempt that failed. 0 if that is unknown.
     pub(crate) snapshot_bytes: u64,
 }
 

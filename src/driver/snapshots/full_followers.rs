@@ -84,7 +84,7 @@ impl Snapshots {
     }
 
     /// Returns whether a snapshot fits on a full follower, and is smaller than either the entries
-    /// that it replaces or the follower's own snapshot.
+    /// that it replaces or the follower's own state.
     fn is_helpful(&self, node: &NodeContext, to: RaftId, meta: &SnapshotMeta) -> bool {
         let core = &node.core;
         let Some(disk) = core.health().full_disk(to) else { return false };

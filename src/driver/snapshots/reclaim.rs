@@ -26,13 +26,20 @@ impl Snapshots {
     /// `written_growth`. That field is `None` if no space must be reserved for growth.
     pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
         let is_too_large = self.upkeep.full_disk_failures >= TOO_LARGE_FAILURES;
+        let state_bytes = newest_snapshot_bytes(node).max(self.upkeep.failed_bytes);
 
         // A state machine with its own database only writes small checkpoints, which need no
         // reservation. A full copy of the database that they are about to replace counts as older.
         if let Some(older_bytes) = self.source.copy_bytes(node) {
             // Only the shared log of a `Host` reserves space for growth. None of it is written yet.
             let written_growth = node.env.host.is_some().then_some(0);
-            return SnapshotUse { needed_bytes: 0, written_growth, older_bytes, is_too_large };
+            return SnapshotUse {
+                needed_bytes: 0,
+                written_growth,
+                state_bytes,
+                older_bytes,
+                is_too_large,
+            };
         }
 
         let reserves_growth = self.must_reserve_growth(node);
@@ -44,6 +51,7 @@ impl Snapshots {
         SnapshotUse {
             needed_bytes: expected_bytes.saturating_sub(written_bytes),
             written_growth: reserves_growth.then(|| written_bytes.saturating_sub(expected_bytes)),
+            state_bytes,
             older_bytes: self.older_snapshot_bytes(node),
             is_too_large,
         }

@@ -39,6 +39,8 @@ pub(super) struct Space {
     claim: Claim,
     /// See [`SnapshotUse`].
     written_growth: Option<u64>,
+    /// See [`SnapshotUse`].
+    state_bytes: u64,
     /// Whether the log store has reported that it is full. Used if its free space is unknown.
     is_store_full: bool,
     /// Whether a snapshot can be expected to free space soon.
@@ -83,6 +85,7 @@ impl Space {
         Self {
             claim: Claim { snapshot_bytes: snapshots.needed_bytes, ..Claim::default() },
             written_growth: snapshots.written_growth,
+            state_bytes: snapshots.state_bytes,
             is_store_full: false,
             can_take_snapshot: true,
             refusal: None,
@@ -223,6 +226,7 @@ impl Space {
         // Update the space to reserve for the next snapshot.
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
+        self.state_bytes = snapshots.state_bytes;
         let is_automatic = node.env.config.snapshot_after_entries > 0;
         self.can_take_snapshot = is_automatic && !is_restoring && !snapshots.is_too_large;
         self.note_refused_snapshot(node);
@@ -552,8 +556,7 @@ impl Space {
         let may_spare = self.level == DiskSpace::Full && !must_compact_first;
         let usual_spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
         let spare_bytes = catalog_spare_bytes(node).unwrap_or(usual_spare_bytes);
-        let snapshot_bytes = node.core.snapshot().map_or(0, |meta| meta.size_bytes);
-        SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes }
+        SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes: self.state_bytes }
     }
 }
 

@@ -158,6 +158,24 @@ fn full_follower_that_lacks_few_entries_gets_a_smaller_state_too() {
     });
 }
 
+/// Its newest snapshot is from before the growth, and so even smaller than that of the leader.
+#[test]
+fn full_follower_whose_large_state_never_fitted_gets_a_smaller_one() {
+    run(|machines| async move {
+        limit_disks(&machines, &[3], DISK_BYTES);
+        let [a, _b, c] = machines.three_notes(|_| {}).await;
+        write(&a, "700000").await;
+        read(&c).await;
+        c.raft().snapshot().await.unwrap_err();
+        machines.pause(5 * SECOND).await;
+        assert_eq!(c.status().disk_space, DiskSpace::Full);
+
+        write(&a, "100000").await;
+        machines.pause(RECOVERY).await;
+        write(&c, "+after").await;
+    });
+}
+
 #[test]
 fn follower_that_cannot_store_the_snapshot_is_full_until_the_state_shrinks() {
     run(|machines| async move {
