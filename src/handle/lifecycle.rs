@@ -209,7 +209,8 @@ impl Raft {
     ///
     /// Afterwards, the call takes as long as the state requires. It returns
     /// [`JoinError::CatchingUp`] if the cluster does not respond for this time, or sends only
-    /// heartbeats for 30 times as long. Do not join again in this case.
+    /// heartbeats for 30 times as long. Do not join again in this case. If the cluster removes the
+    /// server in the meantime, the call fails with [`UsedId`](crate::MembershipError::UsedId).
     ///
     /// A server that has lost its disk is rejected with
     /// [`AddressTaken`](crate::MembershipError::AddressTaken) until it gets its voter slot back,

@@ -582,6 +582,13 @@ impl Forming {
         let is_in_contact = node.network.take_contact();
         let Phase::CatchingUp(catching_up) = &mut self.state else { return };
 
+        // A removed server will never apply a membership that contains it.
+        if node.shared.check_member().is_err() {
+            let id = node.env.id;
+            let source = MembershipError::UsedId { id };
+            catching_up.responder.take().fail(JoinError::Rejected { id, source });
+        }
+
         // This sum only serves to detect that something was received or applied.
         let progress = node.shared.reception.bytes.load(Ordering::Relaxed)
             + node.core.last().index

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::server::{Fault, TestServer, respond};
 use crate::common::id::{ClusterId, LogId};
-use crate::membership::{Cluster, Introduction, Member, Membership};
+use crate::error::Removed;
+use crate::membership::{Cluster, Introduction, Member, Membership, MembershipError};
 use crate::results::operations::{BootstrapError, JoinError};
 use crate::storage::MemorySnapshotStore;
 use crate::transport::{Message, MessageBody, Rejection, Reply, RequestBody, Response};
@@ -107,6 +108,24 @@ fn rejection_of_an_earlier_attempt_does_not_fail_a_call_to_join() {
 
     respond(&server, &server.requests()[0], rejected());
     assert_eq!(second.poll(), Some(Err(JoinError::NotApproved)));
+}
+
+/// It would never apply a membership that contains it.
+#[test]
+fn call_to_join_ends_if_the_server_is_removed_while_it_catches_up() {
+    let server = TestServer::uninitialized(|_| {});
+    let mut joined = server.call(|raft| async move { raft.join(["a2"]).await });
+    server.turn();
+    let accepted = Ok(Reply::Joined { cluster: ClusterId::from_random(1, 2) });
+    respond(&server, &server.requests()[0], accepted);
+    server.ticks(2);
+    assert_eq!(joined.poll(), None);
+
+    server.raft.shared().record_removal(Removed::new(7, false));
+    server.ticks(2);
+    let id = server.raft.id();
+    let source = MembershipError::UsedId { id };
+    assert_eq!(joined.poll(), Some(Err(JoinError::Rejected { id, source })));
 }
 
 /// It explains more than the missing response.
