@@ -29,30 +29,26 @@ use std::time::Instant;
 mod discovery;
 pub(super) mod first_members;
 mod fixed_id;
+mod joining;
 mod only_voter;
 pub(super) mod state;
 
 use self::discovery::{NO_ROUND, redact_membership, request_introduction};
 use self::first_members::{check_first_members, cluster_of};
-use self::state::{CatchingUp, Forming, Founding, Joining, LogWrite, Phase};
+use self::state::{CatchingUp, Forming, Founding, LogWrite, Phase};
 use super::context::NodeContext;
 use super::existing_data::{ExistingData, MAX_EMPTY_BYTES, warn_of_unprotected};
-use super::messages::{
-    BootstrapResult, JoinResult, RequestKind, Responder, SaveError, TakenSnapshot,
-};
-use super::report::reporter::Source;
+use super::messages::{BootstrapResult, JoinResult, Responder, SaveError, TakenSnapshot};
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, LogId, NodeId};
+use crate::common::id::{ClusterId, LogId};
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{
-    Cluster, Decision, FormationProblem, Introduction, LostDisk, Member, Membership,
-    MembershipError,
+    Cluster, Decision, FormationProblem, Introduction, Member, Membership, MembershipError,
 };
 use crate::results::operations::{BootstrapError, JoinError};
-use crate::results::wire::{ReplacementPending, Retry};
-use crate::storage::{Base, HardState, Identity, Recovered, SnapshotMeta, WriteBatch};
-use crate::transport::{Peer, Rejection, Reply, RequestBody};
+use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
+use crate::transport::{Rejection, Reply};
 
 /// What must be written before this server is part of a cluster. `dispatch.rs` starts the write.
 pub(super) enum FirstWrite {
@@ -343,159 +339,6 @@ impl Forming {
         }
     }
 
-    /// Requests that the cluster at one of `addresses` accepts this server.
-    pub(super) fn join(
-        &mut self,
-        node: &mut NodeContext,
-        addresses: Vec<String>,
-        responder: Responder<JoinResult>,
-        deadline: Instant,
-    ) {
-        // Only a server without a cluster can join. If the search has already begun to join
-        // automatically, the addresses of the caller replace those that the search has found.
-        let is_joining_automatically =
-            matches!(self.state, Phase::Joining(Joining { responder: Responder::None, .. }));
-        let may_join = matches!(self.state, Phase::Searching) || is_joining_automatically;
-        if !may_join {
-            responder.fail(JoinError::AlreadyInitialized);
-            return;
-        }
-        if node.env.existing_data == ExistingData::Protected {
-            responder.fail(JoinError::ExistingData);
-            return;
-        }
-
-        self.state = Phase::Joining(Joining {
-            addresses,
-            requests: 0,
-            last_earlier_request: node.requests.last_number(),
-            next_request: node.now,
-            deadline,
-            responder,
-            last_error: None,
-        });
-
-        // This check follows the change of phase, because `fail_joining` takes the responder from
-        // `Phase::Joining`.
-        if !node.env.member().is_valid() {
-            let error = JoinError::Rejected { id: node.env.id, source: MembershipError::BadMember };
-            self.fail_joining(node, error);
-            return;
-        }
-        self.request_join(node);
-    }
-
-    /// Sends a request to join to the next address, if one is due.
-    fn request_join(&mut self, node: &mut NodeContext) {
-        let Phase::Joining(joining) = &mut self.state else { return };
-        let config = &node.env.config;
-
-        if joining.deadline <= node.now || joining.addresses.is_empty() {
-            let error = joining.take_error(&config.address, &**node.network.transport());
-            self.fail_joining(node, error);
-            return;
-        }
-
-        let deadline = joining.deadline;
-        let Some(address) = joining.next_address(node.now, config) else { return };
-        let peer = Peer { id: None, address };
-        let body = RequestBody::Join { member: node.env.member(), proof: None };
-        // If the request was not sent, the next one goes to another address.
-        let _ = node.send_request(&peer, body, RequestKind::Join, deadline);
-    }
-
-    /// Handles the response to a request to join. Returns the write to start, if this server must
-    /// store the id of its new cluster or a new id for itself.
-    pub(super) fn handle_join_response(
-        &mut self,
-        node: &mut NodeContext,
-        request_number: u64,
-        result: Result<Reply, Rejection>,
-    ) -> Option<FirstWrite> {
-        // After one request was accepted, the responses to the others do not matter.
-        let Phase::Joining(joining) = &mut self.state else { return None };
-
-        let rejection = match result {
-            Ok(Reply::Joined { cluster }) => {
-                let responder = joining.responder.take();
-                let deadline = joining.deadline;
-                self.report_replacement(node, None);
-                return Some(self.start_catching_up(node, cluster, responder, deadline));
-            }
-            // Without a usable response, the requests continue.
-            Ok(_) | Err(Rejection::Unknown) => return None,
-            // The reason for which an earlier attempt was rejected may be gone by now.
-            Err(_) if request_number <= joining.last_earlier_request => return None,
-            Err(rejection) => rejection,
-        };
-
-        match JoinFailure::new(&rejection, node.env.id) {
-            JoinFailure::Final(error) => self.handle_final_rejection(node, &rejection, error),
-            // The requests continue, and the error is reported at the deadline.
-            JoinFailure::Temporary(error) => {
-                joining.last_error = Some(error);
-                None
-            }
-        }
-    }
-
-    /// Ends the attempt to join with `error`. Returns the write of a new id, if one is needed.
-    fn handle_final_rejection(
-        &mut self,
-        node: &mut NodeContext,
-        rejection: &Rejection,
-        error: JoinError,
-    ) -> Option<FirstWrite> {
-        // After a lost disk, the leader rejects this server until it has removed the old id. Show
-        // in the status what that removal waits for.
-        self.report_replacement(node, ReplacementPending::from_rejection(rejection));
-        let is_id_used =
-            matches!(error, JoinError::Rejected { source: MembershipError::UsedId { .. }, .. });
-        self.fail_joining(node, error);
-
-        // An id that was used before can never join. Unless it is configured, draw a new one.
-        if is_id_used && node.env.config.id.is_none() {
-            return Some(self.replace_id(node));
-        }
-        None
-    }
-
-    /// Stores another random id, and stops the node, because its transport and its application
-    /// know the old one. The log has no cluster, and so neither a vote nor an entry of the old id.
-    fn replace_id(&mut self, node: &mut NodeContext) -> FirstWrite {
-        // A tick in this turn must not begin another write. The shutdown waits for this one.
-        self.search = None;
-        node.shutdown.fail(StopReason::UsedId);
-
-        let high = node.env.runtime.random() | (1 << 63);
-        let low = node.env.runtime.random();
-        let id = NodeId::from_random(high, low);
-        let identity = Some(Identity { node: id, ..node.env.identity(ClusterId::NIL) });
-        FirstWrite::Log(Box::new(WriteBatch { identity, sync: true, ..WriteBatch::default() }))
-    }
-
-    /// Publishes why this server, which has lost its disk, cannot replace its old id yet.
-    fn report_replacement(&mut self, node: &mut NodeContext, pending: Option<ReplacementPending>) {
-        self.replacement_pending_at = pending.is_some().then_some(node.now);
-
-        let mut lost_disks = Vec::new();
-        if let Some(pending) = pending {
-            let server = node.env.member().label().to_owned();
-            lost_disks.push(LostDisk { server, step: pending.step, old_id: Some(pending.old) });
-        }
-        node.report_lost_disks(Source::Forming, lost_disks);
-    }
-
-    /// Returns to the search. Reports the error to the caller, or in the status if a listed server
-    /// has reported the cluster.
-    fn fail_joining(&mut self, node: &NodeContext, error: JoinError) {
-        let Phase::Joining(joining) = self.take_state() else { return };
-        match joining.responder {
-            Responder::None => self.report_join_error(node, Some(error)),
-            caller => caller.fail(error),
-        }
-    }
-
     /// Stores the id of the cluster that has accepted this server. The caller waits for the state
     /// of the cluster until `deadline`.
     fn start_catching_up(
@@ -706,31 +549,6 @@ impl Forming {
             Phase::Member => node.shared.local().cluster,
         };
         Some(Cluster { id, membership: node.shared.node_state().membership })
-    }
-}
-
-/// Why a cluster has rejected a request to join.
-enum JoinFailure {
-    /// The attempt to join ends with this error.
-    Final(JoinError),
-    /// The server retries until its deadline.
-    Temporary(JoinError),
-}
-
-impl JoinFailure {
-    fn new(rejection: &Rejection, own_id: NodeId) -> Self {
-        let source = match rejection {
-            Rejection::NotApproved => return Self::Final(JoinError::NotApproved),
-            Rejection::WrongSecret => return Self::Final(JoinError::WrongSecret),
-            _ => MembershipError::from_rejection(rejection),
-        };
-
-        let may_retry = source.retry() == Retry::Automatic;
-        let error = match source {
-            MembershipError::NoLeader(error) => error.into(),
-            source => JoinError::Rejected { id: own_id, source },
-        };
-        if may_retry { Self::Temporary(error) } else { Self::Final(error) }
     }
 }
 
