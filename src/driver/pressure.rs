@@ -23,11 +23,17 @@ pub(super) struct Pressure {
     /// The size of the entries that may stay before a snapshot.
     pub(super) max_kept_bytes: u64,
     pub(super) shortage: Option<Shortage>,
+    /// Whether entries that were already accepted fit only into the reserve, or not at all.
+    pub(super) is_write_at_risk: bool,
 }
 
 impl Pressure {
-    pub(super) const NONE: Self =
-        Self { max_new_bytes: u64::MAX, max_kept_bytes: u64::MAX, shortage: None };
+    pub(super) const NONE: Self = Self {
+        max_new_bytes: u64::MAX,
+        max_kept_bytes: u64::MAX,
+        shortage: None,
+        is_write_at_risk: false,
+    };
 }
 
 /// The reason why commands have no space.

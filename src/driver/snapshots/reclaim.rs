@@ -105,6 +105,11 @@ impl Snapshots {
             self.drop_older(node);
         }
 
+        // A write that waits for space blocks the log, and with it every way out of a full disk.
+        if pressure.is_write_at_risk && self.upkeep.has_older {
+            self.drop_older(node);
+        }
+
         // No compaction ends a lasting shortage. But a follower with a database has reserved no
         // space for a snapshot, so it needs that of its entries to receive a smaller state.
         self.upkeep.needs_room_to_receive = shortage == Some(Shortage::Lasting)

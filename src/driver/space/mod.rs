@@ -254,7 +254,7 @@ impl Space {
         node.shared.load.set_has_full_followers(has_full_followers);
 
         match room {
-            Some(room) => pressure(room, shortage),
+            Some(room) => pressure(room, shortage, self.claim.pending_bytes),
             None => Pressure::NONE,
         }
     }
@@ -610,16 +610,19 @@ fn entry_bytes(append: &RaftMessage) -> u64 {
 ///
 /// Leaves most of the space to the commands that arrive during a snapshot, and to a state that has
 /// grown. The groups of a `Host` get equal shares, once their common log is large.
-fn pressure(room: Room, shortage: Option<Shortage>) -> Pressure {
+fn pressure(room: Room, shortage: Option<Shortage>, pending_bytes: u64) -> Pressure {
+    let is_write_at_risk = pending_bytes > 0 && room.total == 0;
+
     let free_bytes = room.for_commands.max(0).unsigned_abs();
     if room.log_bytes < free_bytes / 3 || room.margin == 0 {
-        return Pressure { shortage, ..Pressure::NONE };
+        return Pressure { shortage, is_write_at_risk, ..Pressure::NONE };
     }
 
     Pressure {
         max_new_bytes: (free_bytes / 3).max(room.margin / 4) / room.nodes,
         max_kept_bytes: (free_bytes / 4).max(room.margin) / room.nodes,
         shortage,
+        is_write_at_risk,
     }
 }
 

@@ -194,6 +194,25 @@ fn follower_that_cannot_store_the_snapshot_is_full_until_the_state_shrinks() {
     });
 }
 
+/// The command enters the log before the server has measured that its space is gone.
+#[test]
+fn older_snapshot_gives_its_space_to_a_write_that_does_not_fit() {
+    run(|machines| async move {
+        let builder = machines.notes(1).single_server();
+        let node = start(builder.configure(|config| config.snapshots_to_keep = 2)).await;
+        for padding in ["300000", "300001"] {
+            write(&node, padding).await;
+            node.raft().snapshot().await.unwrap();
+        }
+        machines.pause(5 * SECOND).await;
+        assert!(snapshot_bytes(&machines, 1).await > 600_000);
+
+        limit_disks(&machines, &[1], 0);
+        write(&node, &"x".repeat(200_000)).await;
+        assert!(snapshot_bytes(&machines, 1).await < 600_000);
+    });
+}
+
 #[test]
 fn cleanup_passes_the_limit_of_a_log_whose_snapshot_does_not_fit() {
     run(|machines| async move {
