@@ -117,8 +117,8 @@ impl Readiness {
 
         let is_long = self.outage_ticks >= OUTAGE_TIMEOUTS * node.env.ticks.election as u64;
 
-        // Waiting calls can also keep a server that has a leader from reading its log. The limit
-        // must last until these calls have ended, and until the next attempt to read.
+        // Waiting calls can also keep a server that has a leader from opening its log or a
+        // snapshot. The limit must last until these calls have ended, and until the next attempt.
         let period = node.env.config.request_timeout.max(2 * READ_RETRY_DELAY);
         let is_starved = node.shared.lacked_descriptors_within(period);
 

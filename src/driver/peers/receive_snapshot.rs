@@ -94,6 +94,7 @@ impl SharedNode {
     }
 
     fn store_failed(&self, meta: &SnapshotMeta, error: &StorageError) -> StreamRejected {
+        self.note_snapshot_error(error);
         if error.is_disk_full() {
             self.reception.refused_bytes.store(meta.size_bytes, Ordering::Relaxed);
         }

@@ -408,7 +408,15 @@ impl SharedNode {
         *lock(&self.lacked_descriptors_at) = Some(self.runtime.now());
     }
 
-    /// Returns whether the transport or the log currently fails for lack of file descriptors.
+    /// Notes whether the snapshot store has failed for lack of file descriptors. Waiting calls may
+    /// hold them, and would then prevent the next attempt too.
+    pub(super) fn note_snapshot_error(&self, error: &StorageError) {
+        if error.is_out_of_files() {
+            self.note_lack_of_descriptors();
+        }
+    }
+
+    /// Returns whether the transport or a store currently fails for lack of file descriptors.
     pub(crate) fn lacks_descriptors(&self) -> bool {
         self.lacked_descriptors_within(DESCRIPTOR_REPORT_LIFETIME)
     }

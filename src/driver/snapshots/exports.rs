@@ -234,9 +234,9 @@ impl Snapshots {
         let runtime = Arc::clone(&node.env.runtime);
         let transfer = self.transfers.start(to, &meta, runtime, node.now);
         let number = transfer.number;
-        let sending = send_snapshot(body, transport, transfer, meta, peer, head);
+        let shared = Arc::clone(&node.shared);
         spawn_job(&*node.env.runtime, &node.shared, async move {
-            let arrived = sending.await;
+            let arrived = send_snapshot(&shared, body, transport, transfer, meta, peer, head).await;
             JobDone::SnapshotSent { peer: to, number, arrived }
         });
     }

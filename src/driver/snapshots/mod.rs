@@ -272,6 +272,9 @@ impl Snapshots {
         }
         self.fail_all(&caller_error);
 
+        if let SaveError::Store(error) = &error {
+            node.shared.note_snapshot_error(error);
+        }
         self.schedule.not_taken(node.now);
         self.upkeep.snapshot_failed(node, &error);
         self.report_problem(node, error);
@@ -376,6 +379,7 @@ impl Snapshots {
     /// Handles a snapshot of the leader that could not be opened. The state machine waits for the
     /// next attempt.
     pub(super) fn restore_failed(&mut self, node: &NodeContext, error: &StorageError) {
+        node.shared.note_snapshot_error(error);
         self.schedule.store_failed(node.now);
         node.shared.count_snapshot_failure();
         node.shared.record(EventKind::SnapshotFailed { reason: Chain(error).to_string() });

@@ -16,6 +16,7 @@ use super::observed_bytes::ObservedBytes;
 use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, RaftId};
 use crate::common::lock::lock;
+use crate::driver::shared::SharedNode;
 use crate::runtime::{ByteReader, Runtime, Timer, yield_now};
 use crate::storage::{SnapshotMeta, SnapshotStore, StorageError};
 use crate::transport::{
@@ -256,6 +257,7 @@ pub(super) enum TransferBody {
 /// Streams a snapshot to `peer`, preceded by the message `head` that describes it. Returns whether
 /// the peer has the snapshot or does not need it.
 pub(super) async fn send_snapshot(
+    shared: &SharedNode,
     source: TransferBody,
     transport: Arc<dyn Transport>,
     transfer: SnapshotTransfer,
@@ -283,6 +285,7 @@ pub(super) async fn send_snapshot(
             false
         }
         Err(SendError::Open(error)) => {
+            shared.note_snapshot_error(&error);
             tracing::warn!(error = %Chain(&error), "a snapshot could not be read for sending");
             false
         }

@@ -16,6 +16,8 @@ mod corruption;
 #[cfg(feature = "slow-tests")]
 mod data_loss;
 #[cfg(feature = "slow-tests")]
+mod descriptors;
+#[cfg(feature = "slow-tests")]
 mod full;
 mod guards;
 #[cfg(feature = "slow-tests")]
