@@ -1,8 +1,9 @@
-//! The timers and the blocking work of smol and async-std.
+//! What the adapters for smol and async-std share.
 
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::channel::oneshot;
 
@@ -46,3 +47,25 @@ pub(super) fn detached(
         let _ = end.await;
     })
 }
+
+/// Returns the listener that `bind` creates. On Windows, waits briefly for an address in use.
+///
+/// There, the reactor's last poll of a dropped listener can keep its socket open for some
+/// milliseconds. A server that restarts within its process would otherwise fail to listen.
+pub(super) async fn bind_after_close<L, F>(bind: impl Fn() -> F) -> io::Result<L>
+where
+    F: Future<Output = io::Result<L>>,
+{
+    let retries = if cfg!(windows) { BIND_RETRIES } else { 0 };
+    for _ in 0..retries {
+        match bind().await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+        async_io::Timer::after(BIND_RETRY_DELAY).await;
+    }
+    bind().await
+}
+
+const BIND_RETRIES: u32 = 25;
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::io::{AsyncRead, AsyncWrite};
 use socket2::SockRef;
 
-use super::async_io::{detached, timer};
+use super::async_io::{bind_after_close, detached, timer};
 use super::connect::{dial, lookup_host};
 use super::net::{Adapted, StreamAdapter};
 use super::socket::{lengthen_queue, set_max_unacknowledged, tune};
@@ -59,7 +59,7 @@ impl Net for AsyncStd {
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        let listener = TcpListener::bind(address).await?;
+        let listener = bind_after_close(|| TcpListener::bind(address)).await?;
         lengthen_queue(SockRef::from(&listener));
         Ok(Box::new(AsyncStdListener(listener)))
     }

@@ -8,7 +8,7 @@ use smol::Executor;
 use smol::net::{TcpListener, TcpStream};
 use socket2::SockRef;
 
-use super::async_io::{detached, timer};
+use super::async_io::{bind_after_close, detached, timer};
 use super::connect::{dial, lookup_host};
 use super::net::Adapted;
 use super::smol_stream::SmolStream;
@@ -68,7 +68,7 @@ impl Net for Smol {
     }
 
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        let listener = TcpListener::bind(address).await?;
+        let listener = bind_after_close(|| TcpListener::bind(address)).await?;
         lengthen_queue(SockRef::from(&listener));
         Ok(Box::new(SmolListener(listener)))
     }
