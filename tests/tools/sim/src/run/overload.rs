@@ -90,8 +90,8 @@ impl Run {
         self.run_for(duration);
 
         // The leader of a pair continues with its witness, so the limit does not apply to it.
-        let leader = clients.group.leader().filter(|_| options.witness);
-        let leaderless = options.servers().filter(|&n| Some(n) != leader);
+        let exempt = if options.witness { clients.group.leader() } else { None };
+        let leaderless = options.servers().filter(|&n| Some(n) != exempt);
         let waiting = leaderless.map(|n| clients.waiting_calls(n)).max().unwrap_or(0);
 
         cluster.sim.heal();
