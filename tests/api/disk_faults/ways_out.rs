@@ -204,7 +204,12 @@ fn older_snapshot_gives_its_space_to_a_write_that_does_not_fit() {
             write(&node, padding).await;
             node.raft().snapshot().await.unwrap();
         }
+
+        // A shortage makes the log return the space that it has allocated in advance.
+        limit_disks(&machines, &[1], 300_000);
         machines.pause(5 * SECOND).await;
+        limit_disks(&machines, &[1], 1_000_000);
+        machines.pause(2 * SECOND).await;
         assert!(snapshot_bytes(&machines, 1).await > 600_000);
 
         limit_disks(&machines, &[1], 0);
