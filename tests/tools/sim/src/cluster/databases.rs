@@ -55,9 +55,19 @@ impl Cluster {
     /// Simulates a power failure, in which a database may lose what it has not fsynced.
     fn cut_database_power(&self, n: u64, database: &Mutex<Database>) {
         let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
+        let owner_before = database.current().owner;
         let has_lost_commands = database.lose_power(self.sim.process(n).random());
+        let owner = database.current().owner;
+        drop(database);
+
         if has_lost_commands {
             self.checker.sometimes("a database lost commands that it had not synced");
+        }
+
+        // If the snapshot that has replaced the database of another server is lost, the fault is
+        // back.
+        if owner.is_some() && owner != owner_before {
+            self.with(n, |server| server.has_changed_database |= server.had_database_fault);
         }
     }
 
