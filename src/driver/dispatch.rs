@@ -23,7 +23,7 @@ use super::peers::replies::progress_result;
 use super::report::reporter::Source;
 use crate::common::id::{LogId, NodeId};
 use crate::error::Removed;
-use crate::results::operations::ProposeError;
+use crate::results::operations::{ProposeError, SnapshotError};
 use crate::results::wire::log_full;
 use crate::storage::{EntryKind, StorageError};
 use crate::transport::health::SurveyRequest;
@@ -439,10 +439,18 @@ impl Driver {
     /// snapshot is due. The caller must start the task.
     fn take_capture_task(&mut self) -> Option<ApplyTask> {
         let Self { node, machine, sleep, snapshots, .. } = self;
+        if machine.is_removed_during_upload(node) {
+            // The callers would wait forever.
+            let reason = "this server was removed while a backup was being restored; use a member \
+                          of the cluster instead";
+            snapshots.fail_all(&SnapshotError::State { reason: reason.to_owned() });
+            return None;
+        }
+
         if let Some(task) = snapshots.start_export(node, |node| machine.export_position(node)) {
             return Some(task);
         }
-        if !machine.allows_snapshot(node) {
+        if machine.replacement.blocks_snapshots() {
             return None;
         }
 

@@ -518,7 +518,8 @@ pub enum SnapshotError {
         /// The limit.
         limit: usize,
     },
-    /// The state cannot be written, or not be read back. The log still has all entries.
+    /// The state cannot be written, or not be read back, or the server was removed in the middle of
+    /// a restore. The log still has all entries.
     #[error("the state cannot be saved: {reason}")]
     State {
         /// The reason.

@@ -233,7 +233,7 @@ mod simulated {
         reads::promises_of_earlier_rounds_grant_no_lease,
         reads::shortest_promise_limits_a_lease,
         restorations::abandoned_restoration_ends,
-        restorations::server_removed_during_a_restoration_takes_snapshots,
+        restorations::server_removed_during_a_restoration_refuses_snapshots,
         restorations::backup_of_another_application_is_rejected,
         restorations::interrupted_restoration_has_no_effect,
         restorations::lost_restoration_ends_with_the_leadership,

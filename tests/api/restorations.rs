@@ -104,8 +104,9 @@ pub(crate) async fn abandoned_restoration_ends(mut cluster: Cluster) {
     assert_eq!(cluster.write(leader, "c").await, 3);
 }
 
-/// A server that is removed during a restoration never learns that it has ended.
-pub(crate) async fn server_removed_during_a_restoration_takes_snapshots(mut cluster: Cluster) {
+/// A server that is removed during a restoration never learns that it has ended, so it must not let
+/// its callers wait for that.
+pub(crate) async fn server_removed_during_a_restoration_refuses_snapshots(mut cluster: Cluster) {
     let leader = cluster.form(3).await;
     let removed = cluster.others(leader)[0];
     cluster.write(removed, "a").await;
@@ -118,8 +119,10 @@ pub(crate) async fn server_removed_during_a_restoration_takes_snapshots(mut clus
     let is_removed = |c: &Cluster| c.raft(removed).status().removed.is_some();
     cluster.until("the server knows that it was removed", is_removed).await;
     assert!(!restoring.load(Ordering::SeqCst), "the restoration continues");
-    let applied = cluster.raft(removed).status().applied;
-    assert!(cluster.raft(removed).snapshot().await.unwrap().log_id.index >= applied);
+
+    let error = cluster.raft(removed).snapshot().await.unwrap_err();
+    assert!(error.to_string().contains("use a member of the cluster"), "{error}");
+    cluster.raft(leader).backup(&mut Vec::new()).await.unwrap();
 }
 
 /// The leader ends an upload from which it receives nothing.

@@ -227,8 +227,7 @@ impl Machine {
     /// follower. It then gets the position before the first part, because no command was applied
     /// since.
     pub(super) fn export_position(&self, node: &NodeContext) -> Option<LogId> {
-        // A removed server compacts its log during an upload, so it has no earlier position.
-        if self.allows_snapshot(node) {
+        if !self.replacement.blocks_snapshots() {
             return Some(node.core.applied());
         }
 
@@ -242,16 +241,18 @@ impl Machine {
         Some(LogId { term: node.core.term_of(index), index })
     }
 
-    /// Returns whether a snapshot may be taken now.
-    pub(super) fn allows_snapshot(&self, node: &NodeContext) -> bool {
+    /// Returns whether this server was removed during an upload, whose end it does not receive.
+    ///
+    /// Even this server must not take a snapshot. If it is added again, a leader sends the rest of
+    /// the upload, which has no effect without the beginning.
+    pub(super) fn is_removed_during_upload(&self, node: &NodeContext) -> bool {
         if !self.replacement.blocks_snapshots() {
-            return true;
+            return false;
         }
 
-        // A removed server never learns that an upload has ended, so it does not wait. But if it is
-        // added again, a leader sends the rest, for which the log must keep the beginning.
         let is_removed = node.shared.check_member().is_err();
-        is_removed && node.core.leader().is_none()
+        let has_applied_all = node.core.applied().index >= node.core.commit();
+        is_removed && has_applied_all && node.core.leader().is_none()
     }
 
     pub(super) fn is_busy(&self, node: &NodeContext) -> bool {

@@ -9,7 +9,7 @@ use crate::common::id::LogId;
 use crate::config::Config;
 use crate::driver::InternalEntry;
 use crate::error::Removed;
-use crate::results::operations::{ProposeError, ReadError};
+use crate::results::operations::{ProposeError, ReadError, SnapshotError};
 use crate::storage::{Entry, EntryKind};
 use crate::transport::{MessageBody, RaftKind, RaftMessage};
 
@@ -98,28 +98,42 @@ fn overload_restore_after(steps: usize) -> RestoreError {
     server.wait_for(&mut restored).unwrap_err()
 }
 
-/// A server was removed during a restoration. After a leader has added it again, it receives the
-/// rest of the backup.
+/// A server that was removed during a restore may still receive its end: a leader can add the
+/// server again. A snapshot would lack the parts so far, so the server would keep the old state.
 #[test]
-fn removed_server_with_a_leader_keeps_the_beginning_of_a_backup() {
+fn removed_server_keeps_the_beginning_of_a_backup() {
     let server = TestServer::new(|parts| parts.config.snapshot_after_entries = 5);
+    let snapshots_taken = || server.raft.status().counters.snapshots_taken;
     server.inbox().removed(2.into(), Removed::new(9, false));
-    let last = server.raft.status().last;
     let parts = (0..10).map(|_| InternalEntry::Part { upload: 7, data: Bytes::from_static(b"x") });
     let contents = [InternalEntry::Begin { upload: 7 }].into_iter().chain(parts);
+    let commit = commit_entries(&server, contents);
+
+    // The server forgets its leader in this time.
+    server.ticks(80);
+    assert_eq!((server.raft.status().applied, snapshots_taken()), (commit, 0));
+    let mut snapshot = server.call(|raft| async move { raft.snapshot().await });
+    let error = server.wait_for(&mut snapshot).unwrap_err();
+    assert!(matches!(error, SnapshotError::State { .. }), "{error}");
+
+    let commit = commit_entries(&server, [InternalEntry::Cancel { upload: None }]);
+    server.ticks(1);
+    let mut snapshot = server.call(|raft| async move { raft.snapshot().await });
+    assert_eq!(server.wait_for(&mut snapshot).unwrap().log_id.index, commit);
+}
+
+/// Lets server 2 append and commit internal entries. Returns the index of the last one.
+fn commit_entries(server: &TestServer, contents: impl IntoIterator<Item = InternalEntry>) -> u64 {
+    let last = server.raft.status().last;
     let entry = |(index, content): (u64, InternalEntry)| {
         let log_id = LogId { term: 2, index };
         Entry { log_id, kind: EntryKind::System, data: content.encode() }
     };
     let entries: Vec<Entry> = (last.index + 1..).zip(contents).map(entry).collect();
-    let (kind, commit) = (RaftKind::Append, last.index + 11);
+
+    let (kind, commit) = (RaftKind::Append, last.index + entries.len() as u64);
     let append =
         RaftMessage { kind, term: 2, log_id: last, commit, entries, ..RaftMessage::default() };
     server.deliver(2, MessageBody::Raft(append));
-    let snapshots_taken = || server.raft.status().counters.snapshots_taken;
-    server.ticks(20);
-    assert_eq!((server.raft.status().applied, snapshots_taken()), (commit, 0));
-    // Without a leader, the rest never arrives, and the log would grow forever.
-    server.ticks(60);
-    assert_eq!(snapshots_taken(), 1);
+    commit
 }
