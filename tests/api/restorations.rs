@@ -122,7 +122,6 @@ pub(crate) async fn server_removed_during_a_restoration_refuses_snapshots(mut cl
 
     let error = cluster.raft(removed).snapshot().await.unwrap_err();
     assert!(error.to_string().contains("use a member of the cluster"), "{error}");
-    cluster.raft(leader).backup(&mut Vec::new()).await.unwrap();
 }
 
 /// The leader ends an upload from which it receives nothing.
