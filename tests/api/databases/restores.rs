@@ -221,6 +221,9 @@ fn backup_ends_if_its_server_is_removed_during_a_restore() {
         else {
             panic!("the backup does not end");
         };
-        result.unwrap();
+
+        // The file would be a snapshot in the middle of the restore.
+        let error = format!("{:?}", result.unwrap_err());
+        assert!(error.contains("use a member of the cluster"), "{error}");
     });
 }
