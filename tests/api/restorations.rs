@@ -104,7 +104,7 @@ pub(crate) async fn abandoned_restoration_ends(mut cluster: Cluster) {
     assert_eq!(cluster.write(leader, "c").await, 3);
 }
 
-/// A server that is removed during a restoration never learns that it has ended, so it must not let
+/// A server that is removed during a restore never learns that it has ended, so it must not let
 /// its callers wait for that.
 pub(crate) async fn server_removed_during_a_restoration_refuses_snapshots(mut cluster: Cluster) {
     let leader = cluster.form(3).await;

@@ -131,7 +131,8 @@ fn commit_entries(server: &TestServer, contents: impl IntoIterator<Item = Intern
     };
     let entries: Vec<Entry> = (last.index + 1..).zip(contents).map(entry).collect();
 
-    let (kind, commit) = (RaftKind::Append, last.index + entries.len() as u64);
+    let kind = RaftKind::Append;
+    let commit = last.index + entries.len() as u64;
     let append =
         RaftMessage { kind, term: 2, log_id: last, commit, entries, ..RaftMessage::default() };
     server.deliver(2, MessageBody::Raft(append));
