@@ -208,6 +208,11 @@ impl Checker {
     pub(crate) fn membership(&self) -> Membership {
         self.lock().memberships.last_key_value().map(|(_, m)| m.clone()).unwrap_or_default()
     }
+
+    /// Returns whether any known membership pins the version.
+    pub(crate) fn was_version_pinned(&self) -> bool {
+        self.lock().memberships.values().any(Membership::is_version_held)
+    }
 }
 
 impl State {

@@ -47,6 +47,9 @@ impl Cluster {
             founder.is_some_and(|founder| founder.version.is_unknown())
         };
         let mut others = (1..=self.options.voters).filter(|founder| *founder != n);
-        !membership.is_version_held() && others.any(has_not_announced)
+
+        // A pin ends the wait of `ready`, even if it is released before the call returns.
+        let was_pinned = membership.is_version_held() || self.checker.was_version_pinned();
+        !was_pinned && others.any(has_not_announced)
     }
 }
