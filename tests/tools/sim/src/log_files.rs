@@ -109,6 +109,16 @@ pub(crate) async fn create_old_log(files: &SimFiles, segment_bytes: u64) -> io::
     written
 }
 
+/// Returns the length of the first record of a segment, with the header of the segment before it.
+pub(crate) fn first_record_bytes(files: &SimFiles, segment: &str) -> Option<u64> {
+    let content = files.content(segment)?;
+    let payload_len = u32::from_le_bytes(*content.get(SEGMENT_HEADER_LEN..)?.first_chunk()?);
+
+    let len = SEGMENT_HEADER_LEN + RECORD_HEAD_LEN + payload_len as usize;
+    let is_complete = len <= content.len();
+    is_complete.then_some(len.next_multiple_of(8) as u64)
+}
+
 /// If an error names a valid record after a corrupt one, returns the bytes with which a lookalike
 /// of that record ends.
 pub(crate) fn reported_lookalike(error: &str) -> Option<Vec<u8>> {
@@ -131,3 +141,5 @@ fn watermark(files: &SimFiles) -> Option<u64> {
 }
 
 const LOOKALIKE_PAYLOAD: [u8; 8] = [7; 8];
+const SEGMENT_HEADER_LEN: usize = 40;
+const RECORD_HEAD_LEN: usize = 16;

@@ -11,6 +11,7 @@ use kontiki::runtime::{Files as _, Runtime as _};
 
 use super::Group;
 use crate::cluster::{Cluster, State};
+use crate::log_files;
 
 impl Cluster {
     /// Checks the status of all replicas, and collects the violations of all groups.
@@ -166,6 +167,12 @@ impl Cluster {
     pub(crate) fn log_segments(&self, n: u64) -> Vec<(String, u64)> {
         let [log, _] = self.directories(n, &self.sim.process(n));
         log.list().now_or_never().and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Returns the length of the first record of a segment, which lists the logs of all groups.
+    pub(crate) fn first_record_bytes(&self, n: u64, segment: &str) -> Option<u64> {
+        let [log, _] = self.directories(n, &self.sim.process(n));
+        log_files::first_record_bytes(&log, segment)
     }
 }
 

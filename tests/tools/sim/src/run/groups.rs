@@ -369,10 +369,19 @@ impl Run {
 
         self.cluster.options.servers().zip(log_bytes).all(|(n, bytes)| {
             let segments = self.cluster.log_segments(n);
-            let have_usual_size = segments.iter().all(|(_, len)| *len <= LONG_SEGMENT_BYTES);
+            let have_usual_size =
+                segments.iter().all(|(name, len)| *len <= self.max_segment_bytes(n, name));
             let are_few = segments.len() as u64 <= MAX_SEGMENTS;
             bytes <= max_log_bytes || (have_usual_size && are_few)
         })
+    }
+
+    /// Returns the length that a segment may have. However small `segment_bytes` is, a segment gets
+    /// four times the length of its first record, which grows with the number of groups.
+    fn max_segment_bytes(&self, n: u64, segment: &str) -> u64 {
+        // A spare segment and the watermark have no first record.
+        let first_record = self.cluster.first_record_bytes(n, segment).unwrap_or(0);
+        LONG_SEGMENT_BYTES.max(4 * first_record)
     }
 
     fn leftovers(&self) -> Leftovers {
@@ -414,11 +423,10 @@ pub(crate) const MAX_SETTLE_TIME: Duration = Duration::from_secs(150);
 /// The maximum time until an unused group falls asleep, in addition to some election timeouts.
 const MAX_TIME_AWAKE: Duration = Duration::from_secs(10);
 /// The maximum size of a log without groups, in segments, in addition to the entries of the
-/// catalog.
+/// catalog. The log keeps three sparse segments, the current one and the next one anyway.
 const MAX_SEGMENTS: u64 = 8;
 const MAX_CATALOG_BYTES: u64 = 64 << 10;
-/// However small `segment_bytes` is, a segment has four times the length of its first record, which
-/// lists all logs. The log keeps three sparse segments, the current one and the next one anyway.
+/// A length that any segment may have, because a record that combines many groups needs the space.
 const LONG_SEGMENT_BYTES: u64 = 24 << 10;
 /// The step in which a segment grows if the log cannot begin another one.
 const SEGMENT_GROWTH_BYTES: u64 = 1 << 20;
