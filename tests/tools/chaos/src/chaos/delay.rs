@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,8 @@ pub(crate) struct Conditions {
 
 /// Delays the queued packets until it is dropped.
 pub(crate) struct Delayer {
+    /// The number of the kernel's queue, which a rule of the packet filter must name.
+    pub(crate) queue_number: u16,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<io::Result<u64>>>,
 }
@@ -31,14 +33,19 @@ pub(crate) struct Delayer {
 impl Delayer {
     pub(crate) fn start(seed: u64, conditions: Conditions) -> Result<Self, String> {
         let failed = |error: io::Error| format!("the packet queue: {error}");
+
+        // A server that starts during a delay inherits the socket, and keeps its queue bound for as
+        // long as it runs. So no queue is used twice.
+        let queue_number = NEXT_QUEUE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let mut queue = nfq::Queue::open().map_err(failed)?;
-        queue.bind(QUEUE).map_err(failed)?;
-        queue.set_queue_max_len(QUEUE, MAX_PACKETS).map_err(failed)?;
+        queue.bind(queue_number).map_err(failed)?;
+        queue.set_queue_max_len(queue_number, MAX_PACKETS).map_err(failed)?;
         queue.set_nonblocking(true);
+
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&stop);
         let thread = wall::spawn(move || delay(&mut queue, seed, conditions, &seen));
-        Ok(Self { stop, thread: Some(thread) })
+        Ok(Self { queue_number, stop, thread: Some(thread) })
     }
 
     /// Releases all delayed packets and returns the number of packets that were delayed.
@@ -143,5 +150,5 @@ fn received(queue: &mut nfq::Queue) -> io::Result<Option<nfq::Message>> {
     }
 }
 
-pub(crate) const QUEUE: u16 = 0;
+static NEXT_QUEUE_NUMBER: AtomicU16 = AtomicU16::new(0);
 const MAX_PACKETS: u32 = 4096;

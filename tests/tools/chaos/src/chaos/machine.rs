@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::delay::{Conditions, Delayer, QUEUE};
+use super::delay::{Conditions, Delayer};
 use super::disk::{Disk, FILE_SYSTEMS};
 use super::filter;
 use super::freezer::Freezer;
@@ -43,10 +43,7 @@ impl Machine {
         let reset = "-A FORWARD -p tcp -j REJECT --reject-with tcp-reset".to_owned();
         add_missing(&["cut-reset"], check_filter(&[reset]));
         add_missing(&["loss"], check_filter(&filter::loss_rules(10)));
-        add_missing(
-            &["delay"],
-            check_filter(&filter::queue_rules(QUEUE)).and_then(|()| check_delay()),
-        );
+        add_missing(&["delay"], check_delay());
         add_missing(&["slow-link"], check_slow_link());
         add_missing(&["sync-fails", "slow-disk"], check_tracing(base));
         add_missing(&["stuck-disk"], check_stuck_disk(base));
@@ -89,7 +86,9 @@ fn check_filter(rules: &[String]) -> Result<(), String> {
 
 fn check_delay() -> Result<(), String> {
     let conditions = Conditions { base: wall::ms(1), jitter: wall::ms(1), loss_percent: 0 };
-    Delayer::start(0, conditions)?.finish().map(drop)
+    let delayer = Delayer::start(0, conditions)?;
+    check_filter(&filter::queue_rules(delayer.queue_number))?;
+    delayer.finish().map(drop)
 }
 
 fn check_slow_link() -> Result<(), String> {

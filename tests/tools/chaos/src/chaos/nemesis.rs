@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Failure;
 use super::cluster::Cluster;
-use super::delay::{Conditions, Delayer, QUEUE};
+use super::delay::{Conditions, Delayer};
 use super::filter;
 use super::freezer::Frozen;
 use super::machine::Machine;
@@ -163,7 +163,7 @@ impl Nemesis<'_> {
                 let (base, jitter) = (wall::ms(base_ms), wall::ms(jitter_ms));
                 let conditions = Conditions { base, jitter, loss_percent };
                 let delayer = Delayer::start(self.rng.u64(..), conditions)?;
-                (filter::queue_rules(QUEUE), Some(delayer))
+                (filter::queue_rules(delayer.queue_number), Some(delayer))
             }
             Fault::Loss { percent } => (filter::loss_rules(percent), None),
             other => return Err(format!("{other:?} is not a fault of the packet filter").into()),
