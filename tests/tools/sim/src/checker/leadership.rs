@@ -379,11 +379,16 @@ impl State {
                 && self.has_fast_disk(peer)
         };
 
+        // The followers already use a committed change that still waits for the leader's disk.
+        let newest = self.memberships.values().next_back().unwrap_or(&status.membership);
+        let is_replaceable = is_quorum(&status.membership, is_healthy_follower)
+            && is_quorum(newest, is_healthy_follower);
+
         // The stall matters only while it keeps the leader from applying committed entries.
         let must_step_down = status.role == RaftRole::Leader
             && status.disk_stalled_since.is_some()
             && status.commit > status.applied
-            && is_quorum(&status.membership, is_healthy_follower);
+            && is_replaceable;
         if !must_step_down || status.stop_reason.is_some() {
             self.leadership.stalled.remove(&status.id);
             return;
