@@ -398,8 +398,16 @@ impl Cluster {
         for n in voters {
             self.wait_for_id(*n).await;
         }
-        let members = voters.iter().map(|n| self.member(*n)).collect();
-        self.change_if_safe(Change::SetTarget(members)).await;
+
+        // A target can remove several voters at once, so a minority that has lost its data could
+        // become half of the cluster. Guarantees admits that this stops the cluster.
+        let lost_members = self.lost_members();
+        let lost = voters.iter().filter(|n| lost_members.contains(&self.id(**n))).count();
+        if 2 * lost < voters.len() {
+            let members = voters.iter().map(|n| self.member(*n)).collect();
+            self.change_if_safe(Change::SetTarget(members)).await;
+        }
+
         for n in missing {
             self.admit(*n).await;
         }
