@@ -25,7 +25,6 @@
 //!   longer.
 //! - `tower`: an adapter from HTTP handlers to tower services, for axum and others.
 //! - `metrics`: metrics through the crate `metrics`, for Prometheus and other systems.
-//! - `mutants`: deprecated, without effect.
 //! - `backup`: backups in the archive format of HashiCorp Nomad.
 //! - `operator`: Nomad's Raft operator HTTP API, a web console, and routes for probes and metrics.
 //! - `fuzzing`: internal items for the fuzz targets of this repository, which may change at any

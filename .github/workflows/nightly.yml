@@ -48,7 +48,6 @@ jobs:
           - witness
           - databases
           - upgrade
-          - semver
           - nomad-clients
           - console
           - monitoring

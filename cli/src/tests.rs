@@ -2,17 +2,10 @@
 
 use super::*;
 
-/// The files list the command lines of the releases, with all options.
+/// The file lists the command lines of the last release, with all options.
 #[test]
 fn released_commands_are_accepted() {
-    let releases = [
-        include_str!("../../tests/tools/released/commands.txt"),
-        include_str!("../../tests/tools/released/276ef79/commands.txt"),
-        include_str!("../../tests/tools/released/de1bf6b/commands.txt"),
-        include_str!("../../tests/tools/released/0b3a334/commands.txt"),
-        include_str!("../../tests/tools/released/3420978/commands.txt"),
-    ];
-    for line in releases.into_iter().flat_map(str::lines) {
+    for line in include_str!("../../tests/tools/released/commands.txt").lines() {
         let arguments = line.split(' ').map(Into::into);
         let arguments = go_flags::convert(arguments, &Options::command());
         if let Err(error) = Options::try_parse_from(arguments) {

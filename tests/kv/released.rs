@@ -12,11 +12,13 @@ use kontiki::storage::{
     FileLogStore, FileSnapshotStore, FileStoreConfig, LogStore, MemoryLogStore,
     MemorySnapshotStore, SnapshotStore,
 };
-use kontiki::{Config, GroupId, Node, Parts, Raft, Role, recovery, typed};
+use kontiki::{Change, Config, GroupId, Node, Parts, Raft, Role, recovery, typed};
 use kontiki_examples::store::{Command, Hex, Store};
 use kontiki_transport_memory::Network;
 
-const COMMITS: [&str; 6] = ["3420978", "0b3a334", "de1bf6b", "276ef79", "96d5771", "a75416e"];
+const COMMITS: [&str; 8] =
+    ["882b85ef", PINNED, "3420978", "0b3a334", "de1bf6b", "276ef79", "96d5771", "a75416e"];
+const PINNED: &str = "882b85ef-pinned";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn folder(commit: &str) -> PathBuf {
@@ -26,16 +28,22 @@ pub(crate) fn folder(commit: &str) -> PathBuf {
 /// Copies the data directory of a server to a simulated disk.
 pub(crate) async fn copy(commit: &str, n: u64, process: &Arc<SimProcess>) {
     for store in ["log", "snapshots"] {
-        let files = process.files(&format!("data/{store}"));
-        for entry in std::fs::read_dir(folder(commit).join(format!("{n}/{store}"))).unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.file_name().unwrap().to_str().unwrap();
-            let file = files.open(name, OpenMode::Create).await.unwrap();
-            let parts = vec![std::fs::read(&path).unwrap().into()];
-            let write = FileOp::Write { file, at: 0, parts };
-            files.run(vec![write, FileOp::SyncData { file }, FileOp::SyncDir]).await.unwrap();
-            files.close(file);
-        }
+        let from = folder(commit).join(format!("{n}/{store}"));
+        copy_files(&from, process, &format!("data/{store}")).await;
+    }
+}
+
+/// Copies the files of a directory to the directory `to` of a simulated disk.
+pub(crate) async fn copy_files(from: &Path, process: &Arc<SimProcess>, to: &str) {
+    let files = process.files(to);
+    for entry in std::fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        let file = files.open(name, OpenMode::Create).await.unwrap();
+        let parts = vec![std::fs::read(&path).unwrap().into()];
+        let write = FileOp::Write { file, at: 0, parts };
+        files.run(vec![write, FileOp::SyncData { file }, FileOp::SyncDir]).await.unwrap();
+        files.close(file);
     }
 }
 
@@ -136,6 +144,31 @@ fn data_of_earlier_commits_is_complete() {
     }
 }
 
+#[test]
+fn pinned_cluster_keeps_its_version_until_it_is_unpinned() {
+    let sim = Sim::new(1);
+    for n in 1..=3 {
+        let process = sim.process(n);
+        sim.run_until(TIMEOUT, async move { copy(PINNED, n, &process).await }).unwrap();
+    }
+    let nodes = start_all(&sim);
+    sim.run_for(TIMEOUT);
+
+    let checked = sim.run_until(TIMEOUT, async move {
+        let raft = nodes[0].raft();
+        put(&nodes[0], 41).await.unwrap();
+        assert_eq!(raft.status().membership.version().kontiki, 1);
+
+        raft.change_membership(Change::HoldVersion(false)).await.unwrap();
+        raft.wait_until(TIMEOUT, |status| status.membership.version().kontiki > 1).await.unwrap();
+        put(&nodes[0], 42).await.unwrap();
+        for node in &nodes {
+            node.read(|store| check(store, 6, 42)).await.unwrap();
+        }
+    });
+    checked.unwrap();
+}
+
 /// Power losses interrupt the servers at any moment while new entries and snapshots replace the old
 /// ones.
 #[cfg(feature = "slow-tests")]
@@ -174,6 +207,8 @@ fn data_of_earlier_commits_survives_crashes() {
             for node in &nodes {
                 node.read(|store| check(store, 6, next)).await.unwrap();
                 let old = match commit {
+                    "882b85ef" => 1_605_641,
+                    PINNED => 102,
                     "3420978" => 1_585_162,
                     "0b3a334" => 1_769_480,
                     "de1bf6b" => 200_708,
@@ -189,6 +224,7 @@ fn data_of_earlier_commits_survives_crashes() {
 
 #[test]
 fn backups_of_earlier_commits_are_complete() {
+    check_backup("882b85ef", 1);
     check_backup("3420978", 1);
     check_backup("0b3a334", 1);
     check_backup("de1bf6b", 1);

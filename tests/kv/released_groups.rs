@@ -1,6 +1,8 @@
-//! Opens the data of hosts of 276ef79, and checks the routes and metrics of this release with it.
+//! Opens the data of released multi-group servers, and checks the released routes and metrics with
+//! it.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +17,10 @@ use kontiki::{GroupId, LogId, State};
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
-use crate::released::copy;
+use crate::released::{copy, copy_files, folder};
 
+const OLDEST: &str = "276ef79-groups";
+const NEWEST: &str = "882b85ef-groups";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
@@ -47,11 +51,11 @@ fn pair(n: u64) -> (String, String) {
 }
 
 /// Returns three simulated servers with the released data on their disks.
-fn servers() -> Sim {
+fn servers(data: &'static str) -> Sim {
     let sim = Sim::new(1);
     for n in 1..=3 {
         let process = sim.process(n);
-        sim.run_until(TIMEOUT, async move { copy("276ef79-groups", n, &process).await }).unwrap();
+        sim.run_until(TIMEOUT, async move { copy(data, n, &process).await }).unwrap();
     }
     sim
 }
@@ -76,10 +80,10 @@ fn with_hosts<F: Future<Output = ()> + Send + 'static>(sim: &Sim, test: fn(Vec<H
     sim.run_until(TIMEOUT, run).unwrap();
 }
 
-/// Checks that each replica contains its keys from 6 to `last`, and no others.
-async fn check(hosts: &[Host], last: u64) {
+/// Checks that each replica contains its part of the `keys`, and no others.
+async fn check(hosts: &[Host], keys: RangeInclusive<u64>) {
     for (host, group) in hosts.iter().flat_map(|host| (1..=8).map(move |n| (host, GroupId(n)))) {
-        let expected = (6..=last).map(pair).filter(|(key, _)| group_of(key) == group).collect();
+        let expected = keys.clone().map(pair).filter(|(key, _)| group_of(key) == group).collect();
         let node = host.node::<Shard>(group).unwrap();
         assert_eq!(node.read(|shard| shard.0.clone()).await.unwrap(), expected, "group {group}");
         assert_eq!(node.raft().status().membership.voters().count(), 3, "group {group}");
@@ -87,25 +91,49 @@ async fn check(hosts: &[Host], last: u64) {
 }
 
 #[test]
-fn groups_of_earlier_commit_are_complete() {
-    let sim = servers();
+fn groups_of_the_oldest_release_are_complete() {
+    assert_complete(OLDEST);
+}
+
+#[test]
+fn groups_of_the_newest_release_are_complete() {
+    assert_complete(NEWEST);
+}
+
+fn assert_complete(data: &'static str) {
+    let sim = servers(data);
     with_hosts(&sim, |hosts| async move {
-        check(&hosts, 40).await;
+        check(&hosts, 6..=40).await;
         for ((key, value), host) in (41..=60).map(pair).zip(hosts.iter().cycle()) {
             let node = host.node::<Shard>(group_of(&key)).unwrap();
             node.propose(&(key, None, Some(value))).await.unwrap();
         }
     });
     (1..=3).for_each(|n| sim.kill(n));
-    with_hosts(&sim, |hosts| async move { check(&hosts, 60).await });
+    with_hosts(&sim, |hosts| async move { check(&hosts, 6..=60).await });
+}
+
+#[test]
+fn released_backup_of_groups_is_complete() {
+    let sim = servers(NEWEST);
+    let process = sim.process(1);
+    let backups = folder(NEWEST).join("backup");
+    sim.run_until(TIMEOUT, async move { copy_files(&backups, &process, "backup").await }).unwrap();
+
+    with_hosts(&sim, |hosts| async move {
+        let results = hosts[0].restore("backup").await.unwrap();
+        assert!(results.missing.is_empty(), "{results:?}");
+        check(&hosts, 1..=30).await;
+    });
 }
 
 #[test]
 fn released_routes_of_groups_exist() {
-    with_hosts(&servers(), |hosts| async move {
+    with_hosts(&servers(NEWEST), |hosts| async move {
         let everyone = Arc::new(AllowAll::new());
         let api = OperatorApi::for_host(hosts[1].clone(), everyone, ApiConfig::default());
-        for route in include_str!("../tools/released/276ef79/routes.txt").lines() {
+        let released = include_str!("../tools/released/routes.txt").lines();
+        for route in released.filter(|route| route.contains("group")) {
             let (method, uri) = route.split_once(' ').unwrap();
             let request = http::Request::builder().method(method).uri(uri).body(Body::empty());
             let status = api.handle(request.unwrap()).await.status().as_u16();
@@ -120,13 +148,10 @@ fn released_routes_of_groups_exist() {
 #[test]
 fn released_metrics_of_groups_exist() {
     let recorder = PrometheusBuilder::new().build_recorder();
-    metrics::with_local_recorder(&recorder, || with_hosts(&servers(), |_| async {}));
+    metrics::with_local_recorder(&recorder, || with_hosts(&servers(NEWEST), |_| async {}));
     let text = recorder.handle().render();
-    let releases = [
-        include_str!("../tools/released/276ef79/metrics.txt"),
-        include_str!("../tools/released/3420978/metrics.txt"),
-    ];
-    for metric in releases.into_iter().flat_map(str::lines) {
+    let released = include_str!("../tools/released/metrics.txt").lines();
+    for metric in released.filter(|line| line.contains("_groups")) {
         assert!(text.lines().any(|line| line == metric), "no {metric} in\n{text}");
     }
 }

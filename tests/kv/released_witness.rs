@@ -1,5 +1,5 @@
-//! Opens the data of a pair with a witness of de1bf6b, and checks the routes and metrics of this
-//! release with it.
+//! Opens the data of a pair with a witness of de1bf6b, and checks the released routes and
+//! metrics with it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,21 +172,21 @@ fn restore_retires_a_witness_that_is_newer_than_the_backup() {
 }
 
 #[test]
-fn released_probes_exist() {
+fn released_routes_exist() {
     with_pair(|pair| async move {
         let [node, _other] = pair.start_both().await;
         let api =
             OperatorApi::new(node.raft().clone(), Arc::new(AllowAll::new()), ApiConfig::default());
         let api = api.with_prometheus(String::new);
-        let releases = [
-            include_str!("../tools/released/de1bf6b/routes.txt"),
-            include_str!("../tools/released/0b3a334/routes.txt"),
-            include_str!("../tools/released/3420978/routes.txt"),
-        ];
-        for route in releases.into_iter().flat_map(str::lines) {
+        let released = include_str!("../tools/released/routes.txt").lines();
+        for route in released.filter(|route| !route.contains("group")) {
             let (method, uri) = route.split_once(' ').unwrap();
             let request = http::Request::builder().method(method).uri(uri).body(Body::empty());
-            assert_eq!(api.handle(request.unwrap()).await.status(), 200, "{route}");
+            let status = api.handle(request.unwrap()).await.status().as_u16();
+            // Other requests have no valid body, or name no member.
+            let is_read = ["GET", "HEAD"].contains(&method);
+            let exists = if is_read { status == 200 } else { ![404, 405].contains(&status) };
+            assert!(exists, "{route}: {status}");
         }
     });
 }
@@ -198,7 +198,8 @@ fn released_metrics_of_a_pair_exist() {
         with_pair(|pair| async move { drop(pair.start_both().await) });
     });
     let text = recorder.handle().render();
-    for metric in include_str!("../tools/released/de1bf6b/metrics.txt").lines() {
+    let released = include_str!("../tools/released/metrics.txt").lines();
+    for metric in released.filter(|line| line.contains("_witness")) {
         assert!(text.lines().any(|line| line == metric), "no {metric} in\n{text}");
     }
 }

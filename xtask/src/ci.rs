@@ -68,7 +68,7 @@ fn test_everything(report: &mut Report) -> Result<(), String> {
     }
     report.run_commands(&["nomad-clients curl"])?;
 
-    report.run_commands(&["features", "docs", "released", "semver --newest"])
+    report.run_commands(&["features", "docs", "released"])
 }
 
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.

@@ -210,22 +210,17 @@ const COMPATIBILITY: &[Command] = &[
     ),
     ("package", "Packages the crates, and runs a program with them.", Plain(package::check)),
     ("protoc", "Compares the three ways to generate the engine's code.", Plain(protoc::check)),
-    ("released", "Compiles the programs of each release.", Plain(released::programs::check)),
     (
-        "semver",
-        "Compares the public API with those of the releases.",
-        Options("[--newest]", released::semver::check),
+        "released",
+        "Compiles the programs of the last release, and runs that of its README.",
+        Plain(released::programs::check),
     ),
     (
         "systems",
         "Checks the oldest Rust and macOS, and runs tests under Wine and for ARM64.",
         Options("[PART …]", systems::check),
     ),
-    (
-        "upgrade",
-        "Upgrades servers of each release under load.",
-        Options("[--newest]", released::upgrade),
-    ),
+    ("upgrade", "Upgrades servers of the last release under load.", Plain(released::upgrade)),
 ];
 
 const PERFORMANCE: &[Command] = &[

@@ -28,9 +28,11 @@ pub(crate) fn with_packages(packages: &[Value]) -> Result<(), String> {
         output(Command::new("tar").arg("-xmzf").arg(archive).arg("-C").arg(&folder))?;
         patches += &format!("{} = {{ path = \"../{unpacked}\" }}\n", field("name"));
     }
-    let dependencies = dependencies(Some("version = \"0.1\""))?;
+    let readme = read(Path::new("README.md"))?;
+    let version = packages[0]["version"].as_str().unwrap_or_default();
+    let dependencies = dependencies(&readme, Some(&format!("version = \"{version}\"")))?;
     let (dependencies, _) = dependencies.split_once(PATCH).ok_or("the README has no patch")?;
-    run(&folder, &format!("{dependencies}{patches}"))
+    run(&folder, &readme, &format!("{dependencies}{patches}"))
 }
 
 /// Uses a clone of the last commit: by its path, as the README does, and as a `git` dependency.
@@ -39,14 +41,25 @@ pub(crate) fn with_clone() -> Result<(), String> {
     let _ = fs::remove_dir_all(&folder);
     let clone = folder.join("kontiki");
     output(Command::new("git").args(["clone", "--quiet", "."]).arg(&clone))?;
-    run(&folder, &dependencies(None)?)?;
-    run(&folder, &dependencies(Some(&format!("git = 'file://{}'", clone.display())))?)
+
+    let readme = read(Path::new("README.md"))?;
+    run(&folder, &readme, &dependencies(&readme, None)?)?;
+    let git = format!("git = 'file://{}'", clone.display());
+    run(&folder, &readme, &dependencies(&readme, Some(&git))?)
+}
+
+/// Uses the unchanged program and manifest in the README of a release, with the current sources.
+pub(crate) fn of_release(readme: &str) -> Result<(), String> {
+    let root = std::env::current_dir().map_err(|error| error.to_string())?;
+    let root = root.to_string_lossy().replace('\\', "/");
+    let dependencies = dependencies(readme, None)?.replace("../kontiki", &root);
+    run(&target()?.join("released/readme"), readme, &dependencies)
 }
 
 /// Builds the program without `protoc`, and checks the output that the README promises.
-fn run(folder: &Path, dependencies: &str) -> Result<(), String> {
-    let (project, readme) = (folder.join("project"), read(Path::new("README.md"))?);
-    project::create(&project, dependencies, code_block(&readme, "rust,no_run")?)?;
+fn run(folder: &Path, readme: &str, dependencies: &str) -> Result<(), String> {
+    let project = folder.join("project");
+    project::create(&project, dependencies, code_block(readme, "rust,no_run")?)?;
     output(project::cargo(&project, "build --quiet")?.env("PROTOC", "/nonexistent"))?;
     let addresses = [reserve_address()?, reserve_address()?, reserve_address()?];
     for expected in ["starts: 3", "starts: 6"] {
@@ -96,14 +109,13 @@ impl Drop for Server {
 }
 
 /// Returns the dependencies that the README lists. `source` replaces their paths.
-fn dependencies(source: Option<&str>) -> Result<String, String> {
-    let readme = read(Path::new("README.md"))?;
+fn dependencies(readme: &str, source: Option<&str>) -> Result<String, String> {
     let replace = |line: &str| {
         let (before, rest) = line.split_once("path = \"")?;
         Some(format!("{before}{}{}", source?, rest.split_once('"')?.1))
     };
     let lines =
-        code_block(&readme, "toml")?.trim_start_matches("[dependencies]\n").split_inclusive('\n');
+        code_block(readme, "toml")?.trim_start_matches("[dependencies]\n").split_inclusive('\n');
     Ok(lines.map(|line| replace(line).unwrap_or_else(|| line.to_owned())).collect())
 }
 

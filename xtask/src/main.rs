@@ -28,13 +28,13 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let done = released::semver::act_as_rustdoc().unwrap_or_else(|| match words[..] {
+    let done = match words[..] {
         [] | ["help" | "--help" | "-h"] => {
             print!("{}", commands::table());
             Ok(())
         }
         _ => commands::run(&words),
-    });
+    };
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {

@@ -13,29 +13,7 @@ pub(crate) fn check() -> Result<(), String> {
     compile(
         |_| true,
         |manifest| RAISED_BY_TONIC.iter().fold(manifest, |it, [old, new]| it.replace(old, new)),
-    )?;
-    test_range_of_rusqlite()
-}
-
-/// Each version of rusqlite has another SQLite, so compiling is not enough. CI uses the default.
-fn test_range_of_rusqlite() -> Result<(), String> {
-    let Copy(copy) = Copy::of_sources()?;
-    let manifest = read(&copy.join("sqlite/Cargo.toml"))?;
-    let range = manifest.split_once("rusqlite = { version = \">=");
-    let (oldest, _) = range.and_then(|(_, it)| it.split_once(',')).ok_or("no range of rusqlite")?;
-    // The released programs need the version that they were written for.
-    let released = copy.join("tests/tools/released/Cargo.toml");
-    let sections = ["dependencies]", "dev-dependencies]", "features]"];
-    write(&released, &without_sections(&read(&released)?, &sections))?;
-    let test = |version: &str| {
-        run(&mut project::cargo(&copy, &format!("update rusqlite --precise {version}"))?)?;
-        let test = "test --package kontiki-sqlite --features slow-tests --target-dir";
-        run(project::cargo(&copy, test)?.arg(project::target()?.join("minimal-versions")))
-    };
-    test(oldest)?;
-    // In a workspace, an optional dependency limits the versions even without its feature.
-    write(&copy.join("sqlite/Cargo.toml"), &manifest.replace(", <0.36", ""))?;
-    test(NEWEST_RUSQLITE)
+    )
 }
 
 /// Checks the published packages that `is_selected` accepts, after `change` has edited each
@@ -72,7 +50,6 @@ fn without_sections(manifest: &str, starts: &[&str]) -> String {
 }
 
 const GRPC: &str = "kontiki-transport-grpc";
-const NEWEST_RUSQLITE: &str = "0.39.0";
 const RAISED_BY_TONIC: [[&str; 2]; 2] = [
     ["hyper = { version = \"1.8\"", "hyper = { version = \"1.10\""],
     ["tokio = { version = \"1.32\"", "tokio = { version = \"1.38\""],

@@ -120,7 +120,7 @@ pub(crate) fn normalize(path: &Path) -> PathBuf {
 }
 
 /// Features that add no public items: docs.rs need not enable them.
-const WITHOUT_ITEMS: [&str; 4] = ["fuzzing", "mutants", "slow-tests", "tls-aws-lc-rs"];
+const WITHOUT_ITEMS: [&str; 3] = ["fuzzing", "slow-tests", "tls-aws-lc-rs"];
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use crate::project::target;
 use crate::steps::{chaos_command, run};
-use crate::{patches, released};
+use crate::patches;
 
 /// Checks a number of new seeds, and four times as many short ones.
 pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
@@ -34,16 +34,10 @@ pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// Kills two real servers with a witness, and checks the histories of their clients. Also starts an
-/// earlier release on their data.
+/// Kills two real servers with a witness, and checks the histories of their clients.
 pub(crate) fn witness(options: &[&str]) -> Result<(), String> {
     let (checker, histories) = (build()?, target()?.join("witness-histories.json"));
-    let mut chaos = chaos_command("witness --old")?;
-    run(chaos
-        .arg(released::server_without_witness()?)
-        .arg("--histories")
-        .arg(&histories)
-        .args(options))?;
+    run(chaos_command("witness --histories")?.arg(&histories).args(options))?;
     run(Command::new(checker).stdin(File::open(histories).map_err(|error| error.to_string())?))
 }
 

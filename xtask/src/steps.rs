@@ -8,7 +8,7 @@ use std::process::Command;
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
 /// The features of the library that need no check of their own.
-const NO_OWN_CODE: [&str; 3] = ["default", "mutants", "slow-tests"];
+const NO_OWN_CODE: [&str; 2] = ["default", "slow-tests"];
 
 /// Selects the build of the second tier of tests. Commands that share it compile nothing twice.
 pub(crate) const OPTIMIZED: &str = "--profile optimized --workspace --all-features";

@@ -20,6 +20,8 @@ use tempfile::TempDir;
 use crate::{number, run};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tools/released/data");
+/// The data sets whose fourth migration has failed.
+const FAILED_MIGRATIONS: [&str; 2] = ["3420978-sqlite", "882b85ef-sqlite"];
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// A command is a JSON array with one string of SQL, which contains no escapes.
@@ -84,7 +86,7 @@ fn released_server_that_was_behind_reaches_the_state_of_the_others() {
     });
 }
 
-/// The commands in the data of 0b3a334 and 3420978.
+/// The commands in the data of 0b3a334 and of later releases.
 #[derive(Deserialize, Serialize)]
 enum Change {
     Steps { needs: u32, steps: Vec<Step> },
@@ -147,9 +149,9 @@ impl DataSet {
         }
     }
 
-    /// Returns the data of 0.1.4, whose fourth migration has failed.
-    fn with_failed_migration(runtime: &TestRuntime) -> Self {
-        Self { on_connect: register_slug, ..Self::copy(runtime, "3420978-sqlite") }
+    /// Returns the data of one of the [`FAILED_MIGRATIONS`].
+    fn with_failed_migration(runtime: &TestRuntime, name: &str) -> Self {
+        Self { on_connect: register_slug, ..Self::copy(runtime, name) }
     }
 
     async fn start(&self, n: u32) -> BoxResult<Sqlite<Change>> {
@@ -224,8 +226,9 @@ fn released_server_replays_typed_commands_and_a_migration() {
 
 #[test]
 fn released_server_replays_a_new_function_and_a_failed_migration() {
+    for name in FAILED_MIGRATIONS {
     run(async |runtime| {
-        let data = DataSet::with_failed_migration(runtime);
+        let data = DataSet::with_failed_migration(runtime, name);
         let servers = data.start_and_check_rows().await;
         for server in &servers {
             assert_eq!(server.database().schema_version(), 3);
@@ -246,26 +249,30 @@ fn released_server_replays_a_new_function_and_a_failed_migration() {
         assert!(servers[0].database().compare().await.unwrap().is_equal());
         shut_down(servers).await;
     });
+    }
 }
 
 #[test]
 fn released_history_refuses_a_changed_script() {
+    for name in FAILED_MIGRATIONS {
     run(async |runtime| {
-        let mut data = DataSet::with_failed_migration(runtime);
+        let mut data = DataSet::with_failed_migration(runtime, name);
         data.migrations[0] = "SELECT 1".to_owned();
 
         let error = data.start(1).await.err().unwrap();
         let error = Chain(&*error).to_string();
         assert!(error.contains("migration 1 of this release differs"), "{error}");
     });
+    }
 }
 
 #[test]
 fn released_backup_of_a_database_is_restored() {
     const ORDERS: &str = "SELECT id, item, created, hex(token), note FROM orders ORDER BY id";
 
+    for name in FAILED_MIGRATIONS {
     run(async |runtime| {
-        let data = DataSet::with_failed_migration(runtime);
+        let data = DataSet::with_failed_migration(runtime, name);
         let servers = data.start_and_check_rows().await;
 
         let backup = fs::read(data.directory.path().join("backup.tgz")).unwrap();
@@ -277,4 +284,5 @@ fn released_backup_of_a_database_is_restored() {
         }
         shut_down(servers).await;
     });
+    }
 }

@@ -28,18 +28,6 @@ const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 const PEER: &str = "/v1/operator/raft/peer";
 const TRANSFER: &str = "/v1/operator/raft/transfer-leadership";
 
-/// `tests/tools/released/routes.txt` lists the requests that 0.1.0 supported.
-#[test]
-fn released_routes_exist() {
-    with_cluster(|cluster| async move {
-        for route in include_str!("../../tools/released/routes.txt").lines() {
-            let (method, uri) = route.split_once(' ').unwrap();
-            let status = cluster.request(2, method, uri).await.status;
-            assert!(![404, 405].contains(&status), "{route}: {status}");
-        }
-    });
-}
-
 #[test]
 fn paths_and_methods_match_nomad() {
     with_cluster(|cluster| async move {

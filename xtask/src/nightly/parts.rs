@@ -169,13 +169,7 @@ pub(super) const PARTS: &[Part] = &[
     Part {
         name: "upgrade",
         command: "upgrade",
-        summary: "a rolling upgrade from each release under load",
-        needs: &[],
-    },
-    Part {
-        name: "semver",
-        command: "semver",
-        summary: "the public API is compared with each release",
+        summary: "a rolling upgrade from the last release under load",
         needs: &[],
     },
     Part {

@@ -84,7 +84,7 @@ const COMMANDS: [&str; 21] = [
     "sim seeds --first SEED --count 1000 --quick",
     "porcupine 50",
     "chaos",
-    "upgrade --newest",
+    "upgrade",
     "fuzz coverage 15",
     "image",
     "kubernetes",

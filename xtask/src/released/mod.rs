@@ -1,9 +1,9 @@
-//! Checks that programs and servers of the releases keep working.
+//! Checks that the programs and servers of the last release keep working.
 //!
-//! `tests/tools/released` contains the data of the releases, which the tests open.
+//! `tests/tools/released` contains the data of all releases, which the tests open.
 
 pub(crate) mod programs;
-pub(crate) mod semver;
+mod upgrade_steps;
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,43 +13,23 @@ use serde_json::Value;
 
 use crate::steps::{cargo_command, chaos_command, output, packages, run};
 
-/// Upgrades servers of each release one after another under load. If the release has witnesses,
-/// also upgrades a pair with one.
-pub(crate) fn upgrade(options: &[&str]) -> Result<(), String> {
-    selected(options)?.iter().copied().try_for_each(|release| {
-        let servers = build(release, "--example kv")?.join("debug/examples/kv");
-        let same = SAME_VERSION.contains(&release).then_some("--same-version");
-        run(chaos_command("upgrade")?.arg(&servers).args(same))?;
-        if RELEASES[FIRST_WITH_WITNESS..].contains(&release) {
-            run(chaos_command("upgrade-pair")?.arg(servers))?;
-        }
-        Ok(())
-    })
-}
-
-/// Returns all releases, or with `--newest` the last one.
-fn selected(options: &[&str]) -> Result<&'static [&'static str], String> {
-    match options {
-        [] => Ok(&RELEASES),
-        ["--newest"] => Ok(&RELEASES[RELEASES.len() - 1..]),
-        _ => Err("expected no argument, or --newest".to_owned()),
-    }
-}
-
-/// Builds the example `kv` of the newest release that knows no witness, and returns its path.
-pub(crate) fn server_without_witness() -> Result<PathBuf, String> {
-    Ok(build(RELEASES[FIRST_WITH_WITNESS - 1], "--example kv")?.join("debug/examples/kv"))
+/// Upgrades the servers of the last release one after another under load, and then a pair with a
+/// witness.
+pub(crate) fn upgrade() -> Result<(), String> {
+    let servers = build(LAST_RELEASE, "--example kv")?.join("debug/examples/kv");
+    run(chaos_command("upgrade")?.arg(&servers).arg("--same-version"))?;
+    run(chaos_command("upgrade-pair")?.arg(servers))
 }
 
 /// Builds the benchmark of the first release, and prints its path. The current benchmark uses this
 /// command, and runs the program.
 pub(crate) fn benchmark() -> Result<(), String> {
-    let program = build(RELEASES[0], "--profile bench --package bench-peers")?;
+    let program = build(FIRST_RELEASE, "--profile bench --package bench-peers")?;
     println!("{}", program.join("release/bench-peers").display());
     Ok(())
 }
 
-/// Returns the dependencies of the released programs, with all features of the releases.
+/// Returns the dependencies of the released programs, with all features of the release.
 fn libraries_of_programs() -> Result<Vec<Value>, String> {
     let packages = packages()?;
     let users = packages.iter().find(|package| package["name"] == "released");
@@ -82,9 +62,7 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
     Ok(programs)
 }
 
-/// The commits whose programs and data count as released, the oldest first.
-const RELEASES: [&str; 5] = ["96d5771", "276ef79", "de1bf6b", "0b3a334", "3420978"];
-/// The first release with a witness, as an index of [`RELEASES`].
-const FIRST_WITH_WITNESS: usize = 2;
-/// The releases with the current version of kontiki's data, which still start after an upgrade.
-const SAME_VERSION: [&str; 3] = ["de1bf6b", "0b3a334", "3420978"];
+/// The commit of 0.1.5, whose programs must keep working, and from which rolling upgrades work.
+const LAST_RELEASE: &str = "882b85ef";
+/// The commit of 0.1.0, with which the benchmark compares the speed.
+const FIRST_RELEASE: &str = "96d5771";

@@ -1,4 +1,4 @@
-//! Compiles the examples and the guide of each release with the current libraries.
+//! Compiles the examples and the guide of the last release with the current libraries.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -6,76 +6,67 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::{RELEASES, libraries_of_programs, sources};
+use super::{LAST_RELEASE, libraries_of_programs, sources, upgrade_steps};
+use crate::first_program;
 use crate::project::{self, read, write};
 use crate::steps::run;
 
-/// Extracts the programs from git's history, and runs `cargo check` on them.
+/// Extracts the programs from git's history. Runs that of the README unchanged, and compiles the
+/// others after the upgrade steps of the changelog.
 pub(crate) fn check() -> Result<(), String> {
-    let project = project::target()?.join("released/programs");
-    let mut manifest = dependencies(&libraries_of_programs()?);
-    let mut guides = Vec::new();
-    for release in RELEASES {
-        let sources = sources(release)?;
-        let guide = project.join(format!("guide-{release}.rs"));
-        let (examples, blocks) = (examples(&sources)?, guide_blocks(&sources)?);
-        if examples.is_empty() || blocks.is_empty() {
-            return Err(format!("found no examples or no guide in {}", sources.display()));
-        }
-        println!(
-            "   {release}: {} examples, {} programs of the guide",
-            examples.len(),
-            blocks.len()
-        );
-        for (number, path) in examples.iter().chain([&guide]).enumerate() {
-            let (name, path) = (format!("program-{release}-{number}"), path.display());
-            let _ = write!(manifest, "\n[[bin]]\nname = '{name}'\npath = '{path}'\n");
-        }
-        guides.push((guide, blocks.concat() + "fn main() {}\n"));
-    }
-    project::create(&project, &(manifest + &patch()? + SETTINGS), "fn main() {}\n")?;
-    guides.iter().try_for_each(|(path, text)| write(path, text))?;
-    run(&mut project::cargo(&project, "check --quiet --keep-going --bins --all-features")?)?;
+    let sources = sources(LAST_RELEASE)?;
+    first_program::of_release(&read(&sources.join("README.md"))?)?;
 
-    for release in RELEASES {
-        check_fjall(release)?;
-    }
-    Ok(())
+    upgrade_steps::apply(&sources)?;
+    check_examples_and_guide(&sources)?;
+    check_fjall(&sources.join("examples/fjall"))
 }
 
-/// Checks the example on fjall, if the release has one. It needs a project of its own, because the
-/// lock file of the workspace does not contain fjall.
-fn check_fjall(release: &str) -> Result<(), String> {
-    let example = sources(release)?.join("examples/fjall");
-    if !example.is_dir() {
-        return Ok(());
+fn check_examples_and_guide(sources: &Path) -> Result<(), String> {
+    let examples = examples(sources)?;
+    let blocks = guide_blocks(sources)?;
+    if examples.is_empty() || blocks.is_empty() {
+        return Err(format!("found no examples or no guide in {}", sources.display()));
+    }
+    println!("   {} examples, {} programs of the guide", examples.len(), blocks.len());
+
+    let project = project::target()?.join("released/programs");
+    let guide = project.join("guide.rs");
+    let mut manifest: String = libraries_of_programs()?.iter().map(dependency).collect();
+    for (number, path) in examples.iter().chain([&guide]).enumerate() {
+        let path = path.display();
+        let _ = write!(manifest, "\n[[bin]]\nname = 'program-{number}'\npath = '{path}'\n");
     }
 
+    project::create(&project, &(manifest + &patch()? + SETTINGS), "fn main() {}\n")?;
+    write(&guide, &(blocks.concat() + "fn main() {}\n"))?;
+    run(&mut project::cargo(&project, "check --quiet --keep-going --bins --all-features")?)
+}
+
+/// Checks the example on fjall. It needs a project of its own, because the lock file of the
+/// workspace does not contain fjall.
+fn check_fjall(example: &Path) -> Result<(), String> {
     // Let the manifest of the release point to the current libraries.
     let root = std::env::current_dir().map_err(|error| error.to_string())?;
     let root = root.to_string_lossy().replace('\\', "/");
     let mut manifest = read(&example.join("Cargo.toml"))?.replace("../..", &root);
     let main = example.join("src/main.rs");
-    let _ = write!(manifest, "\n[[bin]]\nname = 'fjall-{release}'\npath = '{}'\n", main.display());
+    let _ = write!(manifest, "\n[[bin]]\nname = 'released-fjall'\npath = '{}'\n", main.display());
 
-    let project = project::target()?.join("released").join(release).join("fjall");
+    let project = project::target()?.join("released/fjall");
     write(&project.join("Cargo.toml"), &manifest)?;
     write(&project.join("Cargo.lock"), &read(Path::new("examples/fjall/Cargo.lock"))?)?;
     // With all targets, the dependencies have the same features as in `cargo xtask fjall`.
     run(&mut project::cargo(&project, "check --quiet --all-targets")?)
 }
 
-/// Formats dependencies in the output of `cargo metadata` as lines of a manifest.
-pub(super) fn dependencies(libraries: &[Value]) -> String {
-    libraries.iter().map(dependency).collect()
-}
-
 /// Returns the section of a manifest with which a build needs no `protoc`.
-pub(super) fn patch() -> Result<String, String> {
+fn patch() -> Result<String, String> {
     let patch = std::path::absolute("protoc/protobuf-build").map_err(|error| error.to_string())?;
     Ok(format!("\n[patch.crates-io]\nprotobuf-build.path = '{}'\n", patch.display()))
 }
 
+/// Formats a dependency in the output of `cargo metadata` as a line of a manifest.
 fn dependency(library: &Value) -> String {
     let source = match &library["path"] {
         Value::Null => format!("version = {}", library["req"]),
@@ -95,13 +86,11 @@ fn examples(sources: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(roots.filter(|root| root.is_file() && has_extension(root, "rs")).collect())
 }
 
-/// Returns a module for each block of Rust code in the README and in the guide.
+/// Returns a module for each block of Rust code in the guide.
 fn guide_blocks(sources: &Path) -> Result<Vec<String>, String> {
-    let mut pages = vec![sources.join("README.md")];
+    let mut pages = Vec::new();
     for directory in ["docs/guide", "docs/guide/tasks"].map(|name| sources.join(name)) {
-        if directory.is_dir() {
-            pages.extend(list(&directory)?.into_iter().filter(|page| has_extension(page, "md")));
-        }
+        pages.extend(list(&directory)?.into_iter().filter(|page| has_extension(page, "md")));
     }
     let mut modules = Vec::new();
     for page in pages {
@@ -145,7 +134,7 @@ fn module(name: &str, block: &str) -> String {
     format!("{condition}mod {name} {{\n{content}}}\n")
 }
 
-fn list(directory: &Path) -> Result<Vec<PathBuf>, String> {
+pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>, String> {
     let listed = fs::read_dir(directory).and_then(|entries| {
         entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>, _>>()
     });
@@ -167,7 +156,7 @@ encryption = []
 grpc = []
 
 [lints.rust]
-# Old names are deprecated, and keep working.
+# The blocks of the guide declare much that they do not use.
 warnings = 'allow'
 ";
 

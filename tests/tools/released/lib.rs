@@ -1,0 +1,1 @@
+//! Has no code. The manifest lists the dependencies of the released programs.
