@@ -5,7 +5,7 @@ use kontiki::{ClusterId, NodeId};
 
 /// Returns the handshake of server `from` with server 1.
 pub(crate) fn hello(cluster: ClusterId, from: u64) -> Vec<u8> {
-    let mut hello = vec![1, 0];
+    let mut hello = vec![3, 0];
     hello.extend(cluster.to_bytes());
     hello.extend([0; 8]);
     hello.extend(NodeId::from(from).to_bytes());

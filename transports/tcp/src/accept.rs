@@ -20,10 +20,10 @@ use crate::dial::CHUNK_BYTES;
 use crate::frames::{ConnectionEnd, next_frame, unexpected_frame};
 use crate::handshake::{
     Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_LIST, KIND_MESSAGE, KIND_PING, KIND_PONG,
-    Purpose,
+    MIN_VERSION, PEER_TOO_OLD, Purpose,
 };
 use crate::incoming::{Incoming, Slot};
-use crate::progress::{self, Reporting};
+use crate::progress::Reporting;
 use crate::signal::timeout;
 use crate::stats::{Rejection, host_of};
 use crate::{GroupTask, Shared, TcpConfig, handshake, is_out_of_files, list};
@@ -102,6 +102,9 @@ async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slo
         Ok(hello) => hello,
         Err(reason) => return reject_hello(shared, from, reason, &mut stream).await,
     };
+    if hello.version < MIN_VERSION {
+        return reject_old_peer(shared, from, hello.version, &mut stream).await;
+    }
     let (group_task, admission) = match check_hello(shared, &hello, stream.get_ref().peer_name()) {
         Ok(accepted) => accepted,
         Err(reason) => return reject_hello(shared, from, reason, &mut stream).await,
@@ -115,7 +118,7 @@ async fn serve(shared: &Arc<Shared>, handshake: SocketHandshake, from: &str, slo
 /// Completes the handshake of the socket, such as TLS, and reads the hello of the peer.
 ///
 /// Returns `None`, and counts a rejection, if either step fails or times out. The inner error is
-/// the response for a peer that has no protocol version in common with this server.
+/// the response for a peer that names no protocol version.
 async fn receive_hello(
     shared: &Shared,
     handshake: SocketHandshake,
@@ -171,6 +174,19 @@ async fn reject_hello(
     if shared.may_warn(rejection.name()) {
         tracing::warn!(%from, ?reason, "rejected a connection");
     }
+}
+
+/// Rejects a peer whose protocol `version` is no longer supported, and logs the remedy.
+async fn reject_old_peer(
+    shared: &Arc<Shared>,
+    from: &str,
+    version: u8,
+    stream: &mut BufReader<Reporting>,
+) {
+    if shared.may_warn("connection from an old peer") {
+        tracing::warn!(%from, version, "{PEER_TOO_OLD}");
+    }
+    reject_hello(shared, from, HelloResponse::WrongVersion, stream).await;
 }
 
 /// Responds to a handshake. Returns whether the response was sent.
@@ -284,7 +300,7 @@ impl Session<'_> {
 
         // Report to the peer that its data arrives, so that it can tell a slow link from a dead
         // one.
-        self.start_progress_reports(stream.get_mut());
+        stream.get_mut().start_reports(Arc::clone(&shared.runtime));
 
         let mut deadlines = Some(Deadlines::new(&shared.config, shared.runtime.now()));
         let mut is_write_closed = false;
@@ -316,14 +332,6 @@ impl Session<'_> {
                 is_write_closed = true;
                 self.force_new_handshake(&mut stream).await;
             }
-        }
-    }
-
-    /// Starts to report to the peer that its data arrives, if its protocol supports that. The
-    /// reports let the peer tell a slow link from a dead one.
-    fn start_progress_reports(&self, stream: &mut Reporting) {
-        if self.hello.common_version() >= progress::FIRST_VERSION {
-            stream.start_reports(Arc::clone(&self.shared.runtime));
         }
     }
 
@@ -429,12 +437,10 @@ impl Session<'_> {
         &self,
         stream: &mut BufReader<Reporting>,
     ) -> Result<Option<Payload>, ConnectionEnd> {
-        let has_lists = self.hello.common_version() >= list::FIRST_VERSION;
-        let max_list_bytes = if has_lists { list::MAX_BYTES as u64 } else { 0 };
-        let max_frame_bytes = self.max_message_bytes().max(max_list_bytes);
+        let max_frame_bytes = self.max_message_bytes().max(list::MAX_BYTES as u64);
 
         match next_frame(self.shared, stream, max_frame_bytes).await? {
-            (KIND_LIST, bytes) if has_lists => Ok(Some(Payload::List(bytes))),
+            (KIND_LIST, bytes) => Ok(Some(Payload::List(bytes))),
             (KIND_MESSAGE, bytes) => Ok(Some(Payload::Message(bytes))),
             (KIND_PING, _) => {
                 self.respond_to_ping(stream).await?;

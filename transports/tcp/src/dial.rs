@@ -17,7 +17,8 @@ use kontiki::transport::{Inbox, Message, Peer, Traffic, TransportError};
 use kontiki::{Chain, GroupId};
 
 use crate::handshake::{
-    self, Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_MESSAGE, Purpose, VERSION,
+    self, Hello, HelloResponse, KIND_CHUNK, KIND_END, KIND_MESSAGE, MIN_VERSION, PEER_TOO_OLD,
+    Purpose, VERSION,
 };
 use crate::machines::Machine;
 use crate::outbox::{Batch, Outbox};
@@ -179,17 +180,17 @@ impl MessageSource<'_> {
         self.begin(version);
 
         if let Some(batch) = first {
-            self.send(&mut stream, batch, version).await?;
+            self.send(&mut stream, batch).await?;
         }
         while let Some(batch) = self.next_batch(Some(&mut stream)).await? {
-            self.send(&mut stream, batch, version).await?;
+            self.send(&mut stream, batch).await?;
         }
         Ok(())
     }
 
     /// Begins a new connection, which uses this version of the protocol.
     fn begin(&mut self, version: u8) {
-        self.round_trip = RoundTrip::new(version);
+        self.round_trip = RoundTrip::default();
         self.readiness = Readiness::default();
 
         self.shared.count(|counters| counters.connected += 1);
@@ -200,9 +201,9 @@ impl MessageSource<'_> {
     }
 
     /// Writes a batch, followed by a ping if one is due. Fails if the connection seems dead.
-    async fn send(&mut self, stream: &mut BoxStream, batch: Batch, version: u8) -> io::Result<()> {
+    async fn send(&mut self, stream: &mut BoxStream, batch: Batch) -> io::Result<()> {
         let Traffic { messages, bytes } = batch.size;
-        let mut parts = list::frames(&batch.messages, version);
+        let mut parts = list::frames(&batch.messages);
 
         let now = self.shared.runtime.now();
         self.round_trip.check(&self.shared.config, now)?;
@@ -386,10 +387,7 @@ async fn shake_hands(
 
     check_certificate(shared, inbox, peer, &stream)?;
     let version = handle_hello_response(shared, inbox, peer, response)?;
-    match version {
-        1..=VERSION => Ok((stream, version)),
-        _ => Err(io::Error::other(format!("the peer selected version {version} of the protocol"))),
-    }
+    Ok((stream, version))
 }
 
 /// Returns an error if the certificate of `stream` belongs to another server than `peer`. The
@@ -414,7 +412,8 @@ fn check_certificate(
 }
 
 /// Returns the protocol version that the peer has selected, or an error if it has rejected the
-/// handshake. Tells the node if the peer reports that the cluster has removed this server.
+/// handshake or selected an unsupported version. Tells the node if the peer reports that the
+/// cluster has removed this server.
 fn handle_hello_response(
     shared: &Arc<Shared>,
     inbox: &dyn Inbox,
@@ -422,9 +421,13 @@ fn handle_hello_response(
     response: HelloResponse,
 ) -> io::Result<u8> {
     match (response, peer.id) {
-        (HelloResponse::Accepted { version }, _) => Ok(version),
+        (HelloResponse::Accepted { version }, _) => {
+            check_version(shared, peer, version)?;
+            Ok(version)
+        }
         // The peer accepts the connection, but reports that the cluster has removed this server.
         (HelloResponse::Removed { version, removed }, Some(peer_id)) => {
+            check_version(shared, peer, version)?;
             inbox.removed(peer_id, removed);
             Ok(version)
         }
@@ -438,6 +441,21 @@ fn handle_hello_response(
             Err(io::Error::other(format!("the peer rejected it: {reason:?}")))
         }
     }
+}
+
+/// Returns an error if this release does not support the `version` that the peer has selected.
+fn check_version(shared: &Shared, peer: &Peer, version: u8) -> io::Result<()> {
+    if version < MIN_VERSION {
+        if shared.may_warn("connection to an old peer") {
+            tracing::warn!(peer = %peer.address, version, "{PEER_TOO_OLD}");
+        }
+        return Err(io::Error::other(PEER_TOO_OLD));
+    }
+    if version > VERSION {
+        let reason = format!("the peer selected version {version} of the protocol");
+        return Err(io::Error::other(reason));
+    }
+    Ok(())
 }
 
 async fn write(

@@ -74,7 +74,7 @@ impl Hello {
         stream.flush().await
     }
 
-    /// Reads a hello. Returns `Ok(Err(_))`, with the response, if there is no common version.
+    /// Reads a hello. Returns `Ok(Err(_))`, with the response, if the frame names no version.
     pub(crate) async fn read(
         stream: &mut (impl AsyncRead + Unpin),
     ) -> Result<Result<Self, HelloResponse>, FrameError> {
@@ -227,8 +227,13 @@ fn take_id(bytes: &mut Bytes) -> Option<[u8; 16]> {
 }
 
 const MAGIC: &[u8; 8] = b"kontiki\n";
-/// The newest version of the protocol that this release supports. The oldest is 1.
+/// The newest version of the protocol that this release supports.
 pub(crate) const VERSION: u8 = 3;
+/// The oldest version of the protocol that this release supports.
+pub(crate) const MIN_VERSION: u8 = 3;
+/// Tells the operator what to do about a peer whose version is below [`MIN_VERSION`].
+pub(crate) const PEER_TOO_OLD: &str = "the peer runs a release of kontiki that is too old; \
+    upgrade that server to 0.1.5 first, or stop all servers and upgrade them together";
 pub(crate) const MAX_HELLO_BYTES: u64 = 256;
 const MAX_RESULT_TEXT: usize = 1_024;
 /// The maximum length of the result of a stream: its code and its text.

@@ -95,8 +95,7 @@ pub struct TcpConfig {
     /// own limit; see [`Connector`].
     ///
     /// A connection also counts as dead if the peer is silent for this time after a ping, but at
-    /// least for 3 seconds. Long writes add up to one [`stall_timeout`](Self::stall_timeout), and
-    /// more for a peer with 0.1.3 or earlier.
+    /// least for 3 seconds. Long writes add up to one [`stall_timeout`](Self::stall_timeout).
     pub handshake_timeout: Duration,
     /// The maximum time without progress during a write, a message or a stream. Defaults to 10
     /// seconds. It does not apply between two messages. On Linux, it is also the time after which a

@@ -1,4 +1,4 @@
-//! Several short messages in one frame, from version 2 of the protocol on.
+//! Several short messages in one frame.
 //!
 //! The groups of a host send many such messages to the same server. In a list, they share one
 //! buffer, one checksum and one read.
@@ -9,12 +9,12 @@ use kontiki::transport::frame::frame_head;
 
 use crate::handshake::{KIND_LIST, KIND_MESSAGE};
 
-/// Returns the data that sends these messages in order, with this version of the protocol.
-pub(crate) fn frames(messages: &[Frame], version: u8) -> Vec<Bytes> {
+/// Returns the data that sends these messages in order.
+pub(crate) fn frames(messages: &[Frame]) -> Vec<Bytes> {
     let mut parts = Vec::new();
     let mut rest = messages;
     while let Some(first) = rest.first() {
-        let size = if version >= FIRST_VERSION { first_list(rest) } else { ListSize::default() };
+        let size = first_list(rest);
         if size.messages > 1 {
             let list = [encode(&rest[..size.messages], size.bytes)];
             parts.push(frame_head(KIND_LIST, &list));
@@ -68,8 +68,6 @@ fn encode(messages: &[Frame], len: usize) -> Bytes {
     list.freeze()
 }
 
-/// The first version of the protocol with lists.
-pub(crate) const FIRST_VERSION: u8 = 2;
 /// The maximum length of a list. It does not depend on the settings of either server.
 pub(crate) const MAX_BYTES: usize = 64 << 10;
 /// Messages from this length on have a frame of their own. The receiver does not copy their
@@ -85,11 +83,11 @@ mod tests {
     use super::*;
 
     /// Returns the number of messages in each frame, after it has checked their contents.
-    fn counts(lengths: &[usize], version: u8) -> Vec<usize> {
+    fn counts(lengths: &[usize]) -> Vec<usize> {
         let bytes = |(byte, len): (u8, &usize)| Bytes::from(vec![byte; *len]);
         let sent: Vec<Bytes> = (0..=u8::MAX).cycle().zip(lengths).map(bytes).collect();
         let split = |bytes: &Bytes| Frame { parts: vec![bytes.slice(..1), bytes.slice(1..)] };
-        let data = frames(&sent.iter().map(split).collect::<Vec<_>>(), version).concat();
+        let data = frames(&sent.iter().map(split).collect::<Vec<_>>()).concat();
         let (mut stream, mut received, mut counts) = (&data[..], Vec::new(), Vec::new());
         while let Ok((kind, mut payload)) = block_on(read_frame(&mut stream, MAX_BYTES as u64)) {
             let before = received.len();
@@ -105,12 +103,7 @@ mod tests {
 
     #[test]
     fn short_messages_share_frames_in_order() {
-        assert_eq!(counts(&[9, 9, LONG_BYTES, 9, LONG_BYTES, 9, 9, 9], 2), [2, 1, 1, 1, 3]);
-        assert_eq!(counts(&[1_022; 130], 2), [64, 64, 2]);
-    }
-
-    #[test]
-    fn first_version_has_no_lists() {
-        assert_eq!(counts(&[9, 9, 9], 1), [1, 1, 1]);
+        assert_eq!(counts(&[9, 9, LONG_BYTES, 9, LONG_BYTES, 9, 9, 9]), [2, 1, 1, 1, 3]);
+        assert_eq!(counts(&[1_022; 130]), [64, 64, 2]);
     }
 }

@@ -123,7 +123,5 @@ impl AsyncWrite for Reporting {
     }
 }
 
-/// The first version of the protocol with these frames.
-pub(crate) const FIRST_VERSION: u8 = 3;
 /// Longer than the time between two pings, so that a fast link needs no such frames.
 const INTERVAL: Duration = Duration::from_millis(1_500);

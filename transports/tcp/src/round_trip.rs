@@ -9,14 +9,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kontiki::transport::frame::{FRAME_HEAD_LEN, frame};
 
+use crate::TcpConfig;
 use crate::handshake::{KIND_PING, KIND_PONG, KIND_PROGRESS};
-use crate::{TcpConfig, progress};
 
 /// Sends a ping with the next messages from time to time, and waits for the response.
 #[derive(Default)]
 pub(crate) struct RoundTrip {
-    /// Whether the peer reports its progress while a ping waits behind other data.
-    peer_reports_progress: bool,
     ping: Option<Ping>,
     next_at: Option<Instant>,
     /// How much of the data since the last ping the peer may receive without any response.
@@ -37,21 +35,13 @@ struct Ping {
 }
 
 impl RoundTrip {
-    pub(crate) fn new(version: u8) -> Self {
-        Self { peer_reports_progress: version >= progress::FIRST_VERSION, ..Self::default() }
-    }
-
     /// Adds a ping to the data of a write if one is due.
     pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(bytes);
-        self.silent_bytes = if self.peer_reports_progress {
-            // The peer reports its progress, but gRPC and HTTP deliver a write in large pieces, or
-            // as a whole.
-            self.silent_bytes.max(bytes).min(PIECE_BYTES)
-        } else {
-            self.silent_bytes.saturating_add(bytes)
-        };
+        // The peer reports its progress, but gRPC and HTTP deliver a write in large pieces, or as a
+        // whole.
+        self.silent_bytes = self.silent_bytes.max(bytes).min(PIECE_BYTES);
 
         let is_ping_due = self.ping.is_none() && self.next_at.is_none_or(|next| now >= next);
         if is_ping_due {
@@ -79,7 +69,7 @@ impl RoundTrip {
         // Neither has a payload, so the bytes so far must be a prefix of one of two fixed frames.
         let is_start_of = |kind| frame(kind, &[]).starts_with(&self.received);
         let is_pong = self.is_waiting() && is_start_of(KIND_PONG);
-        let is_expected = is_pong || (self.peer_reports_progress && is_start_of(KIND_PROGRESS));
+        let is_expected = is_pong || is_start_of(KIND_PROGRESS);
         if !is_expected {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data"));
         }

@@ -185,9 +185,7 @@ impl Outcome {
             self.forged += u64::from(!own);
             own
         };
-        // The version follows the magic number and the header of the first frame.
-        let has_lists = script[8 + FRAME_HEAD_LEN] >= 2;
-        let max_bytes = MAX_MESSAGE_BYTES.max(if has_lists { MAX_LIST_BYTES } else { 0 });
+        let max_bytes = MAX_MESSAGE_BYTES.max(MAX_LIST_BYTES);
         let head = loop {
             let payloads = match rest.next(max_bytes) {
                 // A stream begins with one message.
@@ -195,7 +193,7 @@ impl Outcome {
                 Some((3, payload)) => vec![Some(payload)],
                 // A ping.
                 Some((7, _)) => Vec::new(),
-                Some((9, list)) if has_lists => split_list(list),
+                Some((9, list)) => split_list(list),
                 _ => vec![None],
             };
             for payload in payloads {
@@ -251,7 +249,9 @@ impl Outcome {
         }
         self.bad -= 1;
         let local = NodeId::from(LOCAL_ID).to_bytes();
-        let rejected = if group != 0 {
+        let rejected = if hello[0] < VERSION {
+            4
+        } else if group != 0 {
             3
         } else if from == local || wanted != local && wanted != [0; 16] {
             2
@@ -367,7 +367,7 @@ fn damage(script: &mut Vec<u8>, input: &mut Input<'_>) {
 }
 
 fn hello(input: &mut Input<'_>, from: u64) -> Vec<u8> {
-    let version = if from == 3 { 1 } else { 2 };
+    let version = if from == 3 { VERSION - 1 } else { VERSION };
     let mut hello = vec![if input.rarely(16) { input.byte() } else { version }];
     hello.push(input.pick(&[0, 0, 0, 1, 1, 1, 2]));
     hello.extend(match input.below(8) {
@@ -446,7 +446,7 @@ fn dialer(input: &mut Input<'_>) {
         outcome.unwrap_or_else(|error| panic!("an outgoing connection does not end: {error}"));
     let mut frames = Frames { rest: &response, ended: false };
     let welcome =
-        matches!(frames.next(256), Some((2, welcome)) if matches!(welcome[..], [0, 1..=VERSION]));
+        matches!(frames.next(256), Some((2, welcome)) if matches!(welcome[..], [0, VERSION]));
     for all in &received {
         let mut rest = Frames { rest: all.strip_prefix(b"kontiki\n").unwrap_or(b""), ended: false };
         assert!(matches!(rest.next(256), Some((1, hello)) if hello.len() == 58), "{all:?}");
@@ -485,7 +485,7 @@ fn response(input: &mut Input<'_>) -> Vec<u8> {
         5 => {
             response.extend_from_slice(&frame(2, &[input.byte() % 6, input.byte() % (VERSION + 2)]))
         }
-        _ => response.extend_from_slice(&frame(2, &[0, 1])),
+        _ => response.extend_from_slice(&frame(2, &[0, VERSION])),
     }
     for _ in 0..input.below(3) {
         let part = match input.below(4) {
@@ -521,7 +521,7 @@ fn seeds() -> Vec<Vec<u8>> {
     crate::corpus::choices(&[], 40, 150)
 }
 
-/// The newest version of the protocol.
+/// The only supported version of the protocol.
 const VERSION: u8 = 3;
 const LOCAL_ID: u64 = 1;
 const ADDRESS: &str = "local:1";

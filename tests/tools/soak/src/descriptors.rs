@@ -94,7 +94,7 @@ async fn connect_silently(leader: &str, sends_handshake: bool) -> BoxStream {
         // The fields are version, purpose, cluster, group, own id and requested server (any). See
         // docs/formats.md.
         let id = NodeId::from(99).to_bytes();
-        let hello = [&[1, 0][..], &[0; 16], &[0; 8], &id, &[0; 16]].concat();
+        let hello = [&[3, 0][..], &[0; 16], &[0; 8], &id, &[0; 16]].concat();
         // The leader may have closed the connection.
         let _ = stream.write_all(&[b"kontiki\n", &frame(1, &hello)[..]].concat()).await;
     }

@@ -12,6 +12,7 @@ use kontiki::{ClusterId, Removed};
 use kontiki_transport_tcp::TcpConfig;
 
 use crate::logs::logged;
+use crate::rejected::UPGRADE_ADVICE;
 use crate::{FakeInbox, bind, body, cluster, in_sim, lose_ipv6, pause, peer, probe, two};
 
 /// Starts a server at host-2:1 that reads a handshake and sends `response`. It keeps the connection
@@ -128,11 +129,36 @@ fn unsupported_version_is_not_used() {
     });
 }
 
+#[test]
+fn connection_to_an_old_peer_is_closed_with_advice() {
+    for version in [1, 2] {
+        let logs = logged(|| {
+            in_sim(|sim| async move {
+                let mut listener = sim.process(2).listen("host-2:1").await.unwrap();
+                let one = bind(&sim.process(1), TcpConfig::default()).await;
+                let inbox = FakeInbox::new(1);
+                one.attach(inbox.clone());
+                one.send(&peer(2, "host-2:1"), probe(1, 2, b"x")).unwrap();
+
+                // The old peer accepts the handshake, and selects its own version.
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.read_exact(&mut [0; HELLO_LEN]).await.unwrap();
+                stream.write_all(&frame(2, &[0, version])).await.unwrap();
+
+                let received_bytes = stream.read(&mut [0]).await.unwrap();
+                assert_eq!(received_bytes, 0, "the connection ends without a message");
+                assert_eq!(inbox.unreachable(), 1);
+            });
+        });
+        assert!(logs.contains(UPGRADE_ADVICE), "{logs}");
+    }
+}
+
 /// P42.
 #[test]
 fn peer_that_stops_reading_is_reconnected() {
     in_sim(|sim| async move {
-        let connected_at = bad_server(&sim, frame(2, &[0, 1]).to_vec());
+        let connected_at = bad_server(&sim, frame(2, &[0, 3]).to_vec());
         let inbox = send_for(&sim, 40, &[7; 5_000]).await;
         let gaps = gaps(&connected_at);
         assert!((2..=4).contains(&gaps.len()), "{gaps:?}");
@@ -219,7 +245,7 @@ fn handshake_hides_cluster_id_from_unknown_hosts() {
 #[test]
 fn peer_without_an_id_cannot_report_a_removal() {
     in_sim(|sim| async move {
-        let removed = [&[7, 1][..], &u64::MAX.to_le_bytes()].concat();
+        let removed = [&[7, 3][..], &u64::MAX.to_le_bytes()].concat();
         bad_server(&sim, frame(2, &removed).to_vec());
         let one = bind(&sim.process(1), TcpConfig::default()).await;
         let inbox = FakeInbox::new(1);
@@ -253,7 +279,7 @@ fn each_lost_connection_is_replaced_quickly() {
             let (mut stream, _) = listener.accept().await.unwrap();
             let took = sim.elapsed() - began;
             assert!(took < Duration::from_millis(100), "round {round} took {took:?}");
-            stream.write_all(&frame(2, &[0, 1])).await.unwrap();
+            stream.write_all(&frame(2, &[0, 3])).await.unwrap();
             pause(&*sim.process(0), 10_000).await;
             drop(stream);
             // Messages that are sent before the transport notices the loss are dropped.

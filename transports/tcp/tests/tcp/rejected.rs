@@ -30,7 +30,7 @@ const STREAM: Hello = Hello::new(1);
 impl Hello {
     /// Returns the handshake of server 1 with server 2.
     const fn new(purpose: u8) -> Self {
-        Self { version: 1, purpose, cluster: None, group: 0, from: 1, wanted: 2 }
+        Self { version: 3, purpose, cluster: None, group: 0, from: 1, wanted: 2 }
     }
 
     fn payload(&self) -> Vec<u8> {
@@ -156,6 +156,31 @@ fn handshake_mismatches_are_rejected_with_a_reason() {
     }
 }
 
+/// The advice in the log of a server that meets a peer with an unsupported protocol version.
+pub(crate) const UPGRADE_ADVICE: &str =
+    "upgrade that server to 0.1.5 first, or stop all servers and upgrade them together";
+
+#[test]
+fn connection_from_an_old_peer_is_rejected_with_advice() {
+    for version in [1, 2] {
+        let logs = logged(|| {
+            in_sim(|sim| async move {
+                let [_, (two, in_two)] = two(&sim).await;
+                let hello = Hello { version, ..MESSAGES }.bytes();
+                let message = frame(3, &probe(1, 2, b"x").encode().into_bytes());
+
+                let mut stream = dial(&sim, &[&hello[..], &message].concat()).await;
+                let (response, _) = read_to_end(&sim, &mut stream).await;
+
+                assert_eq!(response, frame(2, &[4]), "there is no common version");
+                assert_eq!(two.stats().counters, counted(|stats| stats.wrong_version = 1));
+                assert_eq!(in_two.messages(), 0);
+            });
+        });
+        assert!(logs.contains(UPGRADE_ADVICE), "{logs}");
+    }
+}
+
 /// The response selects the version that both servers support.
 #[test]
 fn newer_version_is_accepted() {
@@ -270,24 +295,22 @@ fn invalid_lists_close_the_connection() {
         [&u16::try_from(bytes.len()).unwrap().to_le_bytes(), &bytes[..]].concat()
     };
     let good = listed(probe(1, 2, &[7; 1_500]));
-    let rows: [(&str, u8, &[u8], usize); 6] = [
-        ("unexpected frame", 1, &[], 0),
-        ("a list ends within a message", 2, &[9], 2),
-        ("a list ends within a message", 2, &good[..100], 2),
-        ("the limit is 2000", 2, &listed(probe(1, 2, &[7; 2_000])), 2),
-        ("from another", 2, &listed(probe(7, 2, b"x")), 2),
-        ("the limit is 65536", 2, &good.repeat(42), 0),
+    let rows: [(&str, &[u8], usize); 5] = [
+        ("a list ends within a message", &[9], 2),
+        ("a list ends within a message", &good[..100], 2),
+        ("the limit is 2000", &listed(probe(1, 2, &[7; 2_000])), 2),
+        ("from another", &listed(probe(7, 2, b"x")), 2),
+        ("the limit is 65536", &good.repeat(42), 0),
     ];
-    for (reason, version, last, delivered) in rows {
-        let bytes = frame(9, &[&good.repeat(version.into()), last].concat());
+    for (reason, last, delivered) in rows {
+        let bytes = frame(9, &[&good.repeat(2), last].concat());
         let logs = logged(|| {
             in_sim(|sim| async move {
                 let mut config = TcpConfig::default();
                 config.max_message_bytes = 2_000;
                 let (two, in_two) = (bind(&sim.process(2), config).await, FakeInbox::new(2));
                 two.attach(in_two.clone());
-                let hello = Hello { version, ..MESSAGES };
-                let mut stream = connect_without_transport(&sim, &hello, &bytes).await;
+                let mut stream = connect_without_transport(&sim, &MESSAGES, &bytes).await;
                 assert_eq!(read_to_end(&sim, &mut stream).await, (vec![], 0), "{reason}");
                 assert_eq!(in_two.messages(), delivered, "{reason}");
             });

@@ -44,7 +44,7 @@ fn receiver_has_time_to_store_a_stream() {
         let sending = one.send_stream(&to, probe(1, 2, b"head"), body(vec![7; 1_000]));
         let storing = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            stream.write_all(&frame(2, &[0, 1])).await.unwrap();
+            stream.write_all(&frame(2, &[0, 3])).await.unwrap();
             pause(&*sim.process(0), 50_000).await;
             // This fails if the sender has given up.
             let _ = stream.write_all(&frame(6, &[0])).await;
