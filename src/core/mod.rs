@@ -46,7 +46,7 @@ pub(crate) use self::engine::{
 };
 use self::engine::{Engine, Proposal};
 use self::guard::Attempts;
-pub(crate) use self::health::{DiskDetails, FullDisk, HealthModel, Release};
+pub(crate) use self::health::{DiskDetails, FullDisk, HealthModel};
 pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, ConfirmedRound, Outgoing, Output};
 pub(crate) use self::promises::LeaseGrant;

@@ -35,7 +35,7 @@ impl Core {
         }
 
         // The follower must have read its term after the read began. Only releases that also send
-        // health reports guarantee that.
+        // health reports guarantee that, and a custom transport may admit any release.
         if !self.health().has_reported(follower) {
             return None;
         }

@@ -81,8 +81,8 @@ impl LeaderWatch {
         let (Some(leader), Some(silence)) = (self.leader, &mut self.silence) else { return false };
         let Some(test) = &mut silence.test else { return false };
         let Poll::Ready(result) = test.result.as_mut().poll(cx) else {
-            // Contact the others only now, because many transports have no test. All releases since
-            // 0.1.1 respond to this probe, even while their group sleeps.
+            // Contact the others only now, because many transports have no test. A voter
+            // responds to this probe even while its group sleeps.
             if !test.has_contacted_voters {
                 test.has_contacted_voters = true;
                 node.send_probes(AppliedMessage::Request, |member| {

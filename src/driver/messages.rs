@@ -104,8 +104,7 @@ pub(crate) enum Call {
 #[derive(Debug)]
 pub(crate) enum PeerTestState {
     Done(Result<(), String>),
-    /// The other server has confirmed no request.
-    Ignored,
+    /// No result has arrived yet.
     Running,
 }
 

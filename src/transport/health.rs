@@ -148,10 +148,7 @@ impl Survey {
     fn are_linked(&self, id: RaftId, peer_id: RaftId) -> bool {
         let Some(member) = self.member(id) else { return false };
         let Some(peer) = self.member(peer_id) else { return false };
-
-        // Two old releases cannot test their link, so it is assumed to work.
-        let is_untestable = member.is_old && peer.is_old;
-        is_untestable || member.reaches.contains(&peer_id) || peer.reaches.contains(&id)
+        member.reaches.contains(&peer_id) || peer.reaches.contains(&id)
     }
 }
 
@@ -160,10 +157,10 @@ impl Survey {
 pub(crate) struct Finding {
     pub(crate) raft_id: RaftId,
     pub(crate) health: MemberHealth,
-    /// It has proved to run 0.1.3 or earlier, so it cannot test its disk or its links.
-    pub(crate) is_old: bool,
+    /// Always `false`. 0.1.5 reads this byte, and skips tests of the member if it is set.
+    pub(crate) reserved: bool,
     pub(crate) has_responded: bool,
-    /// It has completed an fsync, or is old.
+    /// It has completed an fsync.
     pub(crate) has_stored: bool,
     pub(crate) applied: u64,
     /// The members with which it has completed a round trip.
@@ -174,7 +171,7 @@ fields! { Report { applied, disk_time, disk_hangs, is_full, lags } }
 fields! { MemberHealth { responds, storing, has_space, applies, is_leaving } }
 fields! { SurveyRequest { since, linked } }
 fields! { Survey { since, commit, commit_wait, is_log_full, members, corrupt as Appended } }
-fields! { Finding { raft_id, health, is_old, has_responded, has_stored, applied, reaches } }
+fields! { Finding { raft_id, health, reserved, has_responded, has_stored, applied, reaches } }
 variants! { Storing, "state of a disk" {
     [0] => Self::KeepsUp, [1] => Self::Behind, [2] => Self::Outpaced, [3] => Self::Hangs,
 }}

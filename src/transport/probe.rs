@@ -75,11 +75,13 @@ probes! {
         [4, since 2, Extensible] Member { id: NodeId },
     }
 
-    /// Finds a successor for a leader whose state machine hangs, and reveals old releases.
+    /// Finds a successor for a leader whose state machine hangs. The response also shows that
+    /// a voter is reachable.
     Applied(AppliedMessage) {
         /// Requests the last position that the receiver has applied.
         [2, since 2, Exact] Request,
-        /// A sender that `sends_reports` knows [`HealthMessage`].
+        /// `sends_reports` must be `true`. Otherwise, 0.1.5 assumes that the sender does not know
+        /// [`HealthMessage`], and counts its disk as healthy without a test.
         [3, since 2, Extensible] Response { applied: u64, sends_reports: bool as Appended },
     }
 
@@ -120,7 +122,7 @@ probes! {
     /// of the server that requests the test, and `number` counts its requests.
     StoreTest(TestMessage) {
         [11, since 7, Exact] Request { process: u64, number: u64 },
-        /// Confirms the request, which a server of an older release would ignore.
+        /// Confirms the request. Without it, 0.1.5 counts a slow test as passed.
         [12, since 7, Exact] Received { process: u64, number: u64 },
         [13, since 7, Exact] Tested { process: u64, number: u64, result: Result<(), String> },
     }

@@ -21,7 +21,6 @@ use self::storing::Replication;
 use self::survey::Evidence;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
-use crate::common::version::Version;
 use crate::membership::{Member, Membership};
 use crate::transport::RaftKind;
 use crate::transport::health::{MemberHealth, Report, SurveyRequest};
@@ -56,9 +55,6 @@ pub(crate) struct HealthModel {
 #[derive(Debug)]
 struct Record {
     id: NodeId,
-    /// The version of kontiki's data that the membership lists for the member.
-    announced: u32,
-    release: Release,
     heard_at: Option<Tick>,
     responded_at: Option<Tick>,
     /// The tick at which the member has announced its shutdown.
@@ -70,17 +66,6 @@ struct Record {
     evidence: Evidence,
     replication: Replication,
     silence: Silence,
-}
-
-/// What a member is able to report. Silence never proves that its release is old.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Release {
-    /// It sends reports, or is not known to lack them.
-    Current,
-    /// It has announced 0.1.0, which responds to no probe.
-    First,
-    /// It has responded like 0.1.1 to 0.1.3, with only its applied position.
-    Old,
 }
 
 impl HealthModel {
@@ -117,7 +102,6 @@ impl HealthModel {
         for member in membership.all_members() {
             let record = self.record_or_insert(member.id);
             record.evidence.retain_links(|peer| membership.by_raft_id(peer).is_some());
-            record.note_version(member.version);
         }
     }
 
@@ -169,11 +153,8 @@ impl HealthModel {
     }
 
     /// Records a report of a member, or of this server.
-    pub(crate) fn handle_report(&mut self, from: RaftId, report: Report, release: Release) {
-        self.update(from, |record, now| {
-            record.report = Some((report, now));
-            record.release = release;
-        });
+    pub(crate) fn handle_report(&mut self, from: RaftId, report: Report) {
+        self.update(from, |record, now| record.report = Some((report, now)));
         self.handle_reported_space(from, report);
     }
 
@@ -226,14 +207,9 @@ impl HealthModel {
         working.filter_map(|record| self.report(record)).map(|report| report.applied).min()
     }
 
-    pub(crate) fn release(&self, id: RaftId) -> Release {
-        self.record(id).map_or(Release::Current, |record| record.release)
-    }
-
-    /// Returns whether a member has recently sent a report, which 0.1.3 and earlier never do.
+    /// Returns whether a member has recently sent a report.
     pub(super) fn has_reported(&self, id: RaftId) -> bool {
-        let record = self.record(id).filter(|record| record.release == Release::Current);
-        record.is_some_and(|record| self.report(record).is_some())
+        self.record(id).is_some_and(|record| self.report(record).is_some())
     }
 
     /// Returns a key that is greatest for the voter that is best suited to replace this leader.
@@ -331,8 +307,6 @@ impl Record {
     fn new(id: NodeId, now: Tick) -> Self {
         Self {
             id,
-            announced: 0,
-            release: Release::Current,
             heard_at: None,
             responded_at: None,
             left_at: None,
@@ -343,16 +317,6 @@ impl Record {
             replication: Replication::new(now),
             silence: Silence::default(),
         }
-    }
-
-    /// Records the version of the member. A new version replaces what was known about its release.
-    fn note_version(&mut self, version: Version) {
-        if self.announced == version.kontiki {
-            return;
-        }
-        self.announced = version.kontiki;
-        let is_first = version.kontiki == Version::FIRST.kontiki;
-        self.release = if is_first { Release::First } else { Release::Current };
     }
 
     fn responded(&mut self, now: Tick) {

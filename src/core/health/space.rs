@@ -2,8 +2,7 @@
 //!
 //! Two messages feed it. `SpaceMessage` announces each shortage at once, even a brief one, so that
 //! the leader accepts only commands that a quorum can store. The periodic [`Report`] says whether
-//! the shortage lasts, and only then does the member count as unhealthy. Releases up to 0.1.3 send
-//! neither, and count as having space.
+//! the shortage lasts, and only then does the member count as unhealthy.
 
 use super::{HealthModel, REPORT_TIMEOUTS, Record};
 use crate::common::id::RaftId;
@@ -94,7 +93,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::core::Release;
     use crate::membership::{Member, Membership};
 
     const LEADER: RaftId = RaftId(1);
@@ -111,7 +109,7 @@ mod tests {
     }
 
     fn report(model: &mut HealthModel, from: RaftId, is_full: bool) {
-        model.handle_report(from, Report { is_full, ..Report::default() }, Release::Current);
+        model.handle_report(from, Report { is_full, ..Report::default() });
     }
 
     fn pass_election_timeout(model: &mut HealthModel) {

@@ -1,7 +1,7 @@
 //! Judges whether the members store entries. A slow disk is a fault only if a quorum has much
 //! faster ones: if all disks are slow, no other leader and no other server would do better.
 
-use super::{HealthModel, Record, Release};
+use super::{HealthModel, Record};
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::membership::Membership;
@@ -222,9 +222,6 @@ impl HealthModel {
     }
 
     fn reported_disk_ticks(&self, record: &Record) -> Option<u64> {
-        if record.release != Release::Current {
-            return None;
-        }
         let report = self.report(record)?;
         Some(self.ticks_in(report.disk_time))
     }

@@ -4,7 +4,7 @@
 //! disk that hangs, or a broken link between two followers. A survey therefore lets the members
 //! test both. Its caller repeats the request until it has the evidence, or gives up.
 
-use super::{HealthModel, Record, Release};
+use super::{HealthModel, Record};
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::transport::health::{Finding, Survey, SurveyRequest};
@@ -87,12 +87,6 @@ impl HealthModel {
         self.wanted.take()
     }
 
-    /// Returns whether a member has recently responded to a health probe with a report.
-    pub(crate) fn sends_reports(&self, id: RaftId) -> bool {
-        let record = self.record(id).filter(|record| record.release == Release::Current);
-        record.is_some_and(|record| self.is_recent(record.evidence.answered_at, 1))
-    }
-
     /// Returns the evidence from the tick `since` on. The caller adds what concerns the log.
     pub(crate) fn survey(&self, since: Tick) -> Survey {
         let since = match since {
@@ -120,59 +114,21 @@ impl HealthModel {
 
     /// Returns the health of a member, and which tests it has passed from the tick `since` on:
     /// responding to a health request (a probe), completing an fsync, and reaching other members.
-    ///
-    /// During a rolling upgrade, a member may run an old release that cannot test its disk, or even
-    /// ignores probes. It counts as having passed the tests that it cannot run.
     fn finding(&self, record: &Record, since: Tick) -> Finding {
-        let ignores_probes = record.release == Release::First;
-        let mut finding = if ignores_probes {
-            self.assumed_finding(record, since)
-        } else {
-            self.tested_finding(record, since)
-        };
-
-        // Without probes, only the leader can tell from its heartbeats whether a member responds.
-        let is_unobservable = ignores_probes && !self.leads();
-        if finding.raft_id == self.own_id || is_unobservable {
-            finding.health.responds = true;
-            finding.has_responded = true;
-        }
-        finding
-    }
-
-    /// Returns the test results, from the tick `since` on, of a member that supports probes.
-    fn tested_finding(&self, record: &Record, since: Tick) -> Finding {
         let raft_id = record.id.to_raft();
-        let is_old = record.release != Release::Current;
         let (report, _) = record.report.unwrap_or_default();
 
         // A time of `None` (never) is less than `Some(since)`.
         let has_passed_probe = record.evidence.answered_at >= Some(since);
+        let has_responded = has_passed_probe && record.responded_at >= Some(since);
         Finding {
             raft_id,
             health: self.of(raft_id),
-            is_old,
-            has_responded: has_passed_probe && record.responded_at >= Some(since),
-            // Old releases cannot test their disks, so the probe must be enough.
-            has_stored: record.evidence.has_stored(since) || (is_old && has_passed_probe),
+            reserved: false,
+            has_responded: has_responded || raft_id == self.own_id,
+            has_stored: record.evidence.has_stored(since),
             applied: report.applied,
             reaches: record.evidence.reached_peers(since),
-        }
-    }
-
-    /// Returns the results for a member that ignores probes. Its disk, state machine and links
-    /// count as healthy. Otherwise, no leader would be permitted to stop during an upgrade.
-    fn assumed_finding(&self, record: &Record, since: Tick) -> Finding {
-        let raft_id = record.id.to_raft();
-        let is_old = record.release != Release::Current;
-        Finding {
-            raft_id,
-            health: self.of(raft_id),
-            is_old,
-            has_responded: record.responded_at >= Some(since),
-            has_stored: true,
-            applied: u64::MAX,
-            reaches: self.members.iter().map(|peer| peer.id.to_raft()).collect(),
         }
     }
 }
@@ -186,20 +142,19 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::common::version::Version;
     use crate::membership::{Member, Membership};
 
     #[test]
-    fn only_links_to_the_first_release_need_no_test() {
-        for (kontiki, connected) in [(1, 2), (2, 1)] {
-            let version = Version { kontiki, application: 1 };
-            let other = Member { version, ..Member::voter(2.into(), "b") };
-            let mut model = HealthModel::new(RaftId(1), Duration::from_millis(50), 20);
-            model.handle_membership(&Membership::first([Member::voter(1.into(), "a"), other]));
-            assert_eq!(
-                model.survey(SurveyRequest::RECENT).connected(vec![RaftId(1), RaftId(2)]).len(),
-                connected
-            );
-        }
+    fn link_counts_only_after_a_test() {
+        let mut model = HealthModel::new(RaftId(1), Duration::from_millis(50), 20);
+        let voters = [Member::voter(1.into(), "a"), Member::voter(2.into(), "b")];
+        model.handle_membership(&Membership::first(voters));
+        let connected = |model: &HealthModel| {
+            model.survey(SurveyRequest::RECENT).connected(vec![RaftId(1), RaftId(2)])
+        };
+        assert_eq!(connected(&model).len(), 1);
+
+        model.handle_link(RaftId(2), RaftId(1), model.now());
+        assert_eq!(connected(&model).len(), 2);
     }
 }

@@ -2,7 +2,6 @@
 
 use super::cluster::{Cluster, learner, voter};
 use crate::common::id::RaftId;
-use crate::core::Release;
 use crate::membership::Change;
 use crate::transport::health::Report;
 
@@ -11,7 +10,7 @@ fn cluster(voters: u64) -> Cluster {
     let mut cluster = Cluster::of(&Vec::from_iter((1..=voters).map(voter).chain([learner(9)])));
     cluster.campaign(1, true);
     for id in [2, 9] {
-        cluster.node(1).observe().handle_report(RaftId(id), Report::default(), Release::Current);
+        cluster.node(1).observe().handle_report(RaftId(id), Report::default());
     }
     cluster
 }
@@ -32,12 +31,19 @@ fn follower_and_leader_must_be_a_quorum_in_one_term() {
 }
 
 #[test]
-fn old_releases_transfers_and_pending_changes_need_a_round() {
-    let obstacles: [fn(&mut Cluster); 3] = [
-        |it| it.node(1).observe().handle_report(RaftId(2), Report::default(), Release::Old),
-        |it| it.node(1).handle_transfer(RaftId(3)),
-        |it| it.change(1, Change::Remove(9.into())),
-    ];
+fn follower_without_a_health_report_needs_a_round() {
+    let mut cluster = cluster(3);
+    let leader = cluster.node(1);
+    assert_eq!(leader.short_read(RaftId(3), 2), None);
+
+    leader.observe().handle_report(RaftId(3), Report::default());
+    assert_eq!(leader.short_read(RaftId(3), 2), Some(leader.commit()));
+}
+
+#[test]
+fn transfers_and_pending_changes_need_a_round() {
+    let obstacles: [fn(&mut Cluster); 2] =
+        [|it| it.node(1).handle_transfer(RaftId(3)), |it| it.change(1, Change::Remove(9.into()))];
     for obstacle in obstacles {
         let mut cluster = cluster(3);
         cluster.isolated.insert(1);

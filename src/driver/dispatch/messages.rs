@@ -146,17 +146,13 @@ impl Driver {
     /// Handles a request for the applied index, or its response. A leader whose state machine hangs
     /// sends this request to the voters in order to find a successor.
     fn handle_applied_probe(&mut self, from: NodeId, message: AppliedMessage) {
-        let Self { node, health, leadership, .. } = self;
+        let Self { node, leadership, .. } = self;
         match message {
             AppliedMessage::Request => {
                 let applied = node.core.applied().index;
                 node.send_probe(from, AppliedMessage::Response { applied, sends_reports: true });
             }
-            AppliedMessage::Response { applied, sends_reports } => {
-                // Older releases send no health reports, so this response stands in for one.
-                if !sends_reports {
-                    health.handle_old_response(node, from.to_raft(), applied);
-                }
+            AppliedMessage::Response { applied, .. } => {
                 leadership.handle_applied(node, from, applied);
             }
         }

@@ -15,9 +15,8 @@ use super::messages::DiskState;
 use crate::common::codec::encode;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
-use crate::core::Release;
 use crate::transport::health::{Report, Survey, SurveyRequest};
-use crate::transport::probe::{AppliedMessage, CheckMessage, HealthMessage};
+use crate::transport::probe::{CheckMessage, HealthMessage};
 
 /// The component of the driver that exchanges health reports.
 #[derive(Default)]
@@ -140,10 +139,9 @@ impl HealthExchange {
 
         match message {
             HealthMessage::Request { stamp, report, tests_disk, peers, has_corrupt_files } => {
-                // Store the sender's report. `Release::Current` records that its software supports
-                // health reports, which older releases do not.
+                // Store the sender's report.
                 let now = node.core.now();
-                self.note_report(node, from, report, Release::Current, now);
+                self.note_report(node, from, report, now);
                 node.core.observe().handle_corruption(from, has_corrupt_files);
 
                 // Respond at once with this server's own report.
@@ -171,7 +169,7 @@ impl HealthExchange {
                 // The report is outdated if the response to a later request has overtaken it.
                 let is_newest = node.core.observe().handle_answer(from, requested_at);
                 if is_newest {
-                    self.note_report(node, from, report, Release::Current, requested_at);
+                    self.note_report(node, from, report, requested_at);
                     node.core.observe().handle_corruption(from, has_corrupt_files);
                     // A leader also says whether a quorum has much faster disks than this server.
                     self.readiness.handle_verdict(node, from, is_outpaced);
@@ -194,27 +192,10 @@ impl HealthExchange {
         }
     }
 
-    /// Handles the response of a member that has proved to run 0.1.3 or earlier.
-    pub(super) fn handle_old_response(
-        &mut self,
-        node: &mut NodeContext,
-        from: RaftId,
-        applied: u64,
-    ) {
-        let now = node.core.now();
-        let is_newest = node.core.observe().handle_answer(from, now);
-        if is_newest {
-            let report = Report { applied, ..Report::default() };
-            self.note_report(node, from, report, Release::Old, now);
-            self.complete_tests(node, Subject::Link(from));
-        }
-    }
-
     /// Answers a query for the health of all members (a survey), or forwards it to the leader.
     ///
-    /// The leader knows most, so a follower forwards the queries of its own application. It answers
-    /// them itself only if the leader runs an old release without surveys. Any other query to a
-    /// follower is dropped. `number` matches the response to the query.
+    /// The leader knows most, so a follower forwards the queries of its own application. Any other
+    /// query to a follower is dropped. `number` matches the response to the query.
     pub(super) fn survey(
         node: &mut NodeContext,
         requester: NodeId,
@@ -223,16 +204,11 @@ impl HealthExchange {
         is_log_full: bool,
     ) {
         let is_local = requester == node.env.id;
-        let leader = node.core.leader();
-        let has_old_leader =
-            leader.is_some_and(|leader| node.core.health().release(leader) != Release::Current);
-
-        if node.core.is_leader() || (is_local && has_old_leader) {
-            let is_log_full = is_log_full && node.core.is_leader();
+        if node.core.is_leader() {
             let survey = node.core.handle_survey(request);
             let content = encode(&Survey { is_log_full, ..survey });
             node.send_query_response(requester, number, content);
-        } else if is_local && let Some(leader) = leader {
+        } else if is_local && let Some(leader) = node.core.leader() {
             node.send_probe_to(leader, CheckMessage::Survey { number, request });
         }
     }
@@ -250,21 +226,14 @@ impl HealthExchange {
         self.report.disk_hangs = pending_for >= node.env.config.hang_timeout();
 
         let own_id = node.env.id.to_raft();
-        node.core.observe().handle_report(own_id, self.report, Release::Current);
+        node.core.observe().handle_report(own_id, self.report);
         node.core.observe().handle_stored(own_id, self.stored_at);
         node.core.observe().handle_corruption(own_id, self.has_corrupt_files);
     }
 
     /// Records a report, which describes the member at the tick `as_of` or later.
-    fn note_report(
-        &mut self,
-        node: &mut NodeContext,
-        from: RaftId,
-        report: Report,
-        release: Release,
-        as_of: Tick,
-    ) {
-        node.core.observe().handle_report(from, report, release);
+    fn note_report(&mut self, node: &mut NodeContext, from: RaftId, report: Report, as_of: Tick) {
+        node.core.observe().handle_report(from, report);
 
         // Two followers that lag must not measure themselves against each other.
         if node.core.is_leader() || node.core.leader().is_none_or(|leader| leader == from) {
@@ -293,11 +262,8 @@ impl HealthExchange {
             return;
         };
 
-        // Record the attempt, so that a leader that does not respond is reported as silent. kontiki
-        // 0.1.0 (`Release::First`) never responds to health reports, so it is exempt.
-        if node.core.health().release(leader) != Release::First {
-            node.core.observe().handle_attempt(leader);
-        }
+        // Record the attempt, so that a leader that does not respond is reported as silent.
+        node.core.observe().handle_attempt(leader);
         self.request(node, leader, RequestedTests::default());
     }
 
@@ -355,11 +321,6 @@ impl HealthExchange {
             has_corrupt_files: self.has_corrupt_files,
         };
         node.send_probe_to(to, request);
-
-        if !node.core.health().sends_reports(to) {
-            // An old release ignores the request, and reveals itself in its response to this one.
-            node.send_probe_to(to, AppliedMessage::Request);
-        }
     }
 
     fn respond(&self, node: &mut NodeContext, to: RaftId, stamp: u64, cause: ResponseCause) {

@@ -29,9 +29,10 @@ fn bytes_of(request: &Request) -> usize {
     commands.iter().map(Bytes::len).sum()
 }
 
-/// Advances the time by one tick, in which the leader sends a heartbeat.
+/// Advances the time by one tick, in which the leader responds to reports and sends a heartbeat.
 fn tick(server: &TestServer) {
     server.ticks(1);
+    server.respond_to_reports();
     server.append(server.raft.status().term, &[]);
 }
 

@@ -27,7 +27,8 @@ use crate::storage::{
     Entry, EntryKind, LogReader, LogStore, MemoryLogStore, MemorySnapshotStore, Recovered,
     SnapshotMeta, StorageError, WriteBatch,
 };
-use crate::transport::probe::{AppliedMessage, Probe, SleepMessage};
+use crate::transport::health::Report;
+use crate::transport::probe::{AppliedMessage, HealthMessage, Probe, SleepMessage};
 use crate::transport::{
     Inbox, Message, MessageBody, Peer, RaftKind, RaftMessage, Rejection, Reply, Request, Response,
     StreamRejected,
@@ -400,19 +401,38 @@ impl TestServer {
         let mut responded = self.respond_as_joiners(&sent);
         for (peer, message) in sent {
             let Some(from) = peer.id.map(NodeId::raft_id) else { continue };
-            let response = match message.body {
-                MessageBody::Probe(content) => agreement(content).map(MessageBody::Probe),
-                MessageBody::Raft(raft) => follower_response(&raft).map(MessageBody::Raft),
-                _ => None,
-            };
-            let Some(response) = response else { continue };
             let from = followers.iter().find(|&&n| NodeId::from(n).raft_id() == from);
-            if let Some(&from) = from {
+            let Some(&from) = from else { continue };
+            let responses = match message.body {
+                MessageBody::Probe(content) => probe_responses(content),
+                MessageBody::Raft(raft) => {
+                    Vec::from_iter(follower_response(&raft).map(MessageBody::Raft))
+                }
+                _ => Vec::new(),
+            };
+            for response in responses {
                 self.deliver(from, response);
                 responded = true;
             }
         }
         responded
+    }
+
+    /// Responds, as server 2, to the health reports of its follower, which would otherwise consider
+    /// its leader unreachable. All other sent messages remain.
+    pub(super) fn respond_to_reports(&self) {
+        for (peer, message) in self.sent() {
+            if peer.id == Some(2.into())
+                && let MessageBody::Probe(content) = &message.body
+                && let Some(Probe::Health(request)) = Probe::decode(content.clone())
+            {
+                for response in health_responses(request) {
+                    self.deliver(2, response);
+                }
+            } else {
+                lock(&self.transport.sent).push((peer, message));
+            }
+        }
     }
 
     /// Responds for joining servers, which the leader contacts before it adds them. Server 4 runs
@@ -499,18 +519,38 @@ impl<T> Call<T> {
     }
 }
 
-/// Returns the response of a follower with 0.1.3 that agrees to sleep.
-fn agreement(probe: Bytes) -> Option<Bytes> {
-    let response = match Probe::decode(probe)? {
-        Probe::Applied(AppliedMessage::Request) => {
-            Probe::Applied(AppliedMessage::Response { applied: 0, sends_reports: false })
+/// Returns the responses of a healthy follower that agrees to sleep.
+fn probe_responses(probe: Bytes) -> Vec<MessageBody> {
+    match Probe::decode(probe) {
+        Some(Probe::Applied(AppliedMessage::Request)) => {
+            vec![AppliedMessage::Response { applied: 0, sends_reports: true }.into()]
         }
-        Probe::Sleep(SleepMessage::Request { number, .. }) => {
-            Probe::Sleep(SleepMessage::Response { number, agrees: true })
+        Some(Probe::Health(request)) => health_responses(request),
+        Some(Probe::Sleep(SleepMessage::Request { number, .. })) => {
+            vec![SleepMessage::Response { number, agrees: true }.into()]
         }
-        _ => return None,
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the responses of a member that passes all requested tests at once.
+fn health_responses(request: HealthMessage) -> Vec<MessageBody> {
+    let HealthMessage::Request { stamp, tests_disk, peers, .. } = request else {
+        return Vec::new();
     };
-    Some(response.encode())
+
+    let report = HealthMessage::Response {
+        stamp,
+        report: Report::default(),
+        has_stored: tests_disk,
+        is_outpaced: false,
+        has_corrupt_files: false,
+    };
+    let mut responses = vec![report.into()];
+    for peer in peers {
+        responses.push(HealthMessage::Reached { stamp, peer }.into());
+    }
+    responses
 }
 
 pub(super) fn follower_response(raft: &RaftMessage) -> Option<RaftMessage> {

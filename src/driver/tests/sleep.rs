@@ -14,7 +14,7 @@ use crate::handle::Raft;
 use crate::membership::{Change, Member};
 use crate::runtime::sim::SimError;
 use crate::storage::LogStore as _;
-use crate::transport::probe::{AppliedMessage, SleepMessage};
+use crate::transport::probe::SleepMessage;
 use crate::transport::{
     MessageBody, RaftKind, RaftMessage, Reply, Request, RequestBody, RequestId,
 };
@@ -347,9 +347,8 @@ fn woken_follower_contacts_the_leader_before_it_campaigns() {
         // The next leader is server 2 again. The follower sleeps only once it is ready.
         for _ in 0..5 * TIMEOUT_TICKS {
             server.deliver(2, raft(RaftKind::Heartbeat, last.term));
-            let applied = AppliedMessage::Response { applied: 0, sends_reports: false };
-            server.deliver(2, applied.into());
             server.ticks(1);
+            server.respond_to_reports();
             for request in server.requests() {
                 respond(&server, &request, Ok(Reply::ReadAt { index: 0 }));
             }

@@ -1,8 +1,7 @@
 //! Tests the store of the witness on request, before one server of a pair is stopped.
 //!
 //! The server that is to stop sends a probe again and again, each with a higher number. The other
-//! server confirms each one, starts a test unless one is running, and sends the result. A release
-//! without this module ignores the probes.
+//! server confirms each one, starts a test unless one is running, and sends the result.
 //!
 //! A test only reads the record, and writes to the test object, so it cannot affect a vote or a
 //! commit. It runs beside the operations of the proxy, so that it delays no failover.
@@ -26,8 +25,6 @@ use crate::transport::probe::TestMessage;
 pub(crate) struct PeerTest {
     /// The number of the last request of this server.
     sent: u64,
-    /// The highest number that the other server has confirmed.
-    acknowledged: u64,
     /// The newest result of the other server, with the number of the request that has caused it.
     result: Option<(u64, Result<(), String>)>,
     /// The test that this server runs for the other one. There is at most one.
@@ -57,11 +54,7 @@ impl PeerTest {
                     process: node.env.incarnation,
                     number: self.sent,
                 });
-                if self.acknowledged >= since {
-                    PeerTestState::Running
-                } else {
-                    PeerTestState::Ignored
-                }
+                PeerTestState::Running
             }
         };
         responder.respond_locally((since, state));
@@ -92,9 +85,8 @@ impl PeerTest {
                     self.running = Some(start_test(node, process, number));
                 }
             }
-            TestMessage::Received { process, number } if process == own_process => {
-                self.acknowledged = self.acknowledged.max(number);
-            }
+            // Only the result counts.
+            TestMessage::Received { .. } => {}
             TestMessage::Tested { process, number, result } if process == own_process => {
                 // Keep the newest result: tuples are ordered by `number` first, and `None` is
                 // lowest.
@@ -104,7 +96,7 @@ impl PeerTest {
                 }
             }
             // A late response to a request from before a restart. The numbers begin at 1 again.
-            TestMessage::Received { .. } | TestMessage::Tested { .. } => {}
+            TestMessage::Tested { .. } => {}
         }
     }
 

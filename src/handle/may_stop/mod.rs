@@ -27,13 +27,10 @@ impl Raft {
     /// The check succeeds if a quorum of the other voters is healthy. Since the check began, each
     /// of them must have responded to the leader, completed an fsync, and stored and applied the
     /// entries that existed then. Their disks must have space. Unless the leader is one of them,
-    /// they must also reach each other. A voter with 0.1.3 or earlier is judged by its responses
-    /// and its log.
+    /// they must also reach each other.
     ///
     /// If the quorum needs a [witness](crate::guide::witness), its status must be `Ready`, and both
-    /// servers must read its record and write to its store during the check. A server whose release
-    /// lacks this method does not test the store on request, so only its last periodic check
-    /// counts.
+    /// servers must read its record and write to its store during the check.
     ///
     /// A learner may stop, unless its promotion is pending and would leave no redundancy. So may a
     /// node that has stopped, was removed, or is not part of a cluster. For a `Host`, use

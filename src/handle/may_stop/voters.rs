@@ -20,7 +20,7 @@ struct Evidence<'a> {
     must_apply: u64,
     /// The time since the check began, by the clock of the leader.
     elapsed_on_leader: Duration,
-    /// The progress of the members, which leaders of all releases report.
+    /// The replication progress of the members, as the leader reports it.
     progress: Vec<Progress>,
     survey: Survey,
 }

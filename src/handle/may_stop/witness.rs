@@ -79,14 +79,11 @@ impl Raft {
             let _ = self.shared().calls.push(Call::TestPeer(test_id, responder));
             let (id, state) = response.await.map_err(|_| "this server cannot request a test")?;
 
-            let waited = self.runtime().now().saturating_duration_since(began);
-            match state {
-                PeerTestState::Done(result) => return result,
-                // The check of the voters has just shown that the other server is reachable. If it
-                // ignores the request, it runs an older release without this test, which passes.
-                PeerTestState::Ignored if waited >= election_timeout => return Ok(()),
-                PeerTestState::Ignored | PeerTestState::Running => {}
+            if let PeerTestState::Done(result) = state {
+                return result;
             }
+
+            let waited = self.runtime().now().saturating_duration_since(began);
             if waited >= PEER_TEST_TIMEOUTS * election_timeout {
                 return Err(format!("its test has not ended within {waited:.0?}"));
             }

@@ -128,7 +128,7 @@ impl SharedHost {
         groups: &[AffectedGroup],
     ) -> Result<Vec<Assignment>, MayStopError> {
         // Get the health of all servers from the leader of the cluster. A remote server can check
-        // if it responds, and does not run an old release that lacks this check.
+        // if it responds.
         let cluster = self.catalog.raft();
         let deadline = self.runtime.now() + cluster.election_timeout();
         let Some(survey) = cluster.survey(&SurveyRequest::default(), deadline).await else {
@@ -139,7 +139,7 @@ impl SharedHost {
                 return self.running(group).is_ok();
             }
             let member = survey.member(server.to_raft());
-            member.is_some_and(|member| member.health.responds && !member.is_old)
+            member.is_some_and(|member| member.health.responds)
         };
 
         let mut assignments: Vec<Assignment> = Vec::new();

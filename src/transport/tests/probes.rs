@@ -122,7 +122,7 @@ fn encoding_of_surveys_does_not_change() {
     let member = Finding {
         raft_id: RaftId(4),
         health,
-        is_old: false,
+        reserved: false,
         has_responded: true,
         has_stored: false,
         applied: 5,

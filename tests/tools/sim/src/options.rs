@@ -452,11 +452,6 @@ impl Options {
         }
     }
 
-    /// Returns whether a release knows no health probes, like 0.1.3 and earlier.
-    pub(crate) fn is_old(&self, release: u32) -> bool {
-        self.kontiki_version(release) < self.kontiki_version(NEWEST_RELEASE)
-    }
-
     /// Returns whether the state machines of a release have a companion. The library itself raises
     /// the version of such a server.
     pub(crate) fn has_companion(&self, release: u32) -> bool {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -26,7 +27,6 @@ use crate::options::Options;
 use crate::own_id::OwnId;
 use crate::plan::{Effect, MessageKind, Moment};
 use crate::random::{Stream, stream};
-use crate::releases::{as_old_release, is_health_probe};
 use crate::requests::Request;
 use crate::unknown_peers::as_unknown_peer;
 
@@ -312,8 +312,6 @@ pub(crate) struct WatchedTransport {
     pub(crate) checker: Checker,
     /// `true` if whole messages are transferred. Only these are subject to the faults in [`Links`].
     pub(crate) sends_whole_messages: bool,
-    /// Whether the server must behave like a release without health probes.
-    pub(crate) is_old_release: bool,
     /// The inbox that the node has attached last.
     pub(crate) inbox: Mutex<Option<Weak<dyn Inbox>>>,
 }
@@ -609,6 +607,11 @@ fn is_heartbeat(message: &Message) -> bool {
         || is_health_probe(message)
 }
 
+fn is_health_probe(message: &Message) -> bool {
+    let kind = message.probe_payload().and_then(|payload| payload.first());
+    kind.is_some_and(|kind| HEALTH_PROBES.contains(kind))
+}
+
 /// Shortens a request or response for the trace.
 fn shorten(mut text: String) -> String {
     if let Some((at, _)) = text.char_indices().nth(MAX_TRACED) {
@@ -626,7 +629,6 @@ fn peer_of(server: u64) -> Peer {
 struct WatchedInbox {
     inner: Arc<dyn Inbox>,
     id: NodeId,
-    is_old_release: bool,
     process: Arc<SimProcess>,
     checker: Checker,
 }
@@ -638,9 +640,6 @@ impl Inbox for WatchedInbox {
     }
 
     fn deliver(&self, message: Message) {
-        let message = if self.is_old_release { as_old_release(message) } else { Some(message) };
-        let Some(message) = message else { return };
-
         if let Some(summary) = message.summary()
             && message.to() == Some(self.id)
         {
@@ -691,7 +690,6 @@ impl Transport for WatchedTransport {
         *self.inbox.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(&inbox));
         self.inner.attach(Arc::new(WatchedInbox {
             inner: inbox,
-            is_old_release: self.is_old_release,
             id,
             process,
             checker: self.checker.clone(),
@@ -704,10 +702,6 @@ impl Transport for WatchedTransport {
         if !self.process.is_running() {
             return Err(TransportError::Detached);
         }
-
-        // A server that simulates an old release omits the messages and fields that came later.
-        let message = if self.is_old_release { as_old_release(message) } else { Some(message) };
-        let Some(message) = message else { return Ok(()) };
 
         let disturbance = if is_heartbeat(&message) { None } else { self.links.next_disturbance() };
         match disturbance {
@@ -751,10 +745,6 @@ impl Transport for WatchedTransport {
     }
 
     async fn test_machine(&self, peer: &Peer, patience: Duration) -> MachineState {
-        if self.is_old_release {
-            return MachineState::Unknown;
-        }
-
         let state = self.inner.test_machine(peer, patience).await;
         if state == MachineState::Vanished
             && let Some(id) = peer.id
@@ -769,6 +759,8 @@ impl Transport for WatchedTransport {
     }
 }
 
+/// The kinds of the probes about health; see `docs/formats.md`.
+const HEALTH_PROBES: RangeInclusive<u8> = 19..=23;
 /// The maximum number of characters of a request or response in the trace.
 const MAX_TRACED: usize = 400;
 /// The delay of a disturbed message. Many later ones overtake it.

@@ -71,7 +71,6 @@ impl Cluster {
             checker: self.checker.clone(),
             // `network` carries whole messages. Runs with byte streams have none.
             sends_whole_messages: self.network.is_some(),
-            is_old_release: parts.config.kontiki_version < self.options.config().kontiki_version,
             inbox: Mutex::default(),
         };
 

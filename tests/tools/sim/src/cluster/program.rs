@@ -169,9 +169,6 @@ impl Cluster {
         config.application_version = release;
         config.kontiki_version = self.options.kontiki_version(release);
         config.drain_timeout = config.election_timeout;
-        if self.options.is_old(release) {
-            config.fast_elections = false;
-        }
         config
     }
 

@@ -33,13 +33,7 @@ impl Run {
 
     /// Returns `false` if the cluster has a further fault, or a limit that "Guarantees" admits.
     fn can_be_whole(&self) -> bool {
-        // An old release tests neither its disk nor its links.
-        !self.has_loss() && !self.has_old_release() && !self.cluster.options.has_small_groups
-    }
-
-    pub(super) fn has_old_release(&self) -> bool {
-        let options = &self.cluster.options;
-        options.servers().any(|n| options.is_old(self.cluster.release(n)))
+        !self.has_loss() && !self.cluster.options.has_small_groups
     }
 
     fn is_whole(&self) -> bool {
@@ -235,8 +229,8 @@ impl Run {
         let options = &self.cluster.options;
         let raft = self.cluster.raft(n);
         let is_useless = match fault.defect {
-            // With the witness, a leader needs no link. A leader with 0.1.0 responds to no probe.
-            Defect::Egress | Defect::Ingress => !options.witness && options.batches,
+            // With the witness, a leader needs no link.
+            Defect::Egress | Defect::Ingress => !options.witness,
             // A host without a busy replica does not write.
             Defect::HungDisk => options.groups == 0,
             _ => false,

@@ -13,8 +13,7 @@ impl Run {
     /// Loses the response to a command of a follower in `group`. The command has a session of its
     /// own, or relies on `exactly_once`.
     pub(super) fn lose_response(&mut self, group: Arc<Cluster>, has_own_session: bool) {
-        // A leader with an old release does not tell whether it still has a request.
-        if group.options.sessions.is_none() || self.has_old_release() {
+        if group.options.sessions.is_none() {
             return;
         }
 

@@ -21,8 +21,8 @@ impl Run {
             self.finish_short_run();
         }
 
-        // Unnoticed corruption would be a further fault, and an old release has no way out.
-        if self.is_over() || self.has_loss() || self.has_old_release() {
+        // Unnoticed corruption would be a further fault.
+        if self.is_over() || self.has_loss() {
             return;
         }
         self.wait_until_normal("before the state grows");
