@@ -23,8 +23,7 @@ impl Raft {
     ///
     /// # Errors
     ///
-    /// Fails if no leader responds within the request timeout. A leader with release 0.1.4 or
-    /// earlier never responds.
+    /// Fails if no leader responds within the request timeout.
     #[doc(alias("NOSPACE", "disarm"))]
     pub async fn allow_cleanup(&self, max_bytes: u64, duration: Duration) -> Result<u64, NoLeader> {
         let duration = duration.min(CleanupRequest::MAX_DURATION);

@@ -597,7 +597,7 @@ impl SharedServer {
     fn purpose(&self, request: &http::Request<Body>) -> Purpose {
         let path = request.uri().path();
         let is_safe = request.method().is_safe();
-        if !is_safe && (request.headers().contains_key(PEER_HEADER) || path == PEER_PATH) {
+        if !is_safe && request.headers().contains_key(PEER_HEADER) {
             return Purpose::NewServer;
         }
 
@@ -723,8 +723,6 @@ const RESERVED_PATHS: [&str; 14] = [
 /// Marks the requests of the HTTP transport, whose path the application selects, and its responses
 /// to servers that know the secret.
 const PEER_HEADER: &str = "x-kontiki-peer";
-/// The default path of the HTTP transport. Earlier releases do not send the header.
-const PEER_PATH: &str = "/raft";
 /// The maximum time until the first header of a connection in the reserve is complete.
 const RESERVE_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HEADERS: usize = 100;

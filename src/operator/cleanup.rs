@@ -43,7 +43,6 @@ impl OperatorApi {
 
 /// Long enough to send the commands by hand.
 const DEFAULT_DURATION: Duration = Duration::from_secs(600);
-const NO_RESPONSE: &str = "the leader does not respond to the request for a cleanup; \
-    upgrade it if it runs kontiki 0.1.4 or earlier, and otherwise retry";
+const NO_RESPONSE: &str = "the leader does not respond to the request for a cleanup; retry";
 const NOTHING_GRANTED: &str = "no quorum has space for a cleanup; retry in a minute, and then \
     enlarge the disks or replace the servers; see kontiki::guide::tasks::full_disk";

@@ -31,8 +31,8 @@ impl Field for Message {
                 out.put(&BODY_PROBE);
                 write_payload(payload, out);
             }
-            MessageBody::Host(HostMessage { start, stops, message }) => {
-                out.put(&BODY_HOST).put(start).put(stops).put(&message.is_some());
+            MessageBody::Host(HostMessage { start, reserved, message }) => {
+                out.put(&BODY_HOST).put(start).put(reserved).put(&message.is_some());
                 if let Some(message) = message {
                     message.write(out);
                 }
@@ -102,11 +102,11 @@ fn read_address(bytes: &mut Bytes) -> Result<Arc<str>, DecodeError> {
 
 fn read_host_message(bytes: &mut Bytes) -> Result<HostMessage, DecodeError> {
     let start = read(bytes)?;
-    let stops = read(bytes)?;
+    let reserved = read(bytes)?;
     let has_message: bool = read(bytes)?;
     let message =
         if has_message { Some(Box::new(read_message(bytes, Nesting::Inner)?)) } else { None };
-    Ok(HostMessage { start, stops, message })
+    Ok(HostMessage { start, reserved, message })
 }
 
 impl Field for RaftMessage {

@@ -198,8 +198,8 @@ pub(crate) enum MessageBody {
 pub(crate) struct HostMessage {
     /// Identifies this start of the sender's process.
     pub(crate) start: u64,
-    /// The number of groups that have stopped on the sender since then, for any reason.
-    pub(crate) stops: u64,
+    /// Always 0. 0.1.5 reads this field, and wakes all its groups if the number rises.
+    pub(crate) reserved: u64,
     /// A message of another group, or `None` in a heartbeat. It has no `from_address`, because the
     /// receiver uses the id of the server that has sent it.
     pub(crate) message: Option<Box<Message>>,

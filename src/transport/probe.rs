@@ -21,12 +21,11 @@ use crate::membership::LostDiskStep;
 /// has:
 ///
 /// - the first byte of the probe, which must never change;
-/// - the first version of kontiki's data whose servers all know the probe;
 /// - its [`Length`].
 macro_rules! probes {
     ($($(#[$meta:meta])* $feature:ident($type:ident) {$(
         $(#[$doc:meta])*
-        [$number:tt, since $since:literal, $length:ident] $variant:ident $({ $($fields:tt)+ })?,
+        [$number:tt, $length:ident] $variant:ident $({ $($fields:tt)+ })?,
     )+})+) => {
         /// A decoded probe, by the component that handles it.
         #[derive(Clone, Debug, PartialEq)]
@@ -53,7 +52,6 @@ macro_rules! probes {
         $(
             tagged_enum! { $(#[$meta])* $type, "probe" {$(
                 $(#[$doc])*
-                #[doc = concat!("\n\nKnown since version ", $since, ".")]
                 [$number] $variant $({ $($fields)+ })?,
             )+}}
 
@@ -70,38 +68,38 @@ probes! {
     /// Tells autopilot that a server has not failed, so that it waits longer before a removal.
     Shutdown(ShutdownMessage) {
         /// To the leader: the sender shuts down.
-        [1, since 1, Exact] Own,
+        [1, Exact] Own,
         /// From the leader to the other voters: the member `id` shuts down.
-        [4, since 2, Extensible] Member { id: NodeId },
+        [4, Extensible] Member { id: NodeId },
     }
 
     /// Finds a successor for a leader whose state machine hangs. The response also shows that
     /// a voter is reachable.
     Applied(AppliedMessage) {
         /// Requests the last position that the receiver has applied.
-        [2, since 2, Exact] Request,
+        [2, Exact] Request,
         /// `sends_reports` must be `true`. Otherwise, 0.1.5 assumes that the sender does not know
         /// [`HealthMessage`], and counts its disk as healthy without a test.
-        [3, since 2, Extensible] Response { applied: u64, sends_reports: bool as Appended },
+        [3, Extensible] Response { applied: u64, sends_reports: bool as Appended },
     }
 
     /// Lets the replicas of an idle group agree to sleep. `number` identifies the attempt.
     Sleep(SleepMessage) {
         /// From the leader, whose `last` entry has the current term. The `failed` members need not
         /// agree.
-        [5, since 2, Exact] Request { number: u64, last: LogId, failed: Vec<NodeId> as Rest },
+        [5, Exact] Request { number: u64, last: LogId, failed: Vec<NodeId> as Rest },
         /// If the sender `agrees`, it sleeps now.
-        [6, since 2, Extensible] Response { number: u64, agrees: bool as NotZero },
+        [6, Extensible] Response { number: u64, agrees: bool as NotZero },
     }
 
     /// Confirms that the voter `old` is gone before a server without data replaces it. `asked_at`
     /// is the leader's tick at the request.
     Replacement(ReplacementMessage) {
         /// From the leader. The receiver shows the `step` in its status.
-        [7, since 5, Extensible] Request { old: NodeId, asked_at: Tick, step: LostDiskStep },
+        [7, Extensible] Request { old: NodeId, asked_at: Tick, step: LostDiskStep },
         /// For how long the sender has received no message from `old`, and whether one of its
         /// replicas is unhealthy in a group that also has a replica on `old`.
-        [8, since 5, Extensible] Response {
+        [8, Extensible] Response {
             old: NodeId, asked_at: Tick, silent_for: Duration as Nanos,
             has_failed_replica: bool as Appended,
         },
@@ -111,27 +109,27 @@ probes! {
     Witness(WitnessMessage) {
         /// From the leader, once in each election timeout. The receiver must look for the `nonce`
         /// in the object, if there is one.
-        [9, since 6, Exact] Report {
+        [9, Exact] Report {
             witness: RaftId, nonce: Option<u64> as ZeroIsNone, is_ready: bool,
         },
         /// The response, and the result of each read.
-        [10, since 6, Exact] Found { witness: RaftId, is_found: bool },
+        [10, Exact] Found { witness: RaftId, is_found: bool },
     }
 
     /// Lets the other server of a pair test the store of the witness. `process` is the incarnation
     /// of the server that requests the test, and `number` counts its requests.
     StoreTest(TestMessage) {
-        [11, since 7, Exact] Request { process: u64, number: u64 },
+        [11, Exact] Request { process: u64, number: u64 },
         /// Confirms the request. Without it, 0.1.5 counts a slow test as passed.
-        [12, since 7, Exact] Received { process: u64, number: u64 },
-        [13, since 7, Exact] Tested { process: u64, number: u64, result: Result<(), String> },
+        [12, Exact] Received { process: u64, number: u64 },
+        [13, Exact] Tested { process: u64, number: u64, result: Result<(), String> },
     }
 
     /// Connects the [companions](crate::Companion) of the members. A response has the random
     /// `number` of its query.
     Query(QueryMessage) {
-        [14, since 7, Exact] Query { number: u64, content: Bytes as Rest },
-        [15, since 7, Exact] Response { number: u64, content: Bytes as Rest },
+        [14, Exact] Query { number: u64, content: Bytes as Rest },
+        [15, Exact] Response { number: u64, content: Bytes as Rest },
     }
 
     /// Lets the leader accept only commands that a quorum can store.
@@ -139,61 +137,61 @@ probes! {
         /// To the leader, with each heartbeat: the sender has no space for further commands, at
         /// least until its compaction ends. If needed, it can store `spare_bytes` nevertheless.
         /// `snapshot_bytes` is the size of its newest snapshot, or of a larger attempt that failed.
-        [16, since 8, Extensible] Full {
+        [16, Extensible] Full {
             is_compacting: bool, spare_bytes: u64, snapshot_bytes: u64 as Appended,
         },
         /// To the leader: the sender has space again.
-        [17, since 8, Extensible] Available,
+        [17, Extensible] Available,
         /// From a leader that accepts no commands: the receiver should use its spare bytes for the
         /// log up to the position `last`.
-        [18, since 8, Extensible] Needed { last: LogId },
+        [18, Extensible] Needed { last: LogId },
         /// To the leader: it should accept some commands despite full disks. It responds with a
         /// [`QueryMessage::Response`], which has the granted bytes.
-        [27, since 9, Extensible] Cleanup { request: CleanupRequest },
+        [27, Extensible] Cleanup { request: CleanupRequest },
         /// From the leader of a catalog to a full `Host` that lags behind: it may delete
         /// `replicas`.
-        [28, since 9, Extensible] Discarded { replicas: Vec<NodeId> },
+        [28, Extensible] Discarded { replicas: Vec<NodeId> },
     }
 
     /// Feeds the model of health. Responses repeat the `stamp`, which is the time of the request.
     Health(HealthMessage) {
         /// Requests a report. The receiver must also run an fsync if `tests_disk` is set, and send
         /// a request to the members with the Raft ids `peers`.
-        [19, since 8, Extensible] Request {
+        [19, Extensible] Request {
             stamp: u64, report: Report, tests_disk: bool, peers: Vec<RaftId>,
             has_corrupt_files: bool as Appended,
         },
         /// Sent at once, and again with `has_stored` after the fsync. A leader adds whether the
         /// disk of the receiver `is_outpaced`.
-        [20, since 8, Extensible] Response {
+        [20, Extensible] Response {
             stamp: u64, report: Report, has_stored: bool, is_outpaced: bool,
             has_corrupt_files: bool as Appended,
         },
         /// One of the `peers` has responded.
-        [21, since 8, Extensible] Reached { stamp: u64, peer: RaftId },
+        [21, Extensible] Reached { stamp: u64, peer: RaftId },
     }
 
     /// Lets another server run a check. The result is a [`QueryMessage::Response`].
     Check(CheckMessage) {
         /// To the leader, which responds with a survey.
-        [22, since 8, Extensible] Survey { number: u64, request: SurveyRequest },
+        [22, Extensible] Survey { number: u64, request: SurveyRequest },
         /// To a `Host` with replicas of the `groups`: may `server` be stopped?
-        [23, since 8, Extensible] Groups { number: u64, server: NodeId, groups: Vec<GroupId> },
+        [23, Extensible] Groups { number: u64, server: NodeId, groups: Vec<GroupId> },
     }
 
     /// Lets the voters elect a leader before the election timeout.
     Failover(FailoverMessage) {
         /// To the other voters.
-        [24, since 8, Extensible] Vacancy { announcement: Announcement },
+        [24, Extensible] Vacancy { announcement: Announcement },
     }
 
     /// Finds forwarded commands whose response is lost. `process` is the incarnation of the
     /// follower, and `last` the number of its newest overdue request.
     Forwarding(ForwardingMessage) {
         /// To the leader.
-        [25, since 9, Extensible] Request { process: u64, last: u64 },
+        [25, Extensible] Request { process: u64, last: u64 },
         /// The sender will not respond to the requests before `first_queued` any more.
-        [26, since 9, Extensible] Response { process: u64, last: u64, first_queued: u64 },
+        [26, Extensible] Response { process: u64, last: u64, first_queued: u64 },
     }
 }
 

@@ -94,7 +94,7 @@ fn planned_on_has_one_encoding() {
 fn message_of_a_group_contains_no_other_message() {
     let around = |content: Option<Message>| {
         let content = content.map(Box::new);
-        message(MessageBody::Host(HostMessage { start: 1, stops: 2, message: content }))
+        message(MessageBody::Host(HostMessage { start: 1, reserved: 2, message: content }))
     };
     let nested = around(Some(around(None))).encode().into_bytes();
     assert_eq!(decode_error(nested.to_vec()), DecodeError::Invalid { field: "kind of message" });

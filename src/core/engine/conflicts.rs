@@ -90,7 +90,7 @@ impl Engine {
             response.log_id
         };
         if id.term == 0 {
-            // Earlier releases name no terms.
+            // The follower does not know the term of this entry.
             return None;
         }
 

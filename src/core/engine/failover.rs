@@ -362,7 +362,7 @@ impl Engine {
     /// Enough voters must agree on that. They then take turns, the best candidate first, so that
     /// they do not split the votes. A voter that has yielded to another candidate skips its turn.
     fn campaign_in_turn(&mut self, vacancy: &mut Vacancy, now: Tick) {
-        // After its timeout, a voter needs no agreement. Older releases do not announce theirs.
+        // After its timeout, a voter needs no agreement.
         if !self.is_first_round(vacancy) && !self.is_vacancy_agreed(vacancy) {
             vacancy.agreed_at = None;
             return;

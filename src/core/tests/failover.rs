@@ -244,7 +244,7 @@ fn turn_does_not_wait_for_a_voter_that_announces_no_timeout() {
     cluster.isolated.insert(1);
     cluster.tick(20);
 
-    // Like a voter of 0.1.4, server 3 only responds until its random timeout expires.
+    // Server 3 gets no ticks, so it only responds, and announces no timeout.
     for _ in 0..3 {
         cluster.node(2).handle_tick();
         cluster.settle();

@@ -6,8 +6,8 @@
 //!
 //! While the state machine applies one *job*, each server passes on its share of the next one. This
 //! is its *window*. The state machine never idles, and a command spends at most two jobs in the
-//! log. The leader also limits the whole backlog, because its followers may be faster, or may run
-//! a release without windows. `slow_start.rs` adds a limit for other bottlenecks.
+//! log. The leader also limits the whole backlog, because its followers may be faster.
+//! `slow_start.rs` adds a limit for other bottlenecks.
 
 use std::time::{Duration, Instant};
 

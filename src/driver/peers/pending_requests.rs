@@ -32,8 +32,6 @@ pub(crate) struct PendingRequests {
     max_command_bytes: usize,
     /// The sum of [`PendingRequest::counted_commands`].
     forwarded_commands: usize,
-    /// The leader has said which requests it has, so its silence only shows that a link is slow.
-    leader_reports_losses: bool,
     pub(crate) backoff: Backoff,
 }
 
@@ -61,7 +59,6 @@ impl PendingRequests {
             budget: Budget::new(max_command_bytes),
             max_command_bytes,
             forwarded_commands: 0,
-            leader_reports_losses: false,
             backoff: Backoff::default(),
         }
     }
@@ -120,11 +117,6 @@ impl PendingRequests {
             if *ticks % election_ticks.div_ceil(2) == 0 {
                 last_overdue = Some(number);
             }
-
-            // A leader of an old release never answers. Lost commands must not hold back new ones.
-            if *ticks > election_ticks && !self.leader_reports_losses {
-                self.forwarded_commands -= mem::take(&mut request.counted_commands);
-            }
         }
         last_overdue
     }
@@ -138,7 +130,6 @@ impl PendingRequests {
         first_queued: u64,
         deadline: Instant,
     ) {
-        self.leader_reports_losses = true;
         for (&number, request) in self.pending.range_mut(..=last) {
             let RequestKind::Propose { bundle, permit } = &mut request.kind else { continue };
             if request.to != Some(leader) {
@@ -211,7 +202,6 @@ impl PendingRequests {
             request.deadline = request.deadline.min(deadline);
         }
         self.reset_budget();
-        self.leader_reports_losses = false;
         self.backoff = Backoff::default();
     }
 

@@ -1,5 +1,5 @@
 //! Queries between the [companions](crate::Companion) of the members. They are probes, so they
-//! also pass while a state machine waits inside `apply`, and older releases ignore them.
+//! also pass while a state machine waits inside `apply`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

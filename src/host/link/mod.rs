@@ -137,12 +137,8 @@ impl HostLink {
     fn envelope(&self, route: &Route, message: Option<Message>) -> Message {
         let without_address =
             |message| Box::new(Message { from_address: Arc::clone(&self.no_address), ..message });
-        let host = HostMessage {
-            start: self.start,
-            // Another number would wake all groups of the receiver.
-            stops: 0,
-            message: message.map(without_address),
-        };
+        let host =
+            HostMessage { start: self.start, reserved: 0, message: message.map(without_address) };
         Message {
             cluster: route.local.cluster,
             group: route.local.group,

@@ -26,20 +26,12 @@ struct LinkedServer {
     peer: Arc<Peer>,
     /// The id as text: the address of its replicas in the memberships of their groups.
     name: Arc<str>,
-    /// What its last message has reported.
-    reported: Option<Reported>,
+    /// Identifies the latest start of its process. `None` before its first message.
+    start: Option<u64>,
     /// The start before that one, from which a message may arrive late.
     earlier_start: Option<u64>,
     /// The number of ticks since its last message.
     silent_ticks: u32,
-}
-
-/// The start of a server's process, and the number of replicas that have stopped since then.
-/// Only earlier releases count them. They do not name the group, so all groups must wake.
-#[derive(Clone, Copy)]
-struct Reported {
-    start: u64,
-    stops: u64,
 }
 
 /// The sender and the receiver of a message between servers.
@@ -96,8 +88,8 @@ impl Servers {
     pub(super) fn note_message(&mut self, from: NodeId, message: &HostMessage) -> Option<Arc<str>> {
         let server = self.others.get_mut(&from)?;
         let has_returned = server.silent_ticks > self.max_silent_ticks;
-        let reports_change = server.note_reported(message);
-        if reports_change || has_returned {
+        let has_restarted = server.note_start(message.start);
+        if has_restarted || has_returned {
             self.changed.insert(from);
         }
 
@@ -145,7 +137,7 @@ impl LinkedServer {
         Self {
             peer: Arc::new(Peer { id: Some(member.id), address: member.address.clone() }),
             name: member.id.to_string().into(),
-            reported: None,
+            start: None,
             earlier_start: None,
             silent_ticks: 0,
         }
@@ -159,28 +151,19 @@ impl LinkedServer {
         self
     }
 
-    /// Records the reported numbers. Returns whether the process has started again, or a replica
-    /// has stopped.
-    fn note_reported(&mut self, message: &HostMessage) -> bool {
-        let HostMessage { start, stops, .. } = *message;
+    /// Records the start that a message names. Returns whether the process has started again.
+    fn note_start(&mut self, start: u64) -> bool {
         if self.earlier_start == Some(start) {
             // This is a late message of the previous process.
             return false;
         }
 
-        let new = Reported { start, stops };
-        let before = *self.reported.get_or_insert(new);
-        let has_restarted = before.start != start;
+        let before = self.start.replace(start);
+        let has_restarted = before.is_some_and(|before| before != start);
         if has_restarted {
-            self.earlier_start = Some(before.start);
+            self.earlier_start = before;
         }
-
-        // Only a higher count is new, because messages may be reordered.
-        let has_changed = has_restarted || before.stops < stops;
-        if has_changed {
-            self.reported = Some(new);
-        }
-        has_changed
+        has_restarted
     }
 }
 

@@ -365,24 +365,6 @@ fn late_message_of_an_earlier_process_is_no_restart() {
     assert_eq!(servers.all[0].take_changes(), []);
 }
 
-/// Each report wakes all groups of a server.
-#[test]
-fn stops_of_an_earlier_release_are_reported_once() {
-    let servers = Servers::start();
-    let [one, two, _] = &servers.all[..] else { unreachable!() };
-    let route = lock(&two.link.servers).route(1.into()).unwrap();
-    for stops in 1..=100 {
-        let body = MessageBody::Host(HostMessage { start: two.link.start, stops, message: None });
-        servers.network.inbox("a1").deliver(Message { body, ..two.link.envelope(&route, None) });
-        // The membership is also set after each change of the groups.
-        one.link.set_servers([1, 2, 3].map(member).iter());
-        servers.run(1);
-    }
-    servers.run(400);
-    let changes = one.take_changes();
-    assert!((1..=2).contains(&changes.len()), "{changes:?}");
-}
-
 #[test]
 fn suspended_process_does_not_mark_others_as_failed() {
     let servers = Servers::start();
@@ -406,7 +388,7 @@ fn misdirected_messages_are_passed_to_the_catalog() {
         from: 1.into(),
         from_address: Arc::from(""),
         to: Some(2.into()),
-        body: MessageBody::Host(HostMessage { start: 1, stops: 0, message }),
+        body: MessageBody::Host(HostMessage { start: 1, reserved: 0, message }),
     };
     let misdirected = [
         Message { cluster: ClusterId::from_random(7, 7), ..good.clone() },

@@ -15,9 +15,8 @@ impl HostLink {
     /// the other servers. The future sends heartbeats until the link is dropped.
     ///
     /// Calls `changed` after a server was added, has failed, has returned, has started again or has
-    /// left the cluster, and after a replica has stopped on a server of an earlier release.
-    /// [`HostShare::is_alive`] is up to date by then. `changed` must not hold a strong reference to
-    /// the link.
+    /// left the cluster. [`HostShare::is_alive`] is up to date by then. `changed` must not hold a
+    /// strong reference to the link.
     ///
     /// [`HostShare::is_alive`]: crate::driver::HostShare::is_alive
     pub(crate) fn watch(

@@ -17,20 +17,17 @@ use crate::transport::Rejection;
 /// Derives the encoding and the properties of the errors of an operation. Each row has:
 ///
 /// - the code;
-/// - the first version of kontiki's data whose servers all know the code;
 /// - the [`ErrorClass`] and the [`Retry`];
 /// - the variant, and for each of its fields the value of [`Detail`] that carries it.
 ///
 /// All operations also have `NoLeader`, `Removed`, `Stopped` and `Unknown`, which need no row.
 macro_rules! errors {
     ($error:ident {$(
-        [$code:tt, since $since:literal, $class:ident, $retry:ident]
+        [$code:tt, $class:ident, $retry:ident]
         $variant:ident $({ $($field:tt: $value:ident),+ })?,
     )+}) => {
         impl $error {
             /// Returns the error that another server has reported.
-            ///
-            $(#[doc = concat!("- `", stringify!($variant), "`: since version ", $since, ".")])+
             pub(crate) fn from_rejection(rejection: &Rejection) -> Self {
                 let (code, detail) = match rejection {
                     Rejection::Operation { code, detail } => (code, Detail::decode(detail)),
@@ -90,29 +87,29 @@ macro_rules! errors {
 }
 
 errors! { MembershipError {
-    [ADDRESS_TAKEN, since 1, Conflict, AfterFix] AddressTaken { address: text, id: server },
-    [2, since 1, Unavailable, Automatic] InProgress,
-    [3, since 1, Conflict, ByCaller] LastVoter,
-    [4, since 1, Invalid, AfterFix] BadMember,
-    [5, since 1, NotFound, ByCaller] NotFound { id: server },
-    [6, since 1, Conflict, ByCaller] AlreadyHasRole { id: server, role: current_role },
-    [7, since 1, Conflict, ByCaller] Superseded { now: number },
-    [8, since 1, Conflict, AfterFix] UsedId { id: server },
-    [9, since 1, Invalid, AfterFix] TooLarge,
-    [10, since 1, Unavailable, ByCaller] NotReady { id: server },
-    [11, since 1, Conflict, AfterFix] NameTaken { name: text, id: server },
-    [12, since 1, Conflict, AfterFix] UnsupportedVersion { 0: versions },
-    [13, since 1, Conflict, ByCaller] WouldLoseQuorum { unreachable: server },
-    [14, since 2, Unavailable, ByCaller] StateNotSaved { reason: text },
-    [15, since 3, Unknown, ByCaller] Unconfirmed,
-    [16, since 6, Conflict, ByCaller] WitnessNeedsPair,
+    [ADDRESS_TAKEN, Conflict, AfterFix] AddressTaken { address: text, id: server },
+    [2, Unavailable, Automatic] InProgress,
+    [3, Conflict, ByCaller] LastVoter,
+    [4, Invalid, AfterFix] BadMember,
+    [5, NotFound, ByCaller] NotFound { id: server },
+    [6, Conflict, ByCaller] AlreadyHasRole { id: server, role: current_role },
+    [7, Conflict, ByCaller] Superseded { now: number },
+    [8, Conflict, AfterFix] UsedId { id: server },
+    [9, Invalid, AfterFix] TooLarge,
+    [10, Unavailable, ByCaller] NotReady { id: server },
+    [11, Conflict, AfterFix] NameTaken { name: text, id: server },
+    [12, Conflict, AfterFix] UnsupportedVersion { 0: versions },
+    [13, Conflict, ByCaller] WouldLoseQuorum { unreachable: server },
+    [14, Unavailable, ByCaller] StateNotSaved { reason: text },
+    [15, Unknown, ByCaller] Unconfirmed,
+    [16, Conflict, ByCaller] WitnessNeedsPair,
 }}
 
 errors! { TransferError {
-    [1, since 1, Unavailable, ByCaller] InProgress,
-    [2, since 1, NotFound, ByCaller] NotFound { id: server },
-    [3, since 1, Conflict, ByCaller] NotVoter { id: server },
-    [4, since 1, Unavailable, ByCaller] TimedOut,
+    [1, Unavailable, ByCaller] InProgress,
+    [2, NotFound, ByCaller] NotFound { id: server },
+    [3, Conflict, ByCaller] NotVoter { id: server },
+    [4, Unavailable, ByCaller] TimedOut,
 }}
 
 /// What an error means for the client of a service. It determines the HTTP status.
@@ -143,7 +140,7 @@ pub(crate) enum Retry {
 
 /// The response to a server without data that wants to replace the member `old` at its address.
 ///
-/// It is a [`MembershipError::AddressTaken`] with a step, which servers before version 5 ignore.
+/// It is a [`MembershipError::AddressTaken`] with a step.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ReplacementPending {
     pub(crate) address: String,
@@ -186,15 +183,13 @@ impl ProposeError {
     }
 }
 
-/// Encodes [`ProposeError::LogFull`]. Servers before version 2 propose the command again until its
-/// deadline.
+/// Encodes [`ProposeError::LogFull`].
 pub(crate) fn log_full(reason: &str) -> Rejection {
     let detail = Detail { text: Some(reason.to_owned()), ..Detail::default() };
     Rejection::Operation { code: LOG_FULL, detail: detail.encode() }
 }
 
-/// Encodes [`ProposeError::StorageFull`]. Releases up to 0.1.3 propose the command again until its
-/// deadline.
+/// Encodes [`ProposeError::StorageFull`].
 pub(crate) fn storage_full() -> Rejection {
     Rejection::Operation { code: STORAGE_FULL, detail: Detail::default().encode() }
 }

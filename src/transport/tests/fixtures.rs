@@ -39,7 +39,7 @@ fn messages() -> Vec<Message> {
     let bodies = bodies.chain(responses.map(MessageBody::Response));
     let probe = || MessageBody::Probe("probe".into());
     let contents = [None, Some(Box::new(message(probe())))];
-    let hosts = contents.map(|message| HostMessage { start: 15, stops: 16, message });
+    let hosts = contents.map(|message| HostMessage { start: 15, reserved: 16, message });
     bodies.chain([probe()]).chain(hosts.map(MessageBody::Host)).map(message).collect()
 }
 

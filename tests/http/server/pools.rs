@@ -96,7 +96,8 @@ fn flood_leaves_room_for_other_addresses_servers_and_probes() {
                 assert_eq!(status(&next_response(&mut other).await), "200", "{flood:?}");
                 open.push(other);
             }
-            for request in [&get("/live"), "POST /raft HTTP/1.1\r\nConnection: close\r\n\r\n"] {
+            let from_peer = "POST /raft HTTP/1.1\r\nX-Kontiki-Peer: 1\r\nConnection: close\r\n\r\n";
+            for request in [&get("/live"), from_peer] {
                 assert_eq!(status(&harness.request(request).await), "200", "{flood:?}");
             }
             assert_eq!(harness.sim.descriptors_exhausted(), 0);

@@ -19,7 +19,7 @@ const BEGINNINGS: [&str; 10] = [
     "GET /stream HTTP/1.1\r\n\r\n",
     "GET /wait HTTP/1.1\r\n\r\n",
     "PUT / HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
-    "POST /raft HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
+    "POST /raft HTTP/1.1\r\nX-Kontiki-Peer: 1\r\nContent-Length: 9\r\n\r\nx",
 ];
 
 #[test]

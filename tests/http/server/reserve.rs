@@ -26,7 +26,7 @@ const WAITING: [&str; 9] = [
     "PUT / HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
     "PUT /v1/operator/snapshot HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
     "PUT / HTTP/1.1\r\nX-Kontiki-Peer: 1\r\n\r\n",
-    "POST /raft HTTP/1.1\r\nContent-Length: 9\r\n\r\nx",
+    "POST /raft HTTP/1.1\r\nX-Kontiki-Peer: 1\r\nContent-Length: 9\r\n\r\nx",
 ];
 
 fn small() -> ServerConfig {
@@ -116,10 +116,11 @@ fn writes_use_a_quarter_of_the_reserve() {
 fn connection_of_a_server_is_not_replaced() {
     for waiting in WAITING {
         with_server(small(), move |harness| async move {
-            let mut server = harness.send("POST /raft HTTP/1.1\r\n\r\n").await;
+            let mut server = harness.send("POST /raft HTTP/1.1\r\nX-Kontiki-Peer: 1\r\n\r\n").await;
             pause(&harness.client, 1_000).await;
             let _open = occupy(&harness, waiting, 30).await;
-            server.write_all(b"POST /raft HTTP/1.1\r\nConnection: close\r\n\r\n").await.unwrap();
+            let last = b"POST /raft HTTP/1.1\r\nX-Kontiki-Peer: 1\r\nConnection: close\r\n\r\n";
+            server.write_all(last).await.unwrap();
             let responses = read_all(&mut server).await;
             assert_eq!(responses.matches("HTTP/1.1 200").count(), 2, "{waiting:?}");
         });

@@ -204,14 +204,15 @@ fn servers_stay_ready_and_can_be_replaced_while_all_disks_are_full() {
     });
 }
 
-/// Like a leader with 0.1.4, this one sends heartbeats, but does not respond to the request.
+/// The leader sends heartbeats, but does not receive the request.
 #[test]
 fn cleanup_fails_with_advice_if_the_leader_ignores_it() {
     run(3, async |cluster| {
         cluster.set(&[2], |it| it.blocked = vec![1]);
         let request = Request::post(cleanup::PATH).body(Body::empty()).unwrap();
         let failure = response(&api(cluster.raft(2)), request).await;
-        assert!(failure.status == 500 && failure.body.contains("0.1.4"), "{}", failure.body);
+        assert_eq!(failure.status, 500);
+        assert!(failure.body.contains("the request for a cleanup; retry"), "{}", failure.body);
     });
 }
 
