@@ -68,10 +68,6 @@ async fn request(options: &Options) -> Result<Value, Box<dyn Error>> {
 
     match status {
         StatusCode::OK => Ok(serde_json::from_slice(&body)?),
-        // The response for an unknown group has the same status, and a text.
-        StatusCode::NOT_FOUND if body.is_empty() || options.connection.group.is_none() => {
-            Err("this server cannot allow a cleanup; it needs a later release than 0.1.4".into())
-        }
         _ => Err(options.connection.unexpected(status, &body)),
     }
 }

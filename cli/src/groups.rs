@@ -249,7 +249,7 @@ impl Server {
     }
 }
 
-pub(crate) const PATH: &str = "/v1/kontiki/groups";
+const PATH: &str = "/v1/kontiki/groups";
 const MAX_BYTES: usize = 1 << 20;
 /// The table and the lines above it fit into a terminal.
 const MAX_ROWS: usize = 20;

@@ -92,11 +92,6 @@ async fn request(
 
     let response = connection.open(Method::GET, &path, Body::empty()).await?;
     let status = response.status();
-    if status == StatusCode::NOT_FOUND {
-        let text = "the release of this server has no such check; use `kontiki status` instead";
-        return Err(text.into());
-    }
-
     let body = response.into_body().collect(MAX_BYTES).await?;
     match serde_json::from_slice::<Value>(&body) {
         Ok(verdict) if verdict["MayStop"].is_boolean() => Ok((status, verdict)),

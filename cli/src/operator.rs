@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::autopilot;
-use crate::groups;
 use crate::new_file::NewFile;
 use crate::nomad::{Connection, Format, escaped, failed, print_table};
 use crate::output;
@@ -331,12 +330,6 @@ async fn download(response: Response<Body>, file: &Path) -> Result<(), Box<dyn E
 }
 
 async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Error>> {
-    if connection.group.is_some() {
-        // A server of release 0.1 ignores the group, and would replace its only state.
-        let groups: Result<Value, _> = connection.get(groups::PATH).await;
-        groups.map_err(failed("Error querying groups"))?;
-    }
-
     let opened = smol::fs::File::open(file).await;
     let backup = opened.map_err(|error| format!("{}: {error}", file.display()))?;
     let bar = progress::bar(Some(backup.metadata().await?.len()));

@@ -32,40 +32,21 @@ pub(crate) struct Options {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Status {
-    commit_index: u64,
     health: String,
     leader_address: String,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     lost_disks: Vec<Note>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     majority_lost: bool,
     outage: Option<String>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     overloaded: bool,
     ready: bool,
     servers: Vec<Server>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     snapshot_error: Option<String>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     migration_error: Option<String>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     pending_migration: Option<String>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     pending_expiry: Option<String>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     busy_with: Option<String>,
     term: u64,
     tolerated_failures: Option<usize>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     witness: Option<Note>,
 }
 
@@ -73,15 +54,10 @@ struct Status {
 #[serde(rename_all = "PascalCase")]
 struct Server {
     address: String,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     has_corrupt_files: bool,
-    #[serde(default, rename = "ID")]
+    #[serde(rename = "ID")]
     id: String,
     leader: bool,
-    matched_index: Option<u64>,
-    /// Missing in the responses of older releases.
-    #[serde(default)]
     missing_entries: Option<u64>,
     name: String,
     problem: Option<String>,
@@ -146,9 +122,7 @@ async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
 
     let status = Status::deserialize(&response)?;
     if !options.format.json {
-        if let Ok(versions) = Versions::deserialize(&response)
-            && let Some(note) = versions.note()
-        {
+        if let Some(note) = Versions::deserialize(&response)?.note() {
             println!("Versions: {note} (see `kontiki versions`)");
         }
         print_text(&status);
@@ -260,16 +234,11 @@ impl Server {
             return "unknown".to_owned();
         }
 
-        let missing = match (self.missing_entries, self.matched_index) {
-            (Some(missing), _) => missing,
-            // In older releases, each entry has its own index.
-            (None, Some(matched)) => status.commit_index.saturating_sub(matched),
-            (None, None) => return "unknown".to_owned(),
-        };
-        match missing {
-            0 => "up to date".to_owned(),
-            1 => "1 entry behind".to_owned(),
-            _ => format!("{missing} entries behind"),
+        match self.missing_entries {
+            None => "unknown".to_owned(),
+            Some(0) => "up to date".to_owned(),
+            Some(1) => "1 entry behind".to_owned(),
+            Some(missing) => format!("{missing} entries behind"),
         }
     }
 }
@@ -282,13 +251,13 @@ mod tests {
 
     use super::*;
 
-    /// Earlier releases compare their own log with their own commit index.
     #[test]
     fn log_is_unknown_without_a_leader() {
         let status = json!({
-            "CommitIndex": 7, "Health": "", "LeaderAddress": "", "Term": 1, "Ready": false,
+            "Health": "", "LeaderAddress": "", "LostDisks": [], "MajorityLost": false,
+            "Overloaded": false, "Ready": false, "Term": 1,
             "Servers": [{
-                "Address": "a", "ID": "id", "Leader": false, "MatchedIndex": 7,
+                "Address": "a", "HasCorruptFiles": false, "ID": "id", "Leader": false,
                 "MissingEntries": 0, "Name": "n1", "Responds": true, "Role": "voter",
             }],
         });
@@ -301,27 +270,24 @@ mod tests {
 
     #[test]
     fn missing_leader_or_majority_is_a_failure() {
-        let failure = |leader: &str, is_lost: Option<bool>, responds: Option<bool>| {
+        let failure = |leader: &str, is_lost: bool, responds: Option<bool>| {
             let server = |name: &str, responds: Option<bool>| {
                 json!({
-                    "Address": "a", "Leader": false, "Name": name, "Responds": responds,
-                    "Role": "voter",
+                    "Address": "a", "HasCorruptFiles": false, "ID": "id", "Leader": false,
+                    "Name": name, "Responds": responds, "Role": "voter",
                 })
             };
-            let mut status = json!({
-                "CommitIndex": 1, "Health": "", "LeaderAddress": leader, "Term": 1,
-                "Ready": !leader.is_empty(),
+            let status = json!({
+                "Health": "", "LeaderAddress": leader, "LostDisks": [], "MajorityLost": is_lost,
+                "Overloaded": false, "Ready": !leader.is_empty(), "Term": 1,
                 "Servers": [server("n2", responds), server("n3", responds)],
             });
-            if let Some(is_lost) = is_lost {
-                status["MajorityLost"] = is_lost.into();
-            }
             Status::deserialize(&status).unwrap().failure()
         };
-        assert_eq!(failure("a", Some(false), Some(true)), None);
+        assert_eq!(failure("a", false, Some(true)), None);
         let lost = "the server reaches no quorum of the voters: no response from n2, n3";
-        assert_eq!(failure("", Some(true), Some(false)).unwrap(), lost);
-        assert_eq!(failure("a", Some(true), Some(false)).unwrap(), lost, "before it steps down");
-        assert_eq!(failure("", None, None).unwrap(), "the server knows no leader");
+        assert_eq!(failure("", true, Some(false)).unwrap(), lost);
+        assert_eq!(failure("a", true, Some(false)).unwrap(), lost, "before it steps down");
+        assert_eq!(failure("", false, None).unwrap(), "the server knows no leader");
     }
 }

@@ -31,11 +31,11 @@ enum Action {
     Release,
 }
 
-/// The versions in the status of a cluster. Older releases report none of kontiki's own data.
+/// The versions in the status of a cluster.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Versions {
-    active_kontiki_version: Option<u32>,
+    active_kontiki_version: u32,
     active_version: u32,
     servers: Vec<Server>,
     version_held: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Versions {
 #[serde(rename_all = "PascalCase")]
 struct Server {
     address: String,
-    kontiki_version: Option<u32>,
+    kontiki_version: u32,
     name: String,
     /// 0 until the server has announced it.
     version: u32,
@@ -93,7 +93,7 @@ fn print_versions(versions: Versions) {
 
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
     for Server { address, kontiki_version, name, version } in versions.servers {
-        rows.push([name, address, version_text(Some(version)), version_text(kontiki_version)]);
+        rows.push([name, address, version_text(version), version_text(kontiki_version)]);
     }
     print_table(&rows);
 }
@@ -112,7 +112,7 @@ impl Versions {
     pub(crate) fn note(&self) -> Option<&'static str> {
         let has_newer_application =
             self.servers.iter().any(|server| server.version > self.active_version.max(1));
-        let announced = self.servers.iter().filter_map(|server| server.kontiki_version);
+        let announced = self.servers.iter().map(|server| server.kontiki_version);
         let announced: Vec<u32> = announced.filter(|version| *version > 0).collect();
         let has_mixed_kontiki = announced.iter().any(|version| *version != announced[0]);
 
@@ -126,10 +126,10 @@ impl Versions {
     }
 }
 
-fn version_text(version: Option<u32>) -> String {
+fn version_text(version: u32) -> String {
     match version {
-        None | Some(0) => "unknown".to_owned(),
-        Some(version) => version.to_string(),
+        0 => "unknown".to_owned(),
+        version => version.to_string(),
     }
 }
 

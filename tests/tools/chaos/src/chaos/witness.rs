@@ -16,15 +16,13 @@ use crate::kv::Client;
 use crate::server::{self, JoinMode, Server};
 use crate::{ports, wall};
 
-/// With `--old`, also runs this program of an earlier release. With `--histories`, writes the
-/// histories for Porcupine to this file.
+/// With `--histories`, writes the histories for Porcupine to this file.
 pub(crate) fn run(words: &[&str]) -> Result<(), String> {
-    let (mut kills, mut old, mut file) = (50, None, None);
+    let (mut kills, mut file) = (50, None);
     for option in words.chunks(2) {
         match option {
             ["--histories", path] => file = Some(path),
             ["--kills", count] => kills = count.parse().map_err(|_| USAGE)?,
-            ["--old", program] => old = Some(*program),
             _ => return Err(USAGE.to_owned()),
         }
     }
@@ -36,10 +34,7 @@ pub(crate) fn run(words: &[&str]) -> Result<(), String> {
         let mut pair = Pair::start(directory.path(), is_http)?;
         let history = pair.kill_under_load(kills)?;
         histories += &format!("{}\n", json!({ "name": name, "operations": history }));
-        match old {
-            Some(program) if !is_http => pair.return_to_release(program)?,
-            _ => pair.recover()?,
-        }
+        pair.recover()?;
     }
     file.map_or(Ok(()), |file| fs::write(file, histories).map_err(|error| error.to_string()))
 }
@@ -137,13 +132,6 @@ impl Pair {
         self.expect_stop(0, "the cluster was recovered from another server")?;
         self.servers[1].start(None)?;
         self.until("the recovered server serves", || self.status(1)["Ready"] == true)
-    }
-
-    /// Checks that an earlier release refuses the data of a cluster with a witness.
-    fn return_to_release(&mut self, program: &str) -> Result<(), String> {
-        self.servers[1].kill();
-        (self.servers[1].program, self.servers[1].options) = (program.to_owned(), Vec::new());
-        self.expect_stop(1, "the cluster uses a newer version (kontiki 6")
     }
 
     fn expect_stop(&mut self, n: usize, message: &str) -> Result<(), String> {
