@@ -225,6 +225,7 @@ fn command_that_waits_too_long_for_a_free_request_is_rejected() {
 
     // The request becomes free five ticks before the deadline of the command.
     for _ in 0..295 {
+        server.respond_to_reports();
         server.append(term, &[]);
         server.ticks(1);
     }

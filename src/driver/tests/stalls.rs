@@ -170,6 +170,7 @@ fn waiting_calls_stay_limited_between_the_attempts_to_read_the_log() {
         permits.iter().any(Result::is_err)
     };
     let tick = || {
+        server.respond_to_reports();
         heartbeat(&server);
         server.ticks(1);
     };

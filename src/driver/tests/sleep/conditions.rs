@@ -176,7 +176,12 @@ fn pass_ticks(server: &TestServer, count: u32) {
     for _ in 0..count {
         server.ticks(1);
         let status = server.raft.status();
-        if status.can_serve { server.run() } else { server.append(status.term, &[]) }
+        if status.can_serve {
+            server.run();
+        } else {
+            server.respond_to_reports();
+            server.append(status.term, &[]);
+        }
     }
 }
 
