@@ -104,7 +104,9 @@ fn unidentified_peer_is_disconnected_after_timeout() {
             pause(&*sim.process(0), 1_000).await;
         }
         assert!((11..=13).contains(&in_two.messages()), "{}", in_two.messages());
-        assert_eq!(read_to_end(&sim, &mut sending).await, (vec![], 0));
+        // The server has reported its progress while the messages arrived.
+        let reports = frame(10, &[]).repeat(4);
+        assert_eq!(read_to_end(&sim, &mut sending).await, (reports, 0));
         assert_eq!(two.stats().counters.expired, 3);
     });
 }
