@@ -1,52 +1,42 @@
 //! Files that exist either completely or not at all.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-/// A file with a temporary name. It is removed when it is dropped before [`finish`](Self::finish).
+use tempfile::NamedTempFile;
+
+/// A private file with a random, temporary name. It is removed when it is dropped before
+/// [`finish`](Self::finish).
 ///
 /// Writes block the thread. The files of smol write in the background, and lose the reason of a
 /// failure.
 pub(crate) struct NewFile {
-    /// Declared first, because Windows cannot remove an open file.
-    file: File,
-    unfinished: Unfinished,
+    file: NamedTempFile,
     path: PathBuf,
 }
 
-/// The current name of a file that is not complete.
-struct Unfinished(Option<PathBuf>);
-
 impl NewFile {
     pub(crate) fn create(path: &Path) -> Result<Self, String> {
-        let temporary = temporary(path);
-        let file = File::create(&temporary).map_err(failed(path))?;
-        Ok(Self { file, unfinished: Unfinished(Some(temporary)), path: path.to_owned() })
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("kontiki-").suffix(".tmp");
+        let file = builder.tempfile_in(directory_of(path)).map_err(failed(path))?;
+        Ok(Self { file, path: path.to_owned() })
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.file.write_all(bytes).map_err(failed(&self.path))
+        self.file.as_file().write_all(bytes).map_err(failed(&self.path))
     }
 
-    /// Gives the file its name, and makes the content and the name durable.
-    pub(crate) fn finish(mut self) -> Result<(), String> {
-        self.file.sync_all().map_err(failed(&self.path))?;
-        fs::rename(temporary(&self.path), &self.path).map_err(failed(&self.path))?;
-        self.unfinished.0 = None;
+    /// Gives the file its name, and makes the content and the name durable. Fails if another file
+    /// has that name, because the program that wrote it may have reported success.
+    pub(crate) fn finish(self) -> Result<(), String> {
+        let Self { file, path } = self;
+        file.as_file().sync_all().map_err(failed(&path))?;
+        file.persist_noclobber(&path).map_err(io::Error::from).map_err(failed(&path))?;
 
         // The operator may delete an older backup next, and a power failure could undo the rename.
-        sync_name(&self.path).map_err(failed(&self.path))
-    }
-}
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if let Some(path) = &self.0
-            && let Err(error) = fs::remove_file(path)
-        {
-            eprintln!("kontiki: cannot remove {}: {error}", path.display());
-        }
+        sync_name(&path).map_err(failed(&path))
     }
 }
 
@@ -58,8 +48,7 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let directory = directory.unwrap_or_else(|| Path::new("."));
+    let directory = directory_of(path);
     match File::open(directory).and_then(|directory| directory.sync_all()) {
         // Some network file systems lack the operation, and a directory may be write-only.
         Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported) => {
@@ -71,10 +60,9 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
     }
 }
 
-fn temporary(path: &Path) -> PathBuf {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    temporary.into()
+fn directory_of(path: &Path) -> &Path {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or_else(|| Path::new("."))
 }
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> String {
@@ -83,7 +71,27 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> String {
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
+
+    #[test]
+    fn of_two_overlapping_files_only_the_first_one_gets_the_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup.tgz");
+        let mut first = NewFile::create(&path).unwrap();
+        let mut second = NewFile::create(&path).unwrap();
+        first.write(b"first").unwrap();
+        second.write(b"second").unwrap();
+
+        first.finish().unwrap();
+        second.finish().unwrap_err();
+
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn directory_of_a_relative_path_is_fsynced() {

@@ -277,7 +277,8 @@ async fn save(
     connection: &Connection,
 ) -> Result<(), Box<dyn Error>> {
     let now = Smol::new().wall_clock().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
-    let file = file.unwrap_or_else(|| format!("kontiki-state-{now}.snap").into());
+    let group = connection.group.map(|group| format!("-group-{group}")).unwrap_or_default();
+    let file = file.unwrap_or_else(|| format!("kontiki-state-{now}{group}.snap").into());
     if file.exists() {
         return Err(format!("Destination file already exists: {file:?}").into());
     }

@@ -61,7 +61,7 @@ fn interrupted_backup_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let (child, mut stream) = start(directory.path(), "", SAVE);
         begin_backup(&mut stream, 1 << 30);
-        while !directory.path().join("backup.tgz.tmp").exists() {
+        while fs::read_dir(directory.path()).unwrap().count() == 0 {
             stream.write_all(&[0; 4_096]).unwrap();
         }
         assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().is_ok());

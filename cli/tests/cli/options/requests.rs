@@ -38,6 +38,7 @@ fn serve(net: Arc<dyn Net>) -> (Server, mpsc::Receiver<String>) {
 #[track_caller]
 fn assert_first_request(arguments: &str, parts: &[&str]) {
     let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("backup"), "").unwrap();
     let (server, requests) = serve(Arc::new(Smol::new()));
     let arguments = format!("{arguments} --address=http://{}", server.local_address());
 
@@ -58,7 +59,7 @@ fn commands_for_one_group_use_the_connection_options() {
         "operator raft remove-peer --peer-id=a",
         "operator raft remove-witness",
         "operator raft transfer-leadership --peer-id=a",
-        "operator snapshot restore file",
+        "operator snapshot restore backup",
         "operator snapshot save file",
         "server members",
         "status",
