@@ -40,6 +40,8 @@ pub struct Builder<H> {
     wrap: Box<dyn FnOnce(Parts) -> Parts + Send>,
     /// The reason why the witness could not be opened.
     witness_error: Option<io::Error>,
+    /// A mistake in the options that were applied to this builder.
+    invalid_option: Option<ConfigError>,
 }
 
 type IntoHandle<H> = Box<dyn FnOnce(Raft) -> H + Send>;
@@ -80,10 +82,12 @@ impl<H> Builder<H> {
             state_version: None,
             wrap: Box::new(|parts| parts),
             witness_error: None,
+            invalid_option: None,
         }
     }
 
-    /// Sets the directory for the log and the snapshots. It is created if it does not exist.
+    /// Sets the directory for the log and the snapshots. It is created if it does not exist. On
+    /// Unix, new directories and files are private to their owner.
     ///
     /// In a simulation, each process has its own disk.
     #[must_use]
@@ -310,6 +314,15 @@ impl<H> Builder<H> {
         self
     }
 
+    /// Lets the start fail with a [`ConfigError`]. Only `ServerOptions` uses it. Not part of the
+    /// API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn invalid_option(mut self, field: &'static str, rule: &'static str) -> Self {
+        self.invalid_option = Some(ConfigError { field, rule });
+        self
+    }
+
     /// Converts the handle that [`start`](Self::start) returns. With it, a library offers this
     /// builder for its own type of handle.
     #[must_use]
@@ -363,6 +376,7 @@ impl<H> Builder<H> {
             state_version: self.state_version,
             wrap: self.wrap,
             witness_error: self.witness_error,
+            invalid_option: self.invalid_option,
         };
         (builder, self.into_handle)
     }
@@ -379,6 +393,9 @@ impl Builder<Raft> {
     /// cluster.
     async fn start_raft(mut self) -> Result<Raft, StartError> {
         // Check the settings of the builder first, so that a mistake leaves the stores untouched.
+        if let Some(error) = self.invalid_option {
+            return Err(error.into());
+        }
         let transport =
             self.transport.ok_or(ConfigError { field: "transport", rule: "must be set" })?;
         if let Some(error) = self.witness_error {

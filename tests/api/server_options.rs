@@ -26,15 +26,52 @@ fn member(n: u64, count: u64) -> Value {
     json!({ "data_dir": "data", "peer_listen": address(n), "cluster": cluster })
 }
 
-#[cfg(feature = "slow-tests")]
+/// Returns the settings of a single server, with those of `more`.
+fn single(mut more: Value) -> Value {
+    more["data_dir"] = "data".into();
+    more["single_server"] = true.into();
+    more
+}
+
 #[test]
-fn server_without_a_directory_warns() {
-    logs::install();
+fn missing_setting_prevents_the_start() {
+    for (missing, reason) in [
+        ("cluster", "cluster must be set"),
+        ("data_dir", "data_dir must be set"),
+        ("peer_listen", "peer_listen must be set"),
+    ] {
+        run(|machines| async move {
+            let mut settings = member(1, 3);
+            settings.as_object_mut().unwrap().remove(missing);
+
+            let error = start(&machines.sim, 1, settings).await.err().unwrap();
+            assert!(error.to_string().contains(reason), "{error}");
+        });
+    }
+}
+
+#[test]
+fn single_server_needs_a_directory_and_no_list() {
     run(|machines| async move {
-        start(&machines.sim, 1, json!({ "data_dir": "data" })).await.unwrap();
-        assert_eq!(logs::take_warnings(), "");
-        start(&machines.sim, 2, json!({})).await.unwrap();
-        assert!(logs::take_warnings().contains("keeps its data only in memory"));
+        for (settings, reason) in [
+            (json!({}), "data_dir must be set"),
+            (json!({ "single_server": true }), "data_dir must be set"),
+            (single(member(1, 3)), "cluster must be empty"),
+        ] {
+            let error = start(&machines.sim, 1, settings).await.err().unwrap();
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+    });
+}
+
+#[test]
+fn only_the_application_can_select_memory() {
+    assert!(serde_json::from_value::<ServerOptions>(json!({ "is_in_memory": true })).is_err());
+
+    run(|machines| async move {
+        let builder = Node::builder(machines.sim.process(1), Journal::default());
+        let node = ServerOptions::in_memory().apply(builder).start().await.unwrap();
+        assert_eq!(node.propose(&"a line".to_owned()).await, Ok(1));
     });
 }
 
@@ -76,15 +113,19 @@ fn pair_uses_the_witness_at_a_url_with_its_token() {
 
 #[test]
 fn invalid_witness_prevents_the_start() {
+    let comment = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&comment, "#TODO\n").unwrap();
+
     for (settings, reason) in [
         (json!({ "witness": "" }), "`witness` is empty"),
         (json!({ "witness": "ftp://host" }), "must have the form http://HOST"),
         (json!({ "witness_token_file": "token" }), "needs a URL"),
         (json!({ "witness": "shared", "witness_token_file": "token" }), "needs a URL"),
         (json!({ "witness": "http://host", "witness_token_file": "missing" }), "missing: "),
+        (json!({ "witness": "http://host", "witness_token_file": comment.path() }), "comment"),
     ] {
         run(|machines| async move {
-            let error = start(&machines.sim, 1, settings).await.err().unwrap();
+            let error = start(&machines.sim, 1, single(settings)).await.err().unwrap();
             let text = Chain(&error).to_string();
             assert!(
                 text.starts_with("cannot use the witness: ") && text.contains(reason),
@@ -97,7 +138,7 @@ fn invalid_witness_prevents_the_start() {
 #[test]
 fn never_form_cluster_is_an_option() {
     run(|machines| async move {
-        let settings = |on: bool| json!({ "data_dir": "data", "never_form_cluster": on });
+        let settings = |on: bool| single(json!({ "never_form_cluster": on }));
         let error = start(&machines.sim, 1, settings(true)).await.err().unwrap();
         let text = Chain(&error).to_string();
         assert!(text.contains("must never form a cluster"), "{text}");
@@ -113,11 +154,10 @@ fn never_form_cluster_is_an_option() {
 #[test]
 fn marker_file_is_an_option() {
     run(|machines| async move {
-        let guarded = json!({ "data_dir": "data", "require_marker_file": "mounted" });
+        let guarded = single(json!({ "require_marker_file": "mounted" }));
         for (settings, reason) in [
             (guarded.clone(), "mounted is missing"),
-            (json!({ "data_dir": "data", "require_marker_file": "" }), "must name a file"),
-            (json!({ "require_marker_file": "mounted" }), "must be set for require_marker_file"),
+            (single(json!({ "require_marker_file": "" })), "must name a file"),
         ] {
             let error = start(&machines.sim, 1, settings).await.err().unwrap();
             let text = Chain(&error).to_string();

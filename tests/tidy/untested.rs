@@ -116,6 +116,7 @@ const TESTED_THROUGH_CALLERS: &[&str] = &[
     "set_restore_notice",
     // The transports and `ServerOptions`.
     "frame_head",
+    "invalid_option",
     "message_stream",
     "witness_with",
 ];

@@ -43,7 +43,7 @@ mod service {
     impl Server {
         fn start(data: &Path) -> Self {
             let mut command = Command::new(env!("CARGO_BIN_EXE_seats"));
-            command.args(["--http", "127.0.0.1:0", "--data-dir"]).arg(data);
+            command.args(["--single-server", "--http", "127.0.0.1:0", "--data-dir"]).arg(data);
             command.env("NO_COLOR", "1").env_remove("RUST_LOG").stdout(Stdio::piped());
             let mut process = command.spawn().unwrap();
             let output = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -117,7 +117,9 @@ mod service {
         assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
         let witness = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_seats"));
-        command.args(["--http", "127.0.0.1:0", "--data-dir"]).arg(directory.path().join("data"));
+        command
+            .args(["--single-server", "--http", "127.0.0.1:0", "--data-dir"])
+            .arg(directory.path().join("data"));
         command.arg(format!("--witness=http://{}/seats", witness.local_addr().unwrap()));
         let mut process = command.arg("--witness-token-file").arg(&pipe).spawn().unwrap();
 
