@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::ffi::OsString;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
@@ -12,7 +12,7 @@ use http::{Method, Request, Response, StatusCode, Uri};
 use kontiki::Chain;
 use kontiki::http::{Body, Client};
 use kontiki::runtime::{Net, Smol};
-use kontiki::tls::https_client;
+use kontiki::tls::{https_client, https_client_trusting};
 use serde::de::DeserializeOwned;
 
 use crate::output::escape;
@@ -98,7 +98,8 @@ impl Connection {
         let Server { is_https, host, address } =
             Server::parse(self.address().unwrap_or(DEFAULT_ADDRESS))?;
         if is_https {
-            net = https_client(net, &self.authorities_file()?)?;
+            let ca_file = self.endpoint.ca_cert.as_ref().filter(|file| !file.is_empty());
+            net = https_sockets(net, ca_file.map(Path::new), "-ca-cert")?;
         }
 
         let mut uri = path.to_owned();
@@ -116,15 +117,6 @@ impl Connection {
 
         let response = Client::new(runtime, net).open(&address, request.body(body)?).await;
         response.map_err(|error| self.explain(&address, &error).into())
-    }
-
-    /// Returns the file with the trusted certificate authorities.
-    fn authorities_file(&self) -> Result<PathBuf, &'static str> {
-        let system = system_authorities();
-        match &self.endpoint.ca_cert {
-            Some(file) if !file.is_empty() => Ok(file.into()),
-            _ => system.ok_or("no trusted authorities were found: set -ca-cert"),
-        }
     }
 
     /// Returns the message for a failed connection.
@@ -202,12 +194,23 @@ impl Server {
     }
 }
 
-/// Returns the file with the certificate authorities that the system trusts. `SSL_CERT_FILE`
-/// selects another one, as for Go programs.
-pub(crate) fn system_authorities() -> Option<PathBuf> {
-    let selected = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty());
-    let known = AUTHORITIES.iter().map(Path::new).find(|file| file.exists());
-    selected.map(PathBuf::from).or_else(|| known.map(Path::to_owned))
+/// Returns sockets for HTTPS that trust the authorities in `ca_file`, or else those of the system.
+/// `SSL_CERT_FILE` selects other ones, as for Go programs. `flag` is the flag that sets `ca_file`.
+pub(crate) fn https_sockets(
+    net: Arc<dyn Net>,
+    ca_file: Option<&Path>,
+    flag: &str,
+) -> Result<Arc<dyn Net>, Box<dyn Error>> {
+    if let Some(file) = ca_file {
+        return Ok(https_client(net, file)?);
+    }
+
+    let found = rustls_native_certs::load_native_certs();
+    if found.certs.is_empty() {
+        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        return Err(format!("no trusted authorities were found{cause}: set {flag}").into());
+    }
+    Ok(https_client_trusting(net, found.certs.iter().map(|der| der.to_vec()).collect()))
 }
 
 /// The format of the output.
@@ -247,27 +250,11 @@ fn with_parameter(path: &str, name: &str, value: &str) -> String {
 
 /// Escapes a value for a query.
 pub(crate) fn escaped(value: &str) -> String {
-    let mut escaped = String::new();
-    for byte in value.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    escaped
+    form_urlencoded::byte_serialize(value.as_bytes()).collect()
 }
 
 const DEFAULT_ADDRESS: &str = "http://127.0.0.1:4646";
 const MAX_BYTES: usize = 64 << 20;
-/// The files with the trusted authorities on common systems.
-const AUTHORITIES: [&str; 5] = [
-    "/etc/ssl/certs/ca-certificates.crt", // Alpine, Arch, Debian
-    "/etc/pki/tls/certs/ca-bundle.crt",   // Fedora, Red Hat
-    "/etc/ssl/ca-bundle.pem",             // openSUSE
-    "/etc/ssl/cert.pem",                  // BSD, macOS
-    "/var/lib/ca-certificates/ca-bundle.pem",
-];
 
 #[cfg(test)]
 mod tests {

@@ -79,51 +79,27 @@ fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
     text
 }
 
-/// Returns the beginning of a command as text, or in hexadecimal digits if it is not printable.
+/// Returns the beginning of a command, with escapes for all bytes that are not printable ASCII.
 fn preview(data: &[u8]) -> String {
-    let beginning = &data[..data.len().min(MAX_TEXT_BYTES)];
-    let text = match std::str::from_utf8(beginning) {
-        Ok(text) => Some(text),
-        // The last character may be incomplete.
-        Err(error) if error.error_len().is_none() && beginning.len() < data.len() => {
-            std::str::from_utf8(&beginning[..error.valid_up_to()]).ok()
-        }
-        Err(_) => None,
-    };
-
-    let is_printable = |text: &&str| !text.chars().any(char::is_control);
-    let (mut shown, len) = match text.filter(is_printable) {
-        Some(text) => (text.to_owned(), text.len()),
-        None => {
-            let bytes = &beginning[..beginning.len().min(MAX_HEX_BYTES)];
-            let digits: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            (digits.join(" "), bytes.len())
-        }
-    };
-
-    if len < data.len() {
-        shown.push_str(" …");
-    }
-    shown
+    let beginning = &data[..data.len().min(MAX_PREVIEW_BYTES)];
+    // The text is not in quotes, and JSON is easier to read without this escape.
+    let text = beginning.escape_ascii().to_string().replace("\\\"", "\"");
+    if beginning.len() < data.len() { format!("{text} …") } else { text }
 }
 
 /// The maximum length of the part of a command that is printed.
-const MAX_TEXT_BYTES: usize = 200;
-const MAX_HEX_BYTES: usize = 32;
+const MAX_PREVIEW_BYTES: usize = 200;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn beginning_of_a_command_is_text_or_hexadecimal() {
+    fn beginning_of_a_command_is_escaped() {
         assert_eq!(preview(br#"{"name":"a"}"#), r#"{"name":"a"}"#);
         assert_eq!(preview(b""), "");
         // Control characters could change the terminal.
-        assert_eq!(preview(b"a\x1b[2J"), "61 1b 5b 32 4a");
-        assert_eq!(preview(&[0xff; 100]), format!("{}…", "ff ".repeat(32)));
-        let long = "é".repeat(MAX_TEXT_BYTES);
-        assert_eq!(preview(&long.as_bytes()[1..]), format!("{}…", "a9 c3 ".repeat(16)));
-        assert_eq!(preview(format!("a{long}").as_bytes()), format!("a{} …", "é".repeat(99)));
+        assert_eq!(preview(b"a\x1b[2J\xff"), r"a\x1b[2J\xff");
+        assert_eq!(preview(&[b'a'; 201]), format!("{} …", "a".repeat(200)));
     }
 }

@@ -1,6 +1,7 @@
 //! `kontiki witness`, and the options with which other commands reach a witness.
 
 use std::error::Error;
+use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,10 +10,9 @@ use clap::Args;
 use kontiki::http::{Client, HttpWitness, Server, ServerConfig, WitnessHandler};
 use kontiki::recovery::{OldWitness, RecoveryLoss, StoppedServer};
 use kontiki::runtime::Smol;
-use kontiki::tls::https_client;
 use kontiki::witness::{SharedFolder, Witness};
 
-use crate::nomad::system_authorities;
+use crate::nomad::https_sockets;
 
 /// Serve the witness of clusters with two servers, until Ctrl-C.
 ///
@@ -26,7 +26,7 @@ pub(crate) struct Options {
     /// The address on which to listen.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:4650")]
     listen: String,
-    /// A file with the token that the servers must send.
+    /// A file with the token that the servers must send. Required unless the address is loopback.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
@@ -60,6 +60,10 @@ pub(crate) struct Retirement {
 
 /// Serves a directory over HTTP as the tiebreaker of clusters with two servers, until a signal.
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
+    let token = options.token_file.as_deref().map(read_token).transpose()?;
+    if token.is_none() && !is_loopback(&options.listen)? {
+        return Err(NEEDS_TOKEN.into());
+    }
     let store = SharedFolder::new(&options.directory);
 
     // Test the directory with a compare-and-swap. It may be missing because its disk is not
@@ -76,9 +80,8 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         .init();
 
     let mut handler = WitnessHandler::new(store);
-    match &options.token_file {
-        Some(file) => handler = handler.with_token(&read_token(file)?),
-        None => println!("Every client can change the objects; see --token-file."),
+    if let Some(token) = &token {
+        handler = handler.with_token(token);
     }
 
     let signal = kontiki::shutdown_signal()?;
@@ -166,10 +169,9 @@ impl Store {
             None => return Ok(Some(Arc::new(SharedFolder::new(location)))),
             Some(("http", _)) => HttpWitness::new(Smol::new(), location)?,
             Some(("https", _)) => {
-                let ca = self.witness_ca_cert.clone().or_else(system_authorities);
-                let ca = ca.ok_or("no trusted authorities were found: set --witness-ca-cert")?;
                 let runtime = Arc::new(Smol::new());
-                let net = https_client(runtime.clone(), &ca)?;
+                let ca_file = self.witness_ca_cert.as_deref();
+                let net = https_sockets(runtime.clone(), ca_file, "--witness-ca-cert")?;
                 HttpWitness::https(Client::new(runtime, net), location)?
             }
             Some(_) => return Err(OTHER_STORE.into()),
@@ -205,15 +207,25 @@ fn print_loss(loss: RecoveryLoss, verb: &str) {
 }
 
 fn read_token(file: &Path) -> Result<String, String> {
-    let text = kontiki::read_text(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    match text.trim() {
-        token if !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Ok(token.to_owned())
-        }
-        _ => Err(format!("{}: the token must be one word of ASCII characters", file.display())),
+    let token = kontiki::read_text(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    let is_word = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_word || token.starts_with('#') {
+        let rule = "the token must be one word of ASCII characters, without a comment";
+        return Err(format!("{}: {rule}", file.display()));
     }
+    Ok(token)
 }
 
+/// Returns whether only this machine can connect to `address`.
+fn is_loopback(address: &str) -> Result<bool, String> {
+    let resolved = address.to_socket_addrs();
+    let mut resolved = resolved.map_err(|error| format!("cannot listen on {address}: {error}"))?;
+    Ok(resolved.all(|address| address.ip().is_loopback()))
+}
+
+const NEEDS_TOKEN: &str = "\
+    other machines can reach the address of --listen, so set --token-file; a client that writes \
+    to the witness can make a server lead without the newest commands";
 const OTHER_STORE: &str = "\
     --witness must be a directory, or an http:// or https:// URL; for another \
     store, serve it with `WitnessHandler`, or use the module `recovery` of the library";

@@ -1,15 +1,14 @@
 //! Serves the key-value store and the operator API over HTTP on the same port.
 
-use std::error::Error;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::{Method, Request, Response, StatusCode};
-use kontiki::http::{Body, BodyError, Handler, OUTCOME_HEADER, error_response};
+use kontiki::http::{Body, BodyError, Handler, error_response};
 use kontiki::operator::OperatorApi;
-use kontiki::{Chain, Freshness, Node, Outcome, ProposeError, ReadError};
+use kontiki::{Error, Freshness, Node, Outcome, ProposeError, ReadError};
 use percent_encoding::NON_ALPHANUMERIC;
 use serde_json::json;
 
@@ -54,7 +53,7 @@ impl<M: Map> Service<M> {
         let prefix = query.value("prefix").unwrap_or_default();
         let keys = |store: &Store<M>| store.keys(&prefix).map(display_key).collect::<Vec<String>>();
         let keys = self.node.read_with(query.freshness().map_err(bad_request)?, keys).await;
-        let keys = keys.map_err(|error| read_error(&error))?;
+        let keys = keys.map_err(read_error)?;
         Ok(reply(StatusCode::OK, &json!(keys)))
     }
 
@@ -66,7 +65,7 @@ impl<M: Map> Service<M> {
             None => self.node.read_with(freshness, |store| Lookup::new(store, key)).await,
             Some((index, timeout)) => self.wait_for_change(key, index, freshness, timeout).await,
         };
-        let Lookup { stored, index, applied } = read.map_err(|error| read_error(&error))?;
+        let Lookup { stored, index, applied } = read.map_err(read_error)?;
 
         let mut response = match stored {
             None => failure(StatusCode::NOT_FOUND, "key not found"),
@@ -139,7 +138,7 @@ impl<M: Map> Service<M> {
                     json!({ "error": "the comparison failed", "index": index, "applied": at });
                 Err(reply(StatusCode::CONFLICT, &text))
             }
-            Err(error) => Err(propose_error(&error)),
+            Err(error) => Err(propose_error(error)),
         }
     }
 }
@@ -163,28 +162,26 @@ impl Lookup {
     }
 }
 
-fn read_error(error: &ReadError) -> Response<Body> {
-    node_error(error.http_status(), error, Outcome::NotApplied)
+fn read_error(error: ReadError) -> Response<Body> {
+    node_error(error.into(), Outcome::NotApplied)
 }
 
-fn propose_error(error: &ProposeError) -> Response<Body> {
-    let mut response = node_error(error.http_status(), error, error.outcome());
-    let outcome = error_response(error.clone()).headers()[OUTCOME_HEADER].clone();
-    response.headers_mut().insert(OUTCOME_HEADER, outcome);
-    response
+fn propose_error(error: ProposeError) -> Response<Body> {
+    let outcome = error.outcome();
+    node_error(error.into(), outcome)
 }
 
-fn node_error(
-    status: StatusCode,
-    error: &(dyn Error + 'static),
-    outcome: Outcome,
-) -> Response<Body> {
+/// Returns the response of the library for an error, with JSON as its body.
+fn node_error(error: Error, outcome: Outcome) -> Response<Body> {
     let outcome = match outcome {
         Outcome::Applied => "applied",
         Outcome::NotApplied => "not_applied",
         Outcome::Unknown => "unknown",
     };
-    reply(status, &json!({ "error": Chain(error).to_string(), "outcome": outcome }))
+
+    let mut response = error_response(error);
+    response.headers_mut().insert("content-type", JSON);
+    response.map(|text| json!({ "error": text.trim_end(), "outcome": outcome }).to_string().into())
 }
 
 fn bad_request(error: String) -> Response<Body> {
@@ -247,24 +244,12 @@ impl Query {
     fn wait(&self) -> Result<Option<(u64, Duration)>, String> {
         let wait = match self.text("wait") {
             None => Duration::ZERO,
-            Some(text) => duration(&text).ok_or("wait must be a duration such as 30s or 5m")?,
+            Some(text) => humantime::parse_duration(&text)
+                .map_err(|_| "wait must be a duration such as 30s or 5m")?,
         };
         let wait = if wait.is_zero() { DEFAULT_WAIT } else { wait.min(MAX_WAIT) };
         Ok(self.number("index")?.filter(|index| *index > 0).map(|index| (index, wait)))
     }
-}
-
-/// Parses a number with a unit, such as `30s`.
-fn duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit_ms).map(Duration::from_millis)
 }
 
 fn percent_decode(text: &str) -> Vec<u8> {

@@ -26,10 +26,10 @@
 //! curl -i '127.0.0.1:4646/kv/greeting?index=7&wait=30s'
 //! ```
 
+mod access;
 #[cfg(feature = "grpc")]
 mod grpc;
 mod map;
-mod options;
 
 use std::mem::discriminant;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Parser, ValueEnum};
 use futures::future::select;
 use kontiki::http::{HttpWitness, Server, ServerConfig};
-use kontiki::operator::{AllowAll, ApiConfig, Authorizer, OperatorApi, TokenList};
+use kontiki::operator::{ApiConfig, OperatorApi};
 use kontiki::recovery::RecoveryError;
 use kontiki::runtime::{AsyncStd, Net, Runtime, Smol, Tokio};
 use kontiki::storage::{FileStoreConfig, StorageError};
@@ -61,6 +61,7 @@ use kontiki_transport_quic::Quic;
 use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
+use self::access::Access;
 use self::map::PersistentMap;
 
 /// A replicated key-value server.
@@ -122,7 +123,8 @@ struct Options {
     /// The region that the operator API reports and accepts.
     #[arg(long, default_value = "global")]
     region: String,
-    /// Enable ACLs, with the management tokens in this file, one per line.
+    /// Enable ACLs, with the management tokens in this file, one per line. Unless `--http` is a
+    /// loopback address, this is required, and `/kv` needs a token, too.
     #[arg(long)]
     token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -169,10 +171,7 @@ enum TransportKind {
 }
 
 fn main() -> ExitCode {
-    let options = match options::parse::<Options>("kv") {
-        Ok(options) => options,
-        Err(code) => return code,
-    };
+    let options = Options::parse();
     // A debug build copies the future several times, and the main thread has only 1 MiB of stack on
     // Windows.
     let ended = match options.runtime {
@@ -214,7 +213,7 @@ async fn serve<R: Runtime + Net + Clone>(
     metrics: PrometheusHandle,
     shutdown: &mut kontiki::ShutdownSignal,
 ) -> Result<bool, Failure> {
-    let authorizer = authorizer(options)?;
+    let access = Access::new(&options.http, options.token_file.as_deref())?;
     let tls = options.tls.as_ref().map(|directory| Tls::new(&options.tls_cluster, directory));
 
     // Open the HTTP port first, because the transport may use it.
@@ -234,9 +233,9 @@ async fn serve<R: Runtime + Net + Clone>(
     };
     let raft = node.raft().clone();
     let api = ApiConfig { region: options.region.clone(), ..ApiConfig::default() };
-    let operator = OperatorApi::new(raft.clone(), authorizer, api).with_exact_paths();
+    let operator = OperatorApi::new(raft.clone(), access.operator.clone(), api);
     let operator = Arc::new(operator.with_prometheus(move || metrics.render()));
-    front.serve(Service { node, operator });
+    front.serve(access.protect(Service { node, operator }));
 
     let work = async {
         // With a list, the node forms or joins the cluster by itself.
@@ -348,24 +347,12 @@ fn secret(options: &Options) -> Result<Option<String>, Failure> {
 
 fn witness_token(path: &Path) -> Result<String, Failure> {
     let token = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let rule = "the token must be one word of ASCII characters";
+    let is_word = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_word || token.starts_with('#') {
+        let rule = "the token must be one word of ASCII characters, without a comment";
         return Err(format!("{}: {rule}", path.display()).into());
     }
     Ok(token)
-}
-
-fn authorizer(options: &Options) -> Result<Arc<dyn Authorizer>, Failure> {
-    let Some(path) = &options.token_file else {
-        say("ACLs are disabled: every client can manage the cluster (see --token-file)");
-        return Ok(Arc::new(AllowAll::new()));
-    };
-    let tokens = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    if tokens.is_empty() {
-        // Without a token, the cluster could not be managed. This is probably a mistake.
-        return Err(format!("{} contains no token", path.display()).into());
-    }
-    Ok(Arc::new(TokenList::new(tokens.lines())))
 }
 
 /// Forms or joins a cluster if the data directory is empty. Otherwise, checks that the options

@@ -141,8 +141,7 @@ async fn start_node(
 
     // Serve the store, the operator API and the web console. Every client may use them.
     let authorizer = Arc::new(AllowAll::new());
-    let operator =
-        OperatorApi::new(node.raft().clone(), authorizer, ApiConfig::default()).with_exact_paths();
+    let operator = OperatorApi::new(node.raft().clone(), authorizer, ApiConfig::default());
     ports.front.serve(Service { node: node.clone(), operator: Arc::new(operator) });
 
     Ok(RunningNode { node, server: ports.server, process: ports.process })

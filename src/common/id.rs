@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use uuid::Uuid;
+
 /// The id of a server: a UUID, printed in lower case.
 ///
 /// A server keeps its id as long as it keeps its log. A server that lost its log needs a new id,
@@ -21,19 +23,19 @@ impl NodeId {
         if bytes[..8] == [0; 8] {
             return Err(InvalidId::ZeroPrefix);
         }
-        Ok(Self(Uuid(bytes)))
+        Ok(Self(Uuid::from_bytes(bytes)))
     }
 
     /// Creates a version 4 UUID from two random numbers.
     #[must_use]
     pub fn from_random(high: u64, low: u64) -> Self {
-        Self(Uuid::v4(high, low))
+        Self(random_uuid(high, low))
     }
 
     /// Returns the 16 bytes.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
-        self.0.0
+        self.0.into_bytes()
     }
 
     /// Returns the first eight bytes as a number, which identifies this server in the consensus
@@ -53,7 +55,7 @@ impl NodeId {
 /// id as 1, because no server can have the id 0.
 impl From<u64> for NodeId {
     fn from(number: u64) -> Self {
-        Self(Uuid((u128::from(number.max(1)) << 64).to_be_bytes()))
+        Self(Uuid::from_bytes((u128::from(number.max(1)) << 64).to_be_bytes()))
     }
 }
 
@@ -67,7 +69,7 @@ impl FromStr for NodeId {
     type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<Self, InvalidId> {
-        Self::from_bytes(text.parse::<Uuid>()?.0)
+        Self::from_bytes(parse_uuid(text)?.into_bytes())
     }
 }
 
@@ -110,7 +112,7 @@ pub struct ClusterId(Uuid);
 
 impl ClusterId {
     /// The id that an uninitialized server reports.
-    pub const NIL: Self = Self(Uuid([0; 16]));
+    pub const NIL: Self = Self(Uuid::from_bytes([0; 16]));
 
     /// Returns whether this is [`NIL`](Self::NIL), which belongs to no cluster.
     #[must_use]
@@ -130,19 +132,19 @@ macro_rules! uuids {
             /// Creates an id from 16 bytes.
             #[must_use]
             pub fn from_bytes(bytes: [u8; 16]) -> Self {
-                Self(Uuid(bytes))
+                Self(Uuid::from_bytes(bytes))
             }
 
             /// Creates a version 4 UUID from two random numbers.
             #[must_use]
             pub fn from_random(high: u64, low: u64) -> Self {
-                Self(Uuid::v4(high, low))
+                Self(random_uuid(high, low))
             }
 
             /// Returns the 16 bytes.
             #[must_use]
             pub fn to_bytes(self) -> [u8; 16] {
-                self.0.0
+                self.0.into_bytes()
             }
         }
 
@@ -156,7 +158,7 @@ macro_rules! uuids {
             type Err = InvalidId;
 
             fn from_str(text: &str) -> Result<Self, InvalidId> {
-                text.parse().map(Self)
+                parse_uuid(text).map(Self)
             }
         }
     )+};
@@ -258,76 +260,19 @@ pub enum InvalidId {
     MalformedPosition,
 }
 
-#[derive(Clone, Copy, Eq, Hash, Ord, PartialEq, PartialOrd)]
-struct Uuid([u8; 16]);
-
-impl Uuid {
-    fn v4(high: u64, low: u64) -> Self {
-        let mut bytes = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-
-        // Set the bits of the version and the variant (RFC 9562).
-        bytes[6] = 0x40 | (bytes[6] & 0x0f);
-        bytes[8] = 0x80 | (bytes[8] & 0x3f);
-        Self(bytes)
-    }
+/// Returns a UUID of version 4 with these random bits.
+fn random_uuid(high: u64, low: u64) -> Uuid {
+    let bytes = Uuid::from_u64_pair(high, low).into_bytes();
+    uuid::Builder::from_random_bytes(bytes).into_uuid()
 }
 
-impl fmt::Display for Uuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let number = u128::from_be_bytes(self.0);
-        let first = number >> 96;
-        let second = (number >> 80) as u16;
-        let third = (number >> 64) as u16;
-        let fourth = (number >> 48) as u16;
-        let last = number & 0xffff_ffff_ffff;
-        write!(f, "{first:08x}-{second:04x}-{third:04x}-{fourth:04x}-{last:012x}")
+fn parse_uuid(text: &str) -> Result<Uuid, InvalidId> {
+    // The crate also accepts other forms, such as one without dashes.
+    if text.len() != 36 {
+        return Err(InvalidId::WrongLength { found: text.len() });
     }
+    Uuid::try_parse(text).map_err(|_| InvalidId::Malformed)
 }
-
-impl fmt::Debug for Uuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl FromStr for Uuid {
-    type Err = InvalidId;
-
-    fn from_str(text: &str) -> Result<Self, InvalidId> {
-        if text.len() != 36 {
-            return Err(InvalidId::WrongLength { found: text.len() });
-        }
-
-        // A `Host` parses the id of a server for each message, so this loop has no branches. An
-        // invalid digit sets the high bits of `all_bits`, which are checked afterwards.
-        let text = text.as_bytes();
-        let mut bytes = [0; 16];
-        let mut all_bits = 0;
-        let offsets = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
-        for (byte, offset) in bytes.iter_mut().zip(offsets) {
-            let high = HEX[usize::from(text[offset])];
-            let low = HEX[usize::from(text[offset + 1])];
-            *byte = (high << 4) | low;
-            all_bits |= high | low;
-        }
-
-        let has_valid_digits = all_bits < 16;
-        let has_dashes = [8, 13, 18, 23].into_iter().all(|offset| text[offset] == b'-');
-        if has_dashes && has_valid_digits { Ok(Self(bytes)) } else { Err(InvalidId::Malformed) }
-    }
-}
-
-/// The value of each hexadecimal digit, and 255 for other characters.
-const HEX: [u8; 256] = {
-    let mut values = [u8::MAX; 256];
-    let mut value = 0;
-    while value < 16 {
-        values[b"0123456789abcdef"[value as usize] as usize] = value;
-        values[b"0123456789ABCDEF"[value as usize] as usize] = value;
-        value += 1;
-    }
-    values
-};
 
 #[cfg(test)]
 mod tests {

@@ -13,7 +13,7 @@ impl Config {
 
 /// Returns whether an address with a port, or a URL, names this machine. The transport defines the
 /// format, so all other texts may be reachable.
-fn is_loopback(address: &str) -> bool {
+pub(crate) fn is_loopback(address: &str) -> bool {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split('/').next().unwrap_or_default();
     let host = match authority.rsplit_once(':') {

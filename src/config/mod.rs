@@ -2,7 +2,7 @@
 
 mod ignored;
 pub(crate) mod join_policy;
-mod loopback;
+pub(crate) mod loopback;
 pub(crate) mod settings;
 
 use std::collections::BTreeMap;

@@ -22,6 +22,7 @@ mod connections;
 #[cfg(feature = "http-server")]
 mod io_adapter;
 pub(crate) mod outcome;
+pub(crate) mod public_text;
 #[cfg(feature = "http-server")]
 mod refusal;
 #[cfg(feature = "http-server")]

@@ -3,6 +3,7 @@
 use http::header::{CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use http::{Response, StatusCode};
 
+use super::public_text;
 use crate::handle::any_error::Error;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::results::group::GroupError;
@@ -21,9 +22,12 @@ pub const OUTCOME_HEADER: &str = "kontiki-outcome";
 ///
 /// A handler of axum can return it, as in `node.propose(&command).await.map_err(error_response)?`.
 /// Other errors have no outcome, because a handler may read after its command was applied.
+///
+/// The text of an application's error or panic may contain stored values, so it is only logged. The
+/// response names the kind of the failure.
 pub fn error_response(error: impl Into<Error>) -> Response<String> {
     let error = error.into();
-    text_response(error.http_status(), outcome_of(&error), &error.to_string())
+    text_response(error.http_status(), outcome_of(&error), &public_text::of_error(&error))
 }
 
 pub(crate) fn outcome_of(error: &Error) -> Option<Outcome> {

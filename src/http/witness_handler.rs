@@ -10,13 +10,14 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
 use super::{Body, BodyError, ClientAddress, Handler};
+use crate::config::loopback::is_loopback;
 use crate::witness::{MAX_OBJECT_BYTES, Witness, check_name};
 
 /// Serves a [`Witness`] to `HttpWitness`, as `kontiki witness` does.
 ///
 /// The path is the name of an object. `GET` returns it with an `ETag`. `PUT` needs `If-Match` or
 /// `If-None-Match: *`, and at most 4 KiB. A client that can write can make a server lead without
-/// the newest commands, so set a [token](Self::with_token).
+/// the newest commands, so clients on other machines need a [token](Self::with_token).
 ///
 /// Errors of the store are logged as warnings through `tracing`. So are the first ten rejected
 /// tokens, and then one in a hundred.
@@ -29,7 +30,8 @@ pub struct WitnessHandler {
 }
 
 impl WitnessHandler {
-    /// Serves the objects of `store` to all clients.
+    /// Serves the objects of `store`. Until a [token](Self::with_token) is set, it accepts only
+    /// requests whose [`ClientAddress`] is a loopback address.
     pub fn new(store: impl Witness) -> Self {
         Self { store: Arc::new(store), authorization: None, rejected: AtomicU64::new(0) }
     }
@@ -89,12 +91,17 @@ impl WitnessHandler {
         }
     }
 
-    /// Rejects a request that lacks the token, if one is set.
+    /// Rejects a request that lacks the token or, if none is set, comes from another machine.
     fn authorize(&self, head: &Parts) -> Result<(), StatusCode> {
-        let authorization = header(head, AUTHORIZATION).unwrap_or_default();
-        let received: [u8; 32] = Sha256::digest(authorization).into();
-        if self.authorization.is_some_and(|expected| expected != received) {
-            self.log_rejection(head.extensions.get(), head.headers.contains_key(AUTHORIZATION));
+        let client = head.extensions.get::<ClientAddress>();
+        let received = Sha256::digest(header(head, AUTHORIZATION).unwrap_or_default());
+        let is_allowed = match self.authorization {
+            Some(expected) => expected == *received,
+            None => client.is_some_and(|client| is_loopback(&client.0)),
+        };
+
+        if !is_allowed {
+            self.log_rejection(client, head.headers.contains_key(AUTHORIZATION));
             return Err(StatusCode::FORBIDDEN);
         }
         Ok(())
@@ -105,7 +112,11 @@ impl WitnessHandler {
         // Any client can cause this line, so it must not fill the disk of the witness.
         if rejected <= FIRST_LOGGED_REJECTIONS || rejected.is_multiple_of(REJECTIONS_PER_LINE) {
             let client = client.map_or("unknown", |client| &client.0);
-            let cause = if has_token { "with a wrong token" } else { "without a token" };
+            let cause = match self.authorization {
+                None => "from another machine, because no token is set",
+                Some(_) if has_token => "with a wrong token",
+                Some(_) => "without a token",
+            };
             tracing::warn!(client, rejected, "the witness has rejected a request {cause}");
         }
     }

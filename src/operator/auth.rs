@@ -7,8 +7,6 @@ use http::{HeaderValue, Method};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use crate::common::text::BYTE_ORDER_MARK;
-
 /// What a token allows. Most applications use only [`Management`](Self::Management).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
@@ -87,8 +85,10 @@ struct TokenEntry {
 
 impl TokenList {
     /// Creates a list of management tokens, for example the lines of a file that
-    /// [`read_text`](crate::read_text) returns. Empty tokens are ignored, because they would allow
-    /// requests without a token.
+    /// [`read_text`](crate::read_text) returns.
+    ///
+    /// Empty lines and comments are no tokens. A comment begins with `#`, at the beginning of a
+    /// line or after a space.
     pub fn new<T: AsRef<str>>(tokens: impl IntoIterator<Item = T>) -> Self {
         let list = Self(RwLock::default());
         list.replace(tokens.into_iter().map(|token| (token, Permission::Management)));
@@ -99,8 +99,7 @@ impl TokenList {
     pub fn replace<T: AsRef<str>>(&self, tokens: impl IntoIterator<Item = (T, Permission)>) {
         let mut entries = Vec::new();
         for (token, permission) in tokens {
-            // A token from a file that was saved on Windows may begin with a byte-order mark.
-            let token = token.as_ref().trim_start_matches(BYTE_ORDER_MARK).trim();
+            let token = without_comment(token.as_ref());
             if !token.is_empty() {
                 entries.push(TokenEntry { digest: digest(token), permission });
             }
@@ -125,6 +124,18 @@ impl Authorizer for TokenList {
         }
         is_allowed
     }
+}
+
+/// Returns the token in a line of a file, which is empty if there is none.
+fn without_comment(line: &str) -> &str {
+    // A line that only looks like a comment, because it begins with an invisible character, must
+    // not become a token either.
+    if line.chars().find(char::is_ascii_graphic) == Some('#') {
+        return "";
+    }
+
+    let comment = line.find(" #").into_iter().chain(line.find("\t#")).min();
+    line[..comment.unwrap_or(line.len())].trim()
 }
 
 fn digest(token: &str) -> [u8; 32] {
@@ -161,7 +172,7 @@ mod tests {
     #[test]
     fn only_listed_tokens_are_accepted() {
         use Permission::{Management, SnapshotSave};
-        let list = TokenList::new(["\u{feff}secret", " other \n", "", "\u{feff}"]);
+        let list = TokenList::new(["secret", " other \n", ""]);
         assert!(
             list.allows(Some("secret"), Management) && list.allows(Some("other"), SnapshotSave)
         );
@@ -176,5 +187,19 @@ mod tests {
         assert!(list.allows(Some("operator"), Permission::OperatorRead));
         assert!(!list.allows(Some("operator"), Permission::AgentRead));
         assert!(AllowAll.allows(None, Management));
+    }
+
+    #[test]
+    fn comment_is_no_token() {
+        let lines = ["# admins", "  #old", "\u{feff}# marked", "one # first", "two\t#x", "a#b"];
+        let list = TokenList::new(lines);
+        let allows = |token| list.allows(Some(token), Permission::Management);
+
+        for token in ["one", "two", "a#b"] {
+            assert!(allows(token), "{token}");
+        }
+        for text in ["# admins", "#old", "old", "\u{feff}# marked", "one # first", "first", "a"] {
+            assert!(!allows(text), "{text}");
+        }
     }
 }

@@ -25,6 +25,5 @@ fn hash(element: &str) -> String {
     let (content, _) =
         rest.split_once(&format!("</{element}>")).expect("the page contains the element");
 
-    // Browsers convert the line ends before they compute the hash.
-    format!("sha256-{}", STANDARD.encode(Sha256::digest(content.replace("\r\n", "\n"))))
+    format!("sha256-{}", STANDARD.encode(Sha256::digest(content)))
 }

@@ -31,7 +31,7 @@ mod selection;
 pub use self::auth::{AllowAll, Authorizer, Permission, TokenList};
 use self::call::{ApiCall, ApiReply, Operation, Selector};
 use self::groups::Groups;
-use self::nomad::{ApiError, Mount};
+use self::nomad::ApiError;
 use crate::common::id::NodeId;
 use crate::error::NoLeader;
 use crate::handle::Raft;
@@ -65,6 +65,8 @@ impl Default for ApiConfig {
 }
 
 /// The operator API of one server.
+///
+/// It serves only its exact paths, so a router must not remove the prefix `/v1` from a request.
 pub struct OperatorApi {
     raft: Raft,
     /// The groups of a host. `None` if there is only one, and in the API of a selected group.
@@ -74,7 +76,6 @@ pub struct OperatorApi {
     authorizer: Arc<dyn Authorizer>,
     config: ApiConfig,
     prometheus: Option<Box<dyn Fn() -> String + Send + Sync>>,
-    mount: Mount,
 }
 
 impl OperatorApi {
@@ -83,27 +84,7 @@ impl OperatorApi {
     /// For a host, use `for_host`. The backups of this API would contain only its list of groups.
     #[must_use]
     pub fn new(raft: Raft, authorizer: Arc<dyn Authorizer>, config: ApiConfig) -> Self {
-        Self {
-            raft,
-            groups: None,
-            servers: None,
-            authorizer,
-            config,
-            prometheus: None,
-            mount: Mount::MaybeNested,
-        }
-    }
-
-    /// Limits the API to its exact paths. Use this if it is the fallback of a router, or the only
-    /// handler of a server.
-    ///
-    /// By default, the API can be nested at `/v1`, `/v1/operator` or `/v1/operator/raft`. Routers
-    /// remove that prefix from a request, so the API also accepts its paths without one, such as
-    /// `/status/peers` and `/peer`. A fallback would serve those at the root, where a proxy that
-    /// blocks `/v1/` does not protect them. With this method, they return 404.
-    #[must_use]
-    pub fn with_exact_paths(self) -> Self {
-        Self { mount: Mount::Root, ..self }
+        Self { raft, groups: None, servers: None, authorizer, config, prometheus: None }
     }
 
     /// Serves the result of `render` at `/metrics` and at `/v1/metrics?format=prometheus`. Without
@@ -132,7 +113,7 @@ impl OperatorApi {
             return Err(ApiError::new(StatusCode::FORBIDDEN, auth::FORGED));
         }
 
-        let call = nomad::parse(head, self.mount)?;
+        let call = nomad::parse(head)?;
         if let Operation::AgentHealth { types } = &call.operation {
             // The request may concern Nomad's client instead. Errors have their own format here.
             return match nomad::health_of_others(types) {

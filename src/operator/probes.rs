@@ -7,6 +7,7 @@ use super::OperatorApi;
 use super::call::ApiReply;
 use super::nomad::ApiError;
 use crate::error::OUT_OF_DESCRIPTORS;
+use crate::http::public_text;
 use crate::results::status::Health;
 
 impl OperatorApi {
@@ -51,7 +52,7 @@ impl OperatorApi {
     fn live(&self) -> Result<ApiReply, ApiError> {
         match self.raft.with_status(|status| status.health()) {
             health @ (Health::StateMachineStalled { .. } | Health::Stopped(_)) => {
-                Err(unavailable(health))
+                Err(unavailable(public_text::of_health(&health)))
             }
             _ => Ok(ApiReply::Text("live\n")),
         }
@@ -63,7 +64,7 @@ impl OperatorApi {
             return Err(unavailable(OUT_OF_DESCRIPTORS));
         }
         if health != Health::Ready {
-            return Err(unavailable(health));
+            return Err(unavailable(public_text::of_health(&health)));
         }
         if self.raft.with_state(|node| node.is_activating()) {
             return Err(unavailable("the new cluster is activating its data version"));

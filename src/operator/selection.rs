@@ -45,7 +45,6 @@ impl OperatorApi {
             authorizer: Arc::clone(&self.authorizer),
             config: self.config.clone(),
             prometheus: None,
-            mount: self.mount,
         }))
     }
 

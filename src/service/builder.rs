@@ -34,7 +34,7 @@ struct Settings {
     host: Option<Host>,
     address: String,
     routes: Routes,
-    rejects_cross_site: bool,
+    allows_cross_site: bool,
     mounted: Vec<(String, Arc<dyn Handler>)>,
     authorizer: Option<Arc<dyn Authorizer>>,
     prometheus: Option<Box<dyn Fn() -> String + Send + Sync>>,
@@ -92,14 +92,14 @@ impl<H: Clone + Send + Sync + 'static> HttpServiceBuilder<H> {
         self
     }
 
-    /// Responds with status 403 if a page of another origin makes a browser send a request that may
-    /// change something, such as a `POST`. A request of HTTP/1.1 without `Host` gets status 400.
+    /// Passes requests from the pages of other origins to the routes, which must then check them.
     ///
-    /// Without it, any page that a user of your network visits can send commands. Omit it only if
-    /// the routes accept such requests on purpose, or check them themselves.
+    /// By default, such a request gets status 403 if it may change something, as a `POST` does.
+    /// Otherwise, any page that a user of your network visits could send commands. The operator API
+    /// always rejects these requests.
     #[doc(alias("CORS", "CSRF"))]
-    pub fn reject_cross_site(mut self) -> Self {
-        self.settings.rejects_cross_site = true;
+    pub fn allow_cross_site(mut self) -> Self {
+        self.settings.allows_cross_site = true;
         self
     }
 
@@ -193,7 +193,7 @@ impl Settings {
             host,
             address,
             routes: Box::new(|_| Box::pin(async { Err(HttpError::not_found()) })),
-            rejects_cross_site: false,
+            allows_cross_site: false,
             mounted: Vec::new(),
             authorizer: None,
             prometheus: None,
@@ -242,7 +242,7 @@ impl Settings {
             operator,
             has_operator_api,
             routes: self.routes,
-            rejects_cross_site: self.rejects_cross_site,
+            allows_cross_site: self.allows_cross_site,
             // Counts the requests to the application that may change something.
             writes: Gate::default(),
             warnings: Warnings::new(raft.shared_runtime()),

@@ -22,7 +22,7 @@
 //! }
 //!
 //! async fn serve(node: Node<Counter>, signal: impl Future) -> Result<(), kontiki::Error> {
-//!     let service = node.http_service("127.0.0.1:8080").routes(routes).reject_cross_site();
+//!     let service = node.http_service("127.0.0.1:8080").routes(routes);
 //!     let service = service.operator_api(TokenList::new(["secret"])).bind().await?;
 //!     Ok(service.run_until(signal).await?)
 //! }

@@ -10,8 +10,9 @@ use serde::de::DeserializeOwned;
 
 use crate::handle::any_error::Error;
 use crate::http::outcome::{outcome_of, text_response};
-use crate::http::{Body, BodyError};
+use crate::http::{Body, BodyError, public_text};
 use crate::results::operations::Outcome;
+use crate::state::machine::BoxError;
 
 /// A request to the routes of the application.
 pub type Request = http::Request<Body>;
@@ -24,7 +25,8 @@ pub type HttpResult = Result<Response, HttpError>;
 ///
 /// The operator `?` converts every error of kontiki, with its
 /// [`http_status`](crate::Error::http_status), and the [outcome](crate::http::OUTCOME_HEADER) of a
-/// command.
+/// command. As in [`error_response`](crate::http::error_response), the text of an application's
+/// error or panic is then only logged. Use [`new`](Self::new) for a text that the client may read.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct HttpError {
@@ -65,7 +67,8 @@ impl HttpError {
 impl<E: Into<Error>> From<E> for HttpError {
     fn from(error: E) -> Self {
         let error = error.into();
-        Self { outcome: outcome_of(&error), ..Self::new(error.http_status(), error) }
+        let message = public_text::of_error(&error);
+        Self { outcome: outcome_of(&error), ..Self::new(error.http_status(), message) }
     }
 }
 
@@ -93,8 +96,7 @@ impl From<HttpError> for Response {
 ///
 /// Returns status 500 if JSON cannot represent the value.
 pub fn json(value: &impl Serialize) -> HttpResult {
-    let failed = |error| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error);
-    let mut body = serde_json::to_vec(value).map_err(failed)?;
+    let mut body = serde_json::to_vec(value).map_err(BoxError::from)?;
     body.push(b'\n');
 
     let mut response = Response::new(body.into());
@@ -115,8 +117,7 @@ pub async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, HttpE
     }
 
     let body = request.into_body().collect(MAX_JSON_BYTES).await?;
-    // Editors on Windows may save a file with a byte-order mark.
-    let parsed = serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body));
+    let parsed = serde_json::from_slice(&body);
     parsed.map_err(|error| HttpError::bad_request(format!("the body is invalid: {error}")))
 }
 

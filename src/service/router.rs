@@ -24,7 +24,7 @@ pub(super) struct Router {
     /// Whether `operator` serves the whole API. If not, it serves only probes and metrics.
     pub(super) has_operator_api: bool,
     pub(super) routes: Routes,
-    pub(super) rejects_cross_site: bool,
+    pub(super) allows_cross_site: bool,
     /// Counts the requests to the application that may change something.
     pub(super) writes: Gate,
     pub(super) warnings: Warnings,
@@ -69,11 +69,11 @@ impl Router {
         Ok(without_sniffing(response))
     }
 
-    /// Protects against cross-site request forgery (CSRF), if the application has opted in. Returns
-    /// the unchanged request if it may proceed.
+    /// Protects against cross-site request forgery (CSRF), unless the application has opted out.
+    /// Returns the unchanged request if it may proceed.
     fn reject_if_cross_site(&self, request: Request) -> Result<Request, HttpError> {
         let (head, body) = request.into_parts();
-        let is_rejected = self.rejects_cross_site && !head.method.is_safe() && is_forged(&head);
+        let is_rejected = !self.allows_cross_site && !head.method.is_safe() && is_forged(&head);
         let request = Request::from_parts(head, body);
         if is_rejected {
             return Err(self.refuse(&request, StatusCode::FORBIDDEN, FORGED));
@@ -82,13 +82,10 @@ impl Router {
     }
 
     /// Rejects an HTTP/1.1 request without the required header `Host`.
-    ///
-    /// Only applications that opt in to the CSRF protection enforce this, so that existing
-    /// handwritten clients without the header keep working.
     fn check_host_header(&self, request: &Request) -> Result<(), HttpError> {
         let lacks_host =
             request.version() == Version::HTTP_11 && !request.headers().contains_key(HOST);
-        if lacks_host && self.rejects_cross_site {
+        if lacks_host {
             return Err(self.refuse(
                 request,
                 StatusCode::BAD_REQUEST,

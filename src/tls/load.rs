@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use super::TlsError;
 use super::names::DnsNames;
 use super::verify::{ServerVerifier, node_name};
-use crate::common::text::decode;
+use crate::common::text::read_text;
 use crate::runtime::is_out_of_files;
 
 /// Valid certificates, ready for new connections.
@@ -170,20 +170,11 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     Ok(certificates)
 }
 
-/// Reads a file in PEM format, which may have been saved on any system.
 fn read(path: &Path) -> Result<String, TlsError> {
-    let bytes = fs::read(path).map_err(|error| TlsError {
+    read_text(path).map_err(|error| TlsError {
         is_temporary: is_out_of_files(&error),
         ..TlsError::new(path, error)
-    })?;
-
-    // Recognize DER by the tag of an ASN.1 sequence, followed by a length in the long form.
-    if matches!(bytes[..], [0x30, 0x80..=0xff, ..]) {
-        return Err(TlsError::new(path, "it has a binary format; convert it to PEM"));
-    }
-
-    // Comments may have any encoding. The parser finds a marker only at the beginning of a line.
-    Ok(decode(&bytes).lines().map(str::trim).collect::<Vec<_>>().join("\n"))
+    })
 }
 
 /// The versions for HTTPS. Many proxies and load balancers do not offer TLS 1.3 by default.

@@ -39,7 +39,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_rustls::pki_types::CertificateDer;
 use futures_rustls::rustls::crypto::{CryptoProvider, ring};
-use futures_rustls::rustls::{ClientConfig, ServerConfig};
+use futures_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 mod load;
 mod names;
@@ -233,12 +233,25 @@ impl fmt::Debug for Tls {
 ///
 /// Returns an error if the file is missing or invalid.
 pub fn https_client(net: Arc<dyn Net>, ca: &Path) -> Result<Arc<dyn Net>, TlsError> {
+    Ok(https_client_with_roots(net, usable_roots(ca)?))
+}
+
+/// Like [`https_client`], with certificates in DER format. Those that cannot be used are skipped.
+/// Only the CLI uses it. Not part of the API.
+#[doc(hidden)]
+pub fn https_client_trusting(net: Arc<dyn Net>, authorities: Vec<Vec<u8>>) -> Arc<dyn Net> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities.into_iter().map(Into::into));
+    https_client_with_roots(net, Arc::new(roots))
+}
+
+fn https_client_with_roots(net: Arc<dyn Net>, roots: Arc<RootCertStore>) -> Arc<dyn Net> {
     let config = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(HTTPS_VERSIONS)
         .expect("the provider supports these versions")
-        .with_root_certificates(usable_roots(ca)?)
+        .with_root_certificates(roots)
         .with_no_client_auth();
-    Ok(Arc::new(TlsNet { net, peers: RemoteEnds::HttpsServers(Arc::new(config)) }))
+    Arc::new(TlsNet { net, peers: RemoteEnds::HttpsServers(Arc::new(config)) })
 }
 
 #[expect(deprecated, reason = "it has no post-quantum algorithms, but needs no cmake")]

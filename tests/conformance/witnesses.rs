@@ -6,7 +6,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use http::{Method, Request};
 use kontiki::Bytes;
-use kontiki::http::{Body, Handler as _, HttpWitness, Server, ServerConfig, WitnessHandler};
+use kontiki::http::{
+    Body, ClientAddress, Handler as _, HttpWitness, Server, ServerConfig, WitnessHandler,
+};
 use kontiki::runtime::{BoxFuture, Smol};
 use kontiki::witness::{MemoryWitness, SharedFolder, Witness};
 use kontiki_conformance::{Fixture, TestRuntime, Violation, WitnessFixture};
@@ -74,10 +76,24 @@ mod over_http {
         assert!(smol::block_on(store.replace("a", None, Bytes::new())).unwrap());
         let handler = WitnessHandler::new(store);
         for (path, status) in [("/a", 200), ("/b", 404), ("/", 400)] {
-            let request = Request::get(path).body(Body::empty()).unwrap();
-            let response = smol::block_on(handler.handle(request));
+            let request = Request::get(path).extension(ClientAddress("127.0.0.1:1".to_owned()));
+            let response = smol::block_on(handler.handle(request.body(Body::empty()).unwrap()));
             assert_eq!(response.status(), status);
             assert_eq!(response.headers()["cache-control"], "no-store");
+        }
+    }
+
+    #[test]
+    fn without_a_token_only_this_machine_is_served() {
+        let handler = WitnessHandler::new(MemoryWitness::new());
+        for (client, status) in [(Some("192.0.2.1:1"), 403), (None, 403), (Some("[::1]:1"), 204)] {
+            let mut request = Request::put("/a").header("if-none-match", "*");
+            if let Some(address) = client {
+                request = request.extension(ClientAddress(address.to_owned()));
+            }
+
+            let response = smol::block_on(handler.handle(request.body("text".into()).unwrap()));
+            assert_eq!(response.status(), status, "{client:?}");
         }
     }
 

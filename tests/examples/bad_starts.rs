@@ -1,4 +1,4 @@
-//! Each invalid start prints an error on one line and returns an exit code other than 0.
+//! Each invalid start prints an error and returns an exit code other than 0.
 
 use std::path::Path;
 
@@ -11,6 +11,12 @@ async fn assert_rejected(arguments: &[&str], expected: &str) {
     let lines: Vec<&str> = exit.errors.lines().collect();
     assert_eq!(lines.len(), 1, "{arguments:?}: {}", exit.errors);
     assert!(lines[0].starts_with("kv: ") && lines[0].contains(expected), "{}", lines[0]);
+}
+
+/// Checks a command line that clap rejects.
+async fn assert_invalid(arguments: &[&str], expected: &str) {
+    let exit = Program::start("kv", arguments).wait().await;
+    assert!(exit.code == Some(2) && exit.errors.contains(expected), "{}", exit.errors);
 }
 
 /// Returns the required flags, followed by `more`.
@@ -27,12 +33,12 @@ fn invalid_flags_are_rejected() {
     with_timeout(async {
         let data = tempfile::tempdir().unwrap();
         let data = data.path();
-        assert_rejected(&["--bogus"], "unexpected argument '--bogus' found").await;
-        assert_rejected(&["--name", "n1"], "--data <DATA> --peer <PEER> --http <HTTP>").await;
+        assert_invalid(&["--bogus"], "unexpected argument '--bogus' found").await;
+        assert_invalid(&["--name", "n1"], "--data <DATA> --peer <PEER> --http <HTTP>").await;
         let both = ["--bootstrap", "--join", "127.0.0.1:1"];
-        assert_rejected(&flags(data, FREE, FREE, &both), "cannot be used with").await;
+        assert_invalid(&flags(data, FREE, FREE, &both), "cannot be used with").await;
         let runtime = ["--bootstrap", "--runtime", "glommio"];
-        assert_rejected(
+        assert_invalid(
             &flags(data, FREE, FREE, &runtime),
             "[possible values: async-std, smol, tokio]",
         )
@@ -44,10 +50,12 @@ fn invalid_flags_are_rejected() {
             .await;
         assert_rejected(&flags(data, FREE, "nonsense", &bootstrap), "cannot listen on nonsense")
             .await;
+        // No machine has this address, so the test could never open a port.
+        assert_rejected(&flags(data, FREE, "192.0.2.1:80", &bootstrap), "set --token-file").await;
         let tokens = data.join("tokens");
         let with_tokens = ["--bootstrap", "--token-file", text(&tokens)];
         assert_rejected(&flags(data, FREE, FREE, &with_tokens), "No such file").await;
-        std::fs::write(&tokens, "\n \n").unwrap();
+        std::fs::write(&tokens, "\n# a comment\n \n").unwrap();
         assert_rejected(&flags(data, FREE, FREE, &with_tokens), "contains no token").await;
         let file = flags(&tokens, FREE, FREE, &bootstrap);
         assert_rejected(&file, text(&tokens)).await;

@@ -45,6 +45,7 @@ async fn routes(node: Node<Sum>, request: Request) -> HttpResult {
             json(&node.propose(&1).await?)
         }
         ("GET", "/text") => Ok(Response::new("<html>".into())),
+        ("GET", "/error") => Err("planted".into()),
         (_, "/hang") => pending().await,
         (_, "/panic") => panic!("planted"),
         _ => Err(HttpError::not_found()),
@@ -88,7 +89,7 @@ fn one_port_serves_routes_operators_and_probes() {
         let _running = single(&sim).await;
         let long = " ".repeat((1 << 20) + 1);
         for (line, body, status, text) in [
-            ("POST /sum", "\u{feff}5\r\n", 200, "5"),
+            ("POST /sum", "5\r\n", 200, "5"),
             ("GET /sum", "", 200, "5"),
             ("POST /sum", "five", 400, "the body is invalid: expected ident"),
             ("POST /sum", &long, 413, "longer than the limit"),
@@ -141,25 +142,25 @@ async fn exchange(sim: &Sim, port: u16, line: &str, headers: &str, body: &str) -
 #[test]
 fn responses_suit_browsers_and_follow_the_standard() {
     in_sim(async |sim| {
-        let (node, _open) = single(&sim).await;
-        let strict = node.http_service("host-1:81").routes(routes).reject_cross_site();
-        let _strict = strict.bind().await.unwrap();
+        let (node, _default) = single(&sim).await;
+        let open = node.http_service("host-1:81").routes(routes).allow_cross_site();
+        let _open = open.bind().await.unwrap();
         let large = "host: h;expect: 100-continue;content-length: 900000000;";
         for (port, line, headers, status, text) in [
             (80, "GET /text", "host: h;", 200, "content-type: text/plain"),
             (80, "GET /text", "host: h;", 200, "x-content-type-options: nosniff"),
             (80, "HEAD /text", "host: h;", 200, "content-length: 6"),
             (80, "HEAD /ui/raft", "host: h;", 200, "text/html"),
-            (80, "GET /text", "", 200, ""),
+            (80, "GET /text", "", 400, "Host is missing"),
             (81, "GET /text", "", 400, "Host is missing"),
             (80, "POST /sum", "host: h;content-length: 1;", 408, ""),
             (80, "POST /sum", large, 413, ""),
-            (80, "POST /session", "host: h;sec-fetch-site: cross-site;", 200, "application/json"),
-            (81, "POST /session", "host: h;sec-fetch-site: cross-site;", 403, "other sites"),
-            (81, "POST /session", "host: h;origin: http://other;", 403, "other sites"),
-            (81, "POST /session", "host: h;origin: http://h;", 200, ""),
-            (81, "POST /session", "host: h;", 200, ""),
-            (81, "GET /sum", "host: h;sec-fetch-site: cross-site;", 200, ""),
+            (80, "POST /session", "host: h;sec-fetch-site: cross-site;", 403, "other sites"),
+            (80, "POST /session", "host: h;origin: http://other;", 403, "other sites"),
+            (80, "POST /session", "host: h;origin: http://h;", 200, ""),
+            (80, "POST /session", "host: h;", 200, ""),
+            (80, "GET /sum", "host: h;sec-fetch-site: cross-site;", 200, ""),
+            (81, "POST /session", "host: h;sec-fetch-site: cross-site;", 200, "application/json"),
         ] {
             let response = exchange(&sim, port, line, headers, "").await;
             let has_status = response.starts_with(&format!("HTTP/1.1 {status}"));
@@ -179,6 +180,36 @@ fn only_errors_of_commands_have_an_outcome() {
         let read = send("GET /sum").await;
         assert!(read.contains(" 503 ") && !read.contains("kontiki-outcome"), "{read}");
     });
+}
+
+#[test]
+fn text_of_a_panic_or_an_error_needs_a_token() {
+    let log = crate::warnings::during(|| {
+        in_sim(async |sim| {
+            let _running = single(&sim).await;
+            for (line, kind) in [
+                ("GET /error", "the request failed"),
+                ("GET /panic", "internal error"),
+                // This command stops the node.
+                ("POST /sum", "the state machine failed"),
+                ("POST /sum", "the state machine failed"),
+                ("GET /sum", "the state machine failed"),
+                ("GET /poll", "the state machine failed"),
+                ("GET /live", "the state machine failed"),
+                ("GET /ready", "the state machine failed"),
+                ("GET /v1/agent/health", "the state machine failed"),
+                ("GET /v1/operator/snapshot", "the state machine failed"),
+                ("GET /v1/status/leader", "the state machine failed"),
+            ] {
+                let (_, text) = send(&sim, 1, line, "13").await;
+                assert!(text.contains(kind) && !text.contains("planted"), "{line}: {text}");
+            }
+
+            let (_, status) = send(&sim, 1, "GET /v1/kontiki/status#secret", "").await;
+            assert!(status.contains("planted"), "{status}");
+        });
+    });
+    assert!(log.contains(r#"a request has failed error="planted""#), "{log}");
 }
 
 #[test]
@@ -292,10 +323,9 @@ const SECOND: Duration = Duration::from_secs(1);
 fn refusals_before_the_routes_cause_one_warning() {
     let log = crate::warnings::during(|| {
         in_sim(|sim| async move {
-            let (node, _service) = single(&sim).await;
-            let _strict = node.http_service("host-1:81").reject_cross_site().bind().await.unwrap();
+            let _running = single(&sim).await;
             for _ in 0..3 {
-                let response = exchange(&sim, 81, "POST /", "", "").await;
+                let response = exchange(&sim, 80, "POST /", "", "").await;
                 assert!(response.contains("kontiki-outcome: not-applied"), "{response}");
             }
         });
@@ -323,7 +353,8 @@ fn future_of_a_route_is_dropped_when_its_client_disconnects() {
 
         for (path, body) in [("/", ""), ("/read", "1"), ("/unread", "1")] {
             let length = body.len();
-            let request = format!("PUT {path} HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}");
+            let headers = format!("Host: h\r\nContent-Length: {length}");
+            let request = format!("PUT {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}");
             let mut stream = sim.process(0).dial("host-1:81").await.unwrap();
             stream.write_all(request.as_bytes()).await.unwrap();
             pause(&sim, Duration::from_millis(100)).await;

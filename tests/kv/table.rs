@@ -157,7 +157,7 @@ fn invalid_requests_are_rejected() {
             ("GET", "/kv/a?index=-1", 400),
             ("GET", "/kv/a?index=1&wait=30", 400),
             ("GET", "/kv/a?wait=-30s", 400),
-            ("GET", "/kv/a?wait=1y", 400),
+            ("GET", "/kv/a?wait=1x", 400),
             ("PUT", "/kv", 405),
             ("DELETE", "/kv?prefix=a", 405),
             ("POST", "/kv/a", 405),

@@ -167,3 +167,19 @@ fn witness_tests_its_directory_and_logs_errors_and_rejected_tokens() {
     assert!(log.contains("127.0.0.1:") && !log.contains("secret"), "{log}");
     assert!(log.contains(&format!("has failed error={}", pair.store)), "{log}");
 }
+
+#[test]
+fn witness_needs_a_token_beyond_loopback() {
+    let pair = Pair::new();
+    let error = |more: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+        // No machine has this address, so the test could never open a port.
+        command.args(["witness", &pair.store, "--listen", "192.0.2.1:4650"]).args(more);
+        String::from_utf8(command.output().unwrap().stderr).unwrap()
+    };
+    assert!(error(&[]).contains("set --token-file"));
+
+    let file = pair.directory("token") + "/token";
+    fs::write(&file, "#TODO\n").unwrap();
+    assert!(error(&["--token-file", &file]).contains("without a comment"));
+}

@@ -44,6 +44,12 @@ struct Scan {
 fn main() -> Result<(), kontiki::Error> {
     tracing_subscriber::fmt::init();
     let Options { server, database, http, token } = Options::parse();
+
+    // fjall would create files that all users of the machine can read.
+    let mut directory = std::fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut directory, 0o700);
+    directory.recursive(true).create(&database)?;
     let store = Store::open(database)?;
 
     smol::block_on(async {
@@ -53,7 +59,7 @@ fn main() -> Result<(), kontiki::Error> {
         let signal = kontiki::shutdown_signal()?;
 
         let routes = move |raft, request| routes(raft, store.clone(), request);
-        let service = raft.http_service(http).routes(routes).reject_cross_site();
+        let service = raft.http_service(http).routes(routes);
         let service = service.operator_api(TokenList::new(token));
         Ok(service.bind().await?.run_until(signal).await?)
     })

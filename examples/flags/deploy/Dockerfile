@@ -1,6 +1,7 @@
 # In the root of the repository:
 #   docker build --file examples/flags/deploy/Dockerfile --tag flags .
-#   docker run --rm --publish 127.0.0.1:8080:8080 flags --single-server --listen=127.0.0.1:4647
+#   export FLAGS_OPERATOR_TOKEN=$(openssl rand -hex 16)
+#   docker run --rm --env FLAGS_OPERATOR_TOKEN --publish 127.0.0.1:8080:8080 flags --single-server --listen=127.0.0.1:4647
 FROM rust:1-trixie AS build
 # On Alpine (rust:1-alpine, then alpine), run `apk add musl-dev` here.
 WORKDIR /src

@@ -67,7 +67,8 @@ async fn run(
         node = start_node(settings) => node?,
         () = &mut *signal => return Ok(false),
     };
-    let app = routes::router(&node, settings.operator_token.as_deref(), metrics);
+    let token = settings.operator_token.as_deref();
+    let app = routes::router(&node, token, settings.is_public, metrics);
 
     let is_replaced = |status: &Status| status.removed.is_some_and(|removed| removed.by_autopilot);
     let mut joins_again = false;

@@ -1,6 +1,7 @@
 //! Combines the options, the environment and the file of settings.
 
 use std::env::{self, VarError};
+use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::{fmt::Display, io, str::FromStr, time::Duration};
 
@@ -15,6 +16,8 @@ pub(crate) struct Settings {
     pub(crate) require_marker_file: Option<PathBuf>,
     pub(crate) never_form_cluster: bool,
     pub(crate) http: String,
+    /// Whether other machines can reach `http`. Writes then need the operator token.
+    pub(crate) is_public: bool,
     pub(crate) listen: String,
     pub(crate) advertise: Option<String>,
     pub(crate) cluster: Vec<String>,
@@ -59,6 +62,7 @@ impl Settings {
             pick(options.never_form_cluster, "FLAGS_NEVER_FORM_CLUSTER", file.never_form_cluster)?;
 
         let http = pick(options.http, "FLAGS_HTTP", file.http)?;
+        let http = http.unwrap_or_else(|| "127.0.0.1:8080".to_owned());
         let listen = pick(options.listen, "FLAGS_LISTEN", file.listen)?;
         let drain = pick(options.drain_seconds, "FLAGS_DRAIN_SECONDS", file.drain_seconds)?;
         let log = pick(options.log, "FLAGS_LOG", file.log)?;
@@ -68,12 +72,18 @@ impl Settings {
         let witness_token =
             token(options.witness_token_file, "FLAGS_WITNESS_TOKEN", file.witness_token_file)?;
 
+        let is_public = !is_loopback(&http)?;
+        if is_public && operator_token.is_none() {
+            return Err(SettingsError::NoToken { http });
+        }
+
         Ok(Self {
             data: not_empty("data", data)?.ok_or(SettingsError::NoData)?,
             require_mount: require_mount.unwrap_or(false),
             require_marker_file: not_empty("require_marker_file", marker_file)?,
             never_form_cluster: never_form_cluster.unwrap_or(false),
-            http: http.unwrap_or_else(|| "127.0.0.1:8080".to_owned()),
+            http,
+            is_public,
             listen: listen.unwrap_or_else(|| "127.0.0.1:4647".to_owned()),
             advertise: pick(options.advertise, "FLAGS_ADVERTISE", file.advertise)?,
             cluster,
@@ -108,6 +118,8 @@ pub(crate) enum SettingsError {
     Invalid { name: String, reason: String },
     #[error("no data directory is set: use --data, FLAGS_DATA, or `data` in the file of settings")]
     NoData,
+    #[error("other machines can reach {http}: set --operator-token-file or FLAGS_OPERATOR_TOKEN")]
+    NoToken { http: String },
     #[error("cannot read {}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("{} is invalid", path.display())]
@@ -158,7 +170,8 @@ struct Options {
     /// Encrypt the connections between servers with ca.crt, tls.crt and tls.key in this directory
     #[arg(long, value_name = "DIRECTORY")]
     tls: Option<PathBuf>,
-    /// The file with the token for the operator API and the console
+    /// The file with the token for the operator API and the console. Unless --http is a loopback
+    /// address, it is required, and writes need it, too
     #[arg(long, value_name = "FILE")]
     operator_token_file: Option<PathBuf>,
     /// The file with the secret that servers need to join, of at least 16 bytes
@@ -176,6 +189,15 @@ struct Options {
     /// off, error, warn, info, debug or trace [default: info]
     #[arg(long, value_name = "LEVEL")]
     log: Option<String>,
+}
+
+/// Returns whether only this machine can connect to the address for HTTP.
+fn is_loopback(http: &str) -> Result<bool, SettingsError> {
+    let invalid = |error| SettingsError::Invalid {
+        name: "http".to_owned(),
+        reason: format!("{http:?}: {error}"),
+    };
+    Ok(http.to_socket_addrs().map_err(invalid)?.all(|address| address.ip().is_loopback()))
 }
 
 /// Returns the addresses in comma-separated lists.
@@ -215,7 +237,7 @@ fn token(
     file: Option<PathBuf>,
 ) -> Result<Option<String>, SettingsError> {
     match secret(option, name, file)? {
-        Some(token) if token.contains('\n') || token.contains(" #") => {
+        Some(token) if token.contains('\n') || token.contains(" #") || token.starts_with('#') => {
             let name = name.trim_start_matches("FLAGS_").replace('_', " ").to_lowercase();
             let reason = "it must be one line without a comment".to_owned();
             Err(SettingsError::Invalid { name: format!("the {name}"), reason })

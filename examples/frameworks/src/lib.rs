@@ -41,6 +41,6 @@ pub async fn start<R: Runtime + Net + Clone>(
     node.ready(Duration::from_secs(10)).await?;
     let raft = node.raft().clone();
     let everyone = Arc::new(AllowAll::new());
-    let api = OperatorApi::new(raft, everyone, ApiConfig::default()).with_exact_paths();
+    let api = OperatorApi::new(raft, everyone, ApiConfig::default());
     Ok((node, Arc::new(api)))
 }

@@ -31,7 +31,7 @@ fn main() -> Result<(), kontiki::Error> {
         // Until this call, Ctrl-C ends the process at once, even during a long start.
         let signal = kontiki::shutdown_signal()?;
         node.spawn_while_leading(|node, _| confirm_bookings(node));
-        let service = node.http_service(http).routes(routes).reject_cross_site();
+        let service = node.http_service(http).routes(routes);
         let service = service.operator_api(TokenList::new(token));
         Ok(service.bind().await?.run_until(signal).await?)
     })

@@ -27,7 +27,7 @@ async fn run() -> Result<(), kontiki::Error> {
         .await?;
     let signal = kontiki::shutdown_signal()?; // Ctrl-C or SIGTERM
 
-    let service = node.http_service(http_address).routes(routes).reject_cross_site();
+    let service = node.http_service(http_address).routes(routes);
     let service = service.bind().await?;
     println!("process {} serves http://{http_address}", process::id());
     Ok(service.run_until(signal).await?)

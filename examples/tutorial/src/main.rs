@@ -31,7 +31,7 @@ async fn run() -> Result<(), kontiki::Error> {
         .await?;
     let signal = kontiki::shutdown_signal()?; // Ctrl-C or SIGTERM
 
-    let service = node.http_service(http_address).routes(routes).reject_cross_site();
+    let service = node.http_service(http_address).routes(routes);
     let tokens = TokenList::new(env::var("OPERATOR_TOKEN").ok());
     let service = service.operator_api(tokens).bind().await?;
     println!("process {} serves http://{http_address}", process::id());

@@ -30,7 +30,6 @@ async fn main() -> Result<(), kontiki::Error> {
 
     let tokens = Arc::new(TokenList::new(env::var("OPERATOR_TOKEN").ok()));
     let operator = OperatorApi::new(node.raft().clone(), tokens, ApiConfig::default());
-    let operator = operator.with_exact_paths();
     let app = Router::new()
         .route("/leases/{name}", get(show).put(acquire))
         .fallback_service(Tower::new(Arc::new(operator)))

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
-use super::go::{cannot_decode, format_duration, parse_duration, parse_u64};
+use super::go::{format_duration, parse_duration, parse_u64};
 use crate::common::id::NodeId;
 use crate::http::Body;
 use crate::membership::{
@@ -83,7 +83,7 @@ async fn parse_settings(body: Body) -> Result<(AutopilotConfig, Option<Duration>
     let fields = match first {
         Some(Ok(Value::Object(fields))) => Fields(fields),
         Some(Ok(Value::Null)) => Fields(Map::new()),
-        Some(Ok(other)) => return Err(invalid(cannot_decode(&other, "value"))),
+        Some(Ok(_)) => return Err(invalid("the body must be a JSON object".to_owned())),
         Some(Err(error)) => return Err(invalid(error.to_string())),
         None => return Err(invalid("EOF".to_owned())),
     };
@@ -127,17 +127,16 @@ impl Fields {
         let field = self.0.iter().rfind(|(key, _)| key.eq_ignore_ascii_case(name));
         match field {
             None | Some((_, Value::Null)) => Ok(T::default()),
-            Some((_, value)) => {
-                read(value).ok_or_else(|| cannot_decode(value, &format!("struct field .{name}")))
-            }
+            Some((_, value)) => read(value).ok_or_else(|| format!("{name} has an invalid value")),
         }
     }
 
     fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
         let text: Option<&str> = self.get(name, |value| value.as_str().map(Some))?;
         let Some(text) = text else { return Ok(None) };
-        let nanos = u64::try_from(parse_duration(text)?);
-        let nanos = nanos.map_err(|_| format!("{name} must not be negative"))?;
+        let nanos = parse_duration(text);
+        let nanos = nanos.ok_or_else(|| format!("{name} must be a duration, not {text:?}"))?;
+        let nanos = u64::try_from(nanos).map_err(|_| format!("{name} must not be negative"))?;
         Ok(Some(Duration::from_nanos(nanos)))
     }
 }
@@ -174,9 +173,8 @@ impl OperatorApi {
         body: Body,
     ) -> Result<ApiReply, ApiError> {
         let (mut config, requested_timeout) = parse_settings(body).await?;
-        let expected_index = cas.map(parse_u64).transpose().map_err(|reason| {
-            ApiError::bad_request(format!("Error parsing cas value: {reason}"))
-        })?;
+        let invalid_cas = || ApiError::bad_request("Error parsing cas value: it must be a number");
+        let expected_index = cas.map(|cas| parse_u64(cas).ok_or_else(invalid_cas)).transpose()?;
 
         // Start the timeout only now, because a slow client may have taken long to send the body.
         let deadline = self.deadline();

@@ -2,11 +2,11 @@
 
 use http::StatusCode;
 
-use super::go::quoted;
 use crate::backup::{BackupError, RestoreError};
 use crate::common::error_chain::Chain;
 use crate::common::id::NodeId;
 use crate::error::StopReason;
+use crate::http::public_text;
 use crate::membership::{MembershipError, Role};
 use crate::operator::call::Selector;
 use crate::results::operations::{ProposeError, ReadError, TransferError};
@@ -63,10 +63,10 @@ impl ApiError {
     /// Creates the error for an unknown member. Its status depends on the operation.
     pub(crate) fn not_found(status: StatusCode, selector: &Selector) -> Self {
         let (kind, text) = match selector {
-            Selector::Address { text, .. } => ("address", quoted(text)),
-            Selector::Id(text) => ("id", quoted(text)),
+            Selector::Address { text, .. } => ("address", text),
+            Selector::Id(text) => ("id", text),
         };
-        Self::new(status, format!("{kind} {text} was not found in the Raft configuration"))
+        Self::new(status, format!("{kind} {text:?} was not found in the Raft configuration"))
     }
 
     pub(crate) fn not_voter(id: NodeId) -> Self {
@@ -95,10 +95,11 @@ impl ApiError {
         Self::internal("Not ready to serve consistent reads")
     }
 
+    /// Creates the error of a stopped node. Nomad reports it before it checks the token.
     pub(crate) fn stopped(reason: &StopReason) -> Self {
         match reason {
             StopReason::Shutdown => Self::internal("raft is already shutdown"),
-            reason => Self::internal(Chain(reason).to_string()),
+            reason => Self::internal(public_text::of_stop(reason)),
         }
     }
 

@@ -14,5 +14,5 @@ mod response;
 
 pub(super) use self::error::ApiError;
 pub(super) use self::json::{health_of_others, transferred, unhealthy_server};
-pub(super) use self::request::{Mount, handles_path, parse, token};
+pub(super) use self::request::{handles_path, parse, token};
 pub(super) use self::response::render;

@@ -8,19 +8,9 @@ use http::{HeaderMap, Method, StatusCode, Uri};
 use super::error::ApiError;
 use super::go::{
     QueryParameters, address_error, canonical, parse_duration, parse_u64, unescaped_path,
-    uuid_error,
 };
-use crate::common::id::GroupId;
+use crate::common::id::{ClusterId, GroupId};
 use crate::operator::call::{ApiCall, Operation, Selector};
-
-/// Where the application has mounted the API.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Mount {
-    /// A router may have removed a prefix from the paths.
-    MaybeNested,
-    /// Requests arrive with their whole paths.
-    Root,
-}
 
 /// Returns the token of a request from `X-Nomad-Token` or, if that is missing, a bearer token.
 pub(crate) fn token(headers: &HeaderMap) -> Option<String> {
@@ -46,16 +36,12 @@ pub(crate) fn handles_path(path: &str) -> bool {
 }
 
 /// Parses the method, the path and the query of a request.
-pub(crate) fn parse(head: &Parts, mount: Mount) -> Result<ApiCall, ApiError> {
+pub(crate) fn parse(head: &Parts) -> Result<ApiCall, ApiError> {
     if let Some(location) = redirect_location(&head.uri) {
         return Err(ApiError::redirect(location));
     }
 
     let path = unescaped_path(head.uri.path());
-    let path = match mount {
-        Mount::MaybeNested => whole_path(path),
-        Mount::Root => path,
-    };
     let query = QueryParameters::parse(head.uri.query().unwrap_or_default());
 
     let operation = operation(&path, &head.method, &query)?;
@@ -120,16 +106,6 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
         | Operation::StatusLeader
         | Operation::StatusPeers => Ok(query.parse_read_options()?.stale),
     }
-}
-
-/// Returns the whole path of a request. If a service is nested at a path, routers such as that of
-/// axum remove this path from the requests.
-fn whole_path(path: String) -> String {
-    if handles_path(&path) {
-        return path;
-    }
-    let whole = ["/v1", "/v1/operator", "/v1/operator/raft"].map(|nest| format!("{nest}{path}"));
-    whole.into_iter().find(|path| ENDPOINTS.contains(&path.as_str())).unwrap_or(path)
 }
 
 /// Routes a request: returns the operation for its path and method.
@@ -229,9 +205,10 @@ fn transfer_target(query: &QueryParameters) -> Result<Selector, ApiError> {
     match query.all("id")[..] {
         [] => Err(ApiError::bad_request("must specify id or address")),
         ["", ..] => Err(ApiError::bad_request("id must be non-empty")),
-        [id] => match uuid_error(id) {
-            Some(reason) => Err(ApiError::bad_request(format!("id must be a uuid: {reason}"))),
-            None => Ok(Selector::Id(id.to_owned())),
+        // Unlike the id of a server, that of a cluster can be any UUID.
+        [id] => match id.parse::<ClusterId>() {
+            Err(reason) => Err(ApiError::bad_request(format!("id must be a uuid: {reason}"))),
+            Ok(_) => Ok(Selector::Id(id.to_owned())),
         },
         _ => Err(ApiError::bad_request("must specify only one id")),
     }
@@ -275,10 +252,10 @@ impl QueryParameters {
             let text = "Expect a number for `per_page` query string parameter";
             return Err(ApiError::bad_request(text));
         }
-        if self.non_empty("wait").is_some_and(|value| parse_duration(value).is_err()) {
+        if self.non_empty("wait").is_some_and(|value| parse_duration(value).is_none()) {
             return Err(ApiError::bad_request("Invalid wait time"));
         }
-        if self.non_empty("index").is_some_and(|value| parse_u64(value).is_err()) {
+        if self.non_empty("index").is_some_and(|value| parse_u64(value).is_none()) {
             return Err(ApiError::bad_request("Invalid index"));
         }
 
@@ -288,7 +265,7 @@ impl QueryParameters {
     /// Returns how long a request may wait, at most [`MAX_WAIT`].
     fn wait(&self) -> Result<Duration, ApiError> {
         let text = self.non_empty("wait").unwrap_or("0");
-        let nanos = parse_duration(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
+        let nanos = parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok());
         let nanos = nanos.ok_or_else(|| ApiError::bad_request("Invalid wait time"))?;
         Ok(Duration::from_nanos(nanos).min(MAX_WAIT))
     }
@@ -301,7 +278,7 @@ impl QueryParameters {
     fn duration(&self) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.non_empty("duration") else { return Ok(None) };
         match parse_duration(text).map(u64::try_from) {
-            Ok(Ok(nanos)) if nanos > 0 => Ok(Some(Duration::from_nanos(nanos))),
+            Some(Ok(nanos)) if nanos > 0 => Ok(Some(Duration::from_nanos(nanos))),
             _ => Err(ApiError::bad_request("`duration` must be a positive time, such as 10m")),
         }
     }
@@ -352,7 +329,6 @@ const AUTOPILOT_HEALTH: &str = "/v1/operator/autopilot/health";
 const CONSOLE: &str = "/ui/raft";
 const GROUPS: &str = "/v1/kontiki/groups";
 const MAY_STOP: &str = "/v1/kontiki/may-stop";
-/// Not a parameter of [`MAY_STOP`], which 0.1.3 would ignore, and answer about itself.
 const MAY_STOP_SERVER: &str = "/v1/kontiki/may-stop-server";
 const MEMBERSHIP: &str = "/v1/kontiki/membership";
 const METRICS: &str = "/v1/metrics";

@@ -82,24 +82,23 @@ fn outdated_settings_are_not_replaced() {
 }
 
 #[test]
-fn invalid_settings_are_rejected_with_the_text_of_nomad() {
+fn invalid_settings_are_rejected_with_the_status_of_nomad() {
     with_cluster(|cluster| async move {
         let config = "Error parsing autopilot config: ";
-        let field = |kind: &str, name: &str| {
-            format!("{config}json: cannot unmarshal {kind} into Go struct field .{name}")
-        };
+        let field = |name: &str| format!("{config}{name} has an invalid value");
+        let cas = || "Error parsing cas value: it must be a number".to_owned();
         for (query, body, text) in [
             ("", "", format!("{config}Request body is empty")),
             ("", "  ", format!("{config}EOF")),
             ("", "{", format!("{config}EOF")),
-            ("", "[]", format!("{config}json: cannot unmarshal array into Go value")),
-            ("", r#"{"LastContactThreshold":200}"#, field("number", "LastContactThreshold")),
-            ("", r#"{"MinQuorum":-1}"#, field("number", "MinQuorum")),
-            ("", r#"{"CleanupDeadServers":"x"}"#, field("string", "CleanupDeadServers")),
+            ("", "[]", format!("{config}the body must be a JSON object")),
+            ("", r#"{"LastContactThreshold":200}"#, field("LastContactThreshold")),
+            ("", r#"{"MinQuorum":-1}"#, field("MinQuorum")),
+            ("", r#"{"CleanupDeadServers":"x"}"#, field("CleanupDeadServers")),
             (
                 "",
                 r#"{"LastContactThreshold":"10"}"#,
-                format!("{config}time: missing unit in duration \"10\""),
+                format!("{config}LastContactThreshold must be a duration, not \"10\""),
             ),
             (
                 "",
@@ -111,18 +110,9 @@ fn invalid_settings_are_rejected_with_the_text_of_nomad() {
                 r#"{"DeadServerTimeout":"30ms"}"#,
                 format!("{config}DeadServerTimeout must be at least 5s"),
             ),
-            (
-                "?cas=x",
-                "{}",
-                "Error parsing cas value: strconv.ParseUint: parsing \"x\": invalid syntax".into(),
-            ),
-            (
-                "?cas=99999999999999999999",
-                "null",
-                "Error parsing cas value: strconv.ParseUint: \
-                 parsing \"99999999999999999999\": value out of range"
-                    .into(),
-            ),
+            ("?cas=x", "{}", cas()),
+            ("?cas=%2B1", "{}", cas()),
+            ("?cas=99999999999999999999", "null", cas()),
         ] {
             let response = put(&cluster, 1, query, body).await;
             assert_eq!(response.status, 400, "{body}");

@@ -25,6 +25,7 @@ async fn assert_responses(cluster: &Cluster, rows: &[(&str, &str, u16, Option<&s
 }
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
+const NO_ADDRESS: &str = "address must be in IP:port format: invalid socket address syntax";
 const PEER: &str = "/v1/operator/raft/peer";
 const TRANSFER: &str = "/v1/operator/raft/transfer-leadership";
 
@@ -185,7 +186,7 @@ fn removal_checks_match_nomads_order() {
             ("?id=nope&id=00000000-0000-0003-0000-000000000000", 500, not_found("id \"nope\"")),
             ("?id=x&stale=banana&index=x", 500, not_found("id \"x\"")),
             ("?id=a+b", 500, not_found("id \"a b\"")),
-            ("?id=a%7f%c2%85%e2%80%8b", 500, not_found("id \"a\\x7f\\u0085\\u200b\"")),
+            ("?id=a%7f%c2%85%e2%80%8b", 500, not_found("id \"a\\u{7f}\\u{85}\\u{200b}\"")),
             ("?region=elsewhere", 400, "Must specify the peer's ID to remove".to_owned()),
             ("?id=x&region=elsewhere", 500, "No path to region".to_owned()),
         ];
@@ -233,7 +234,7 @@ fn transfer_checks_match_nomads_order() {
             ("address=", "address must be non-empty"),
             ("address=a&address=b", "must specify only one address"),
             // The format of the address is checked before the region.
-            ("address=nope&region=elsewhere", "address must be in IP:port format: not an ip:port"),
+            ("address=nope&region=elsewhere", NO_ADDRESS),
         ];
         assert_rejected(&cluster, &rows).await;
         let region = format!("{TRANSFER}?id={}&region=elsewhere", id(1));
@@ -244,41 +245,33 @@ fn transfer_checks_match_nomads_order() {
 #[test]
 fn ids_and_addresses_are_validated_as_in_go() {
     with_cluster(|cluster| async move {
+        let malformed = "an id consists of hexadecimal digits in groups of 8-4-4-4-12";
         let ids = [
-            ("7", "uuid string is wrong length"),
-            ("000000000000000000000000000000000000", "uuid is improperly formatted"),
-            ("gggggggg-0000-0000-0000-000000000000", "encoding/hex: invalid byte: U+0067 'g'"),
-            // Go's message contains the first byte of the character, in quotes if it is printable.
-            ("%c3%a9gggggg-0000-0000-0000-000000000000", "encoding/hex: invalid byte: U+00C3 'Ã'"),
-            ("%00ggggggg-0000-0000-0000-000000000000", "encoding/hex: invalid byte: U+0000"),
+            ("7", "an id has 36 characters, not 1"),
+            ("000000000000000000000000000000000000", malformed),
+            ("gggggggg-0000-0000-0000-000000000000", malformed),
+            ("%c3%a9gggggg-0000-0000-0000-000000000000", malformed),
+            ("%00ggggggg-0000-0000-0000-000000000000", malformed),
         ];
         for (id, text) in ids {
             let text = format!("id must be a uuid: {text}");
             assert_rejected(&cluster, &[(&format!("id={id}"), &text)]).await;
         }
+
         let addresses = [
-            ("nope", "not an ip:port"),
-            (":1", "no IP"),
-            ("1.2.3.4:", "no port"),
-            ("[::1:9", "missing ]"),
-            ("1.2.3.4:99999", "invalid port \"99999\" parsing \"1.2.3.4:99999\""),
-            ("1.2.3.4:%2B5", "invalid port \"+5\" parsing \"1.2.3.4:+5\""),
-            ("localhost:1", "ParseAddr(\"localhost\"): unable to parse IP"),
-            ("[fe80::1%25]:9", "ParseAddr(\"fe80::1%\"): zone must be a non-empty string"),
-            (
-                "::1:4647",
-                "invalid ip:port \"::1:4647\", \
-                 IPv6 addresses must be surrounded by square brackets",
-            ),
-            (
-                "[1.2.3.4]:9",
-                "invalid ip:port \"[1.2.3.4]:9\", \
-                 square brackets can only be used with IPv6 addresses",
-            ),
+            "nope",
+            ":1",
+            "1.2.3.4:",
+            "[::1:9",
+            "1.2.3.4:99999",
+            "1.2.3.4:%2B5",
+            "localhost:1",
+            "[fe80::1%25]:9",
+            "::1:4647",
+            "[1.2.3.4]:9",
         ];
-        for (address, text) in addresses {
-            let text = format!("address must be in IP:port format: {text}");
-            assert_rejected(&cluster, &[(&format!("address={address}"), &text)]).await;
+        for address in addresses {
+            assert_rejected(&cluster, &[(&format!("address={address}"), NO_ADDRESS)]).await;
         }
     });
 }
@@ -293,8 +286,9 @@ fn transfer_target_must_be_a_voter() {
         // Ids are compared as text, and kontiki's are in lower case.
         let upper = hex_id.to_string().to_uppercase();
         let ids = [missing, upper.as_str()].map(|id| (format!("id={id}"), format!("id \"{id}\"")));
-        let addresses = ["9.9.9.9:0", "[::1]:9", "1.2.3.4:08"]
-            .map(|address| (format!("address={address}"), format!("address \"{address}\"")));
+        let addresses = ["9.9.9.9:0", "[::1]:9", "1.2.3.4:08", "[fe80::1%eth0]:9"].map(|address| {
+            (format!("address={}", address.replace('%', "%25")), format!("address \"{address}\""))
+        });
         for (query, name) in ids.into_iter().chain(addresses) {
             let text = format!("{name} was not found in the Raft configuration");
             assert_rejected(&cluster, &[(&query, &text)]).await;

@@ -29,7 +29,7 @@ async fn request_encoded(
 }
 
 #[test]
-fn axum_can_nest_the_api() {
+fn axum_can_nest_the_api_below_a_prefix() {
     with_cluster(|cluster| async move {
         let api = cluster.api(2, Arc::new(AllowAll::new()), ApiConfig::default());
         let service = Tower::new(Arc::new(api));
@@ -38,10 +38,6 @@ fn axum_can_nest_the_api() {
             let request = Request::get(path).body(axum::body::Body::empty()).unwrap();
             router.call(request).await.unwrap().status().as_u16()
         };
-        for at in ["/v1", "/v1/operator", "/v1/operator/raft"] {
-            assert_eq!(status(nested(at), CONFIGURATION).await, 200, "{at}");
-            assert_eq!(status(nested(at), &format!("{at}/other")).await, 404, "{at}");
-        }
         for path in ["/admin/ui/raft", "/admin/v1/kontiki/status"] {
             assert_eq!(status(nested("/admin"), path).await, 200, "{path}");
         }
@@ -51,7 +47,7 @@ fn axum_can_nest_the_api() {
 }
 
 #[test]
-fn fallback_with_exact_paths_serves_nothing_without_its_prefix() {
+fn fallback_serves_nothing_without_its_prefix() {
     const SHORT_PATHS: [&str; 5] = [
         "/configuration",
         "/kontiki/status",
@@ -70,14 +66,12 @@ fn fallback_with_exact_paths_serves_nothing_without_its_prefix() {
         };
 
         for path in SHORT_PATHS {
-            assert_eq!(status(new_api(), "GET", path).await, 200, "{path}");
-            assert_eq!(status(new_api().with_exact_paths(), "GET", path).await, 404, "{path}");
+            assert_eq!(status(new_api(), "GET", path).await, 404, "{path}");
         }
-        assert_eq!(status(new_api(), "DELETE", "/peer").await, 400);
-        assert_eq!(status(new_api().with_exact_paths(), "DELETE", "/peer").await, 404);
+        assert_eq!(status(new_api(), "DELETE", "/peer").await, 404);
 
         for path in [CONFIGURATION, "/live", "/ready", "/ui/raft", "/v1/status/peers"] {
-            assert_eq!(status(new_api().with_exact_paths(), "GET", path).await, 200, "{path}");
+            assert_eq!(status(new_api(), "GET", path).await, 200, "{path}");
         }
     });
 }

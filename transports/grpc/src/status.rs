@@ -23,15 +23,16 @@ pub fn status(error: impl Into<Error>) -> Status {
         504 => Code::Unknown,
         _ => Code::Internal,
     };
-    let message = error.to_string();
 
-    let outcome = error_response(error).headers_mut().remove(OUTCOME_HEADER);
+    // The text of this response omits what a client must not see.
+    let mut response = error_response(error);
+    let outcome = response.headers_mut().remove(OUTCOME_HEADER);
     let mut headers = HeaderMap::new();
     if let Some(outcome) = outcome {
         headers.insert(HeaderName::from_static(OUTCOME_HEADER), outcome);
     }
 
-    Status::with_metadata(code, message, MetadataMap::from_headers(headers))
+    Status::with_metadata(code, response.body().trim_end(), MetadataMap::from_headers(headers))
 }
 
 #[cfg(test)]

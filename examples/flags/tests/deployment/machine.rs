@@ -93,7 +93,7 @@ impl Machine {
             return self.path(value).to_str().unwrap().to_owned();
         }
         let replace = |text: &str| match text.rsplit_once(':') {
-            None => text.to_owned(),
+            None | Some(("192.0.2.1", _)) => text.to_owned(),
             Some(("0.0.0.0", port)) => self.address(port.parse().unwrap()),
             // Other machines do not reach this address.
             Some(("127.0.0.1", port)) => {

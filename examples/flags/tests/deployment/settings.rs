@@ -112,7 +112,9 @@ fn bad_options_and_variables_are_explained() {
         ("--witness-token-file=/two", none, "the witness token is invalid"),
         ("--witness=", none, "the setting `witness` is empty"),
         ("--tls=/missing", none, "missing/"),
-        ("--http=no-port", none, "cannot serve HTTP on no-port"),
+        ("--http=no-port", none, r#"http is invalid: "no-port""#),
+        // No machine has this address, so the test could never open a port.
+        ("--http=192.0.2.1:80", none, "other machines can reach 192.0.2.1:80"),
     ] {
         let log = failure(FILE, option, variable);
         assert!(log.contains(message), "{option} {variable:?}: {log}");

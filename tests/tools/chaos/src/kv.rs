@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use ureq::http::header::AUTHORIZATION;
 use ureq::http::{Request, Response};
 
 /// The result of a request. `applied` is the index of the last command that the response reflects.
@@ -45,6 +46,7 @@ impl Client {
             .http_status_as_error(false)
             .max_idle_connections(0)
             .max_idle_connections_per_host(0)
+            .middleware(add_token)
             .proxy(None);
         Self { agent: config.build().into() }
     }
@@ -117,6 +119,18 @@ impl Client {
         let body = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
         Ok((response.status().as_u16(), body, date))
     }
+}
+
+/// The token of servers that listen beyond loopback. The others ignore it.
+pub(crate) const TOKEN: &str = "token-of-the-test";
+
+fn add_token(
+    mut request: Request<ureq::SendBody<'_>>,
+    next: ureq::middleware::MiddlewareNext<'_>,
+) -> Result<Response<ureq::Body>, ureq::Error> {
+    let value = format!("Bearer {TOKEN}").try_into().expect("the token is ASCII");
+    request.headers_mut().insert(AUTHORIZATION, value);
+    next.handle(request)
 }
 
 type Read<'a> = &'a dyn Fn(&mut Response<ureq::Body>) -> Option<KvResponse>;

@@ -10,7 +10,7 @@ use super::filter::PEER_PORT;
 use super::machine::Machine;
 use super::network::{self, Network};
 use super::{Failure, Options};
-use crate::kv::{Client, Condition, KvResponse};
+use crate::kv::{Client, Condition, KvResponse, TOKEN};
 use crate::server::{JoinMode, PROGRAM, Server};
 use crate::{host, wall};
 
@@ -55,6 +55,8 @@ impl Cluster {
             if voters == count {
                 if cluster.groups > 0 {
                     host::create_groups(&cluster.servers[0])?;
+                } else {
+                    check_token_is_required(&cluster.servers[0])?;
                 }
                 return Ok(cluster);
             }
@@ -66,6 +68,8 @@ impl Cluster {
     fn make(base: &Path, machine: &Machine, count: usize) -> Result<Self, Failure> {
         let outputs = base.join(format!("of-{count}"));
         fs::create_dir_all(&outputs).map_err(|error| error.to_string())?;
+        let token_file = outputs.join("token");
+        fs::write(&token_file, TOKEN).map_err(|error| error.to_string())?;
         let network = Network::build(&format!("c{count}"), count)?;
         let (servers, disks, clocks) = (Vec::new(), Vec::new(), Vec::new());
         let mut cluster = Self { servers, disks, clocks, network, outputs, groups: 0 };
@@ -91,13 +95,15 @@ impl Cluster {
             cluster.clocks.push(clock);
             let address = network::address(number);
             let options = format!("{SCALE} --runtime {}", RUNTIMES[number % RUNTIMES.len()]);
+            let mut options: Vec<String> = options.split(' ').map(str::to_owned).collect();
+            options.extend(["--token-file".to_owned(), token_file.display().to_string()]);
             cluster.servers.push(Server {
                 http: format!("{address}:4646"),
                 peer: format!("{address}:{PEER_PORT}"),
                 directory,
                 program: PROGRAM.to_owned(),
                 launcher,
-                options: options.split(' ').map(str::to_owned).collect(),
+                options,
                 output: Some(cluster.outputs.join(format!("{name}.out"))),
                 name,
                 child: None,
@@ -167,6 +173,15 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+}
+
+/// Checks that a server, which listens beyond loopback, rejects a client without the token.
+fn check_token_is_required(server: &Server) -> Result<(), Failure> {
+    let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
+    match agent.get(format!("http://{}/kv", server.http)).call() {
+        Err(ureq::Error::StatusCode(403)) => Ok(()),
+        result => Err(Failure::Violation(format!("a request without the token got {result:?}"))),
     }
 }
 
