@@ -20,12 +20,10 @@ use serde::Deserialize;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use self::bump::BumpOptions;
 use self::restore::Restore;
 use crate::skip::{self, Selection};
 use crate::witness::Retirement;
 
-mod bump;
 mod host;
 mod restore;
 
@@ -92,8 +90,6 @@ pub(crate) struct Recover {
     skip_leader_check: bool,
     #[command(flatten)]
     witness: Retirement,
-    #[command(flatten)]
-    bump: BumpOptions,
 }
 
 /// An entry of a peers.json file.
@@ -238,7 +234,6 @@ async fn recover(options: &Recover, mut server: StoppedServer) -> Result<(), Box
         return Ok(());
     }
 
-    server.bump(options.bump.bump()?)?;
     let others = check_others(options, &server).await?;
     options.witness.run(&mut server, options.yes).await?;
 
@@ -276,7 +271,6 @@ async fn check_others(
 
 /// Prints what the operator has to do after a recovery.
 fn print_next_steps(options: &Recover, id: NodeId, others: &[String]) {
-    options.bump.explain();
     if !others.is_empty() {
         println!("These servers must not start with their old data:");
         for server in others {

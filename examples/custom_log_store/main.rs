@@ -34,7 +34,11 @@ impl State for Runs {
 
 async fn run() -> Result<(), kontiki::Error> {
     let directory = Path::new("target/custom_log_store");
-    std::fs::create_dir_all(directory)?;
+    // The log contains the commands, so other users of the machine must not read it.
+    let mut builder = std::fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(directory)?;
     let log = RedbLog::open(Arc::new(Smol::new()), directory.join("log.redb")).await?;
     let node = Node::builder(Smol::new(), Runs::default())
         .log_store(Box::new(log))

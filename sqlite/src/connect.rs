@@ -9,7 +9,6 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
 
 use crate::Options;
-use crate::compat::{assume_installed, unsigned_pragma};
 use crate::error::has_code;
 
 /// Opens a connection that writes, and creates the file if it is missing.
@@ -53,8 +52,7 @@ fn prepare(
             Authorization::Allow
         }
     };
-    // Setting or removing an authorizer cannot fail on a connection that rusqlite has opened.
-    assume_installed(&connection.authorizer(Some(authorize)));
+    connection.authorizer(Some(authorize))?;
 
     (options.on_connect)(connection).map_err(|error| {
         if !has_code(&error, ffi::SQLITE_READONLY) {
@@ -67,7 +65,7 @@ fn prepare(
     // Remove the authorizer, unless the application has replaced it with its own.
     let is_still_installed = weak_token.strong_count() > 0;
     if is_still_installed {
-        assume_installed(&connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>));
+        connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     }
     Ok(())
 }
@@ -96,16 +94,11 @@ pub(crate) fn use_wal(connection: &Connection) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Warns if SQLite's WAL-reset bug can corrupt this database. The bug needs a second process that
-/// writes or runs WAL checkpoints. Only Litestream can be detected, by its table.
-pub(crate) fn warn_of_wal_reset_bug(connection: &Connection) -> Result<()> {
-    let litestream = "SELECT 1 FROM sqlite_schema WHERE name = '_litestream_seq'";
-    if rusqlite::version_number() < 3_051_003 && connection.prepare(litestream)?.exists([])? {
-        tracing::warn!(
-            "with Litestream, the WAL-reset bug of SQLite {} can corrupt the database; update to \
-             rusqlite 0.39, without the feature `rusqlite-before-0-38` of kontiki-sqlite",
-            rusqlite::version()
-        );
+/// Returns an error for a SQLite with the WAL-reset bug, which can corrupt the database if a second
+/// process opens it. Without the feature `bundled`, the system supplies the library.
+pub(crate) fn check_version(version_number: i32) -> Result<(), BoxError> {
+    if version_number < FIRST_VERSION_WITHOUT_WAL_RESET_BUG {
+        return Err(WAL_RESET_BUG.into());
     }
     Ok(())
 }
@@ -131,6 +124,13 @@ pub(crate) fn page_size(connection: &Connection) -> Result<u64> {
     unsigned_pragma(connection, "page_size")
 }
 
+pub(crate) fn unsigned_pragma(connection: &Connection, name: &str) -> Result<u64> {
+    connection.pragma_query_value(None, name, |row| row.get(0))
+}
+
+const FIRST_VERSION_WITHOUT_WAL_RESET_BUG: i32 = 3_051_003;
+const WAL_RESET_BUG: &str = "SQLite before 3.51.3 can corrupt the database; enable the feature \
+    `bundled` of kontiki-sqlite, or update the library of the system";
 /// The settings that are stored in the file, and that read-only connections therefore ignore.
 const WRITING_PRAGMAS: [&str; 2] = ["application_id", "auto_vacuum"];
 /// The capacity of the statement cache. Besides the application's statements, it holds the writer's
@@ -139,3 +139,14 @@ const MAX_CACHED_STATEMENTS: usize = 128;
 const PAGES_PER_STEP: i32 = 1_024;
 /// The WAL size above which the writer truncates the WAL. It is also the `journal_size_limit`.
 pub(crate) const WAL_TRUNCATE_BYTES: u64 = 64 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_sqlite_without_the_wal_reset_bug_is_accepted() {
+        check_version(rusqlite::version_number()).unwrap();
+        check_version(3_051_002).unwrap_err();
+    }
+}

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use kontiki::{DatabaseSpace, Peers};
 use rusqlite::{Connection, Result};
 
-use crate::compat::unsigned_pragma;
+use crate::connect::unsigned_pragma;
 use crate::lock::lock;
 
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use kontiki::runtime::ByteReader;
 use rusqlite::ffi;
 
 use crate::cluster::migrations::too_large;
-use crate::compat::unsigned_pragma;
+use crate::connect::unsigned_pragma;
 use crate::content::TableHashes;
 use crate::envelope::ProposerInputs;
 use crate::error::has_code;

@@ -37,9 +37,8 @@
 //! what commands must guarantee, and the limits.
 //!
 //! The feature `bundled`, which is on by default, compiles SQLite from source. Without it, all
-//! servers must have the same version of SQLite.
-//! The default feature `rusqlite-before-0-38` keeps the API of the re-exported rusqlite. Turn it
-//! off to get rusqlite 0.39, whose SQLite no longer has the WAL-reset bug.
+//! servers must have the same version of SQLite, which must be 3.51.3 or newer: earlier ones have
+//! the [WAL-reset bug](https://sqlite.org/wal.html#walresetbug), and are refused.
 
 // Terms in the private modules:
 //
@@ -63,7 +62,6 @@ mod background;
 mod cancel;
 mod cluster;
 mod comparison;
-mod compat;
 mod connect;
 mod content;
 mod database;

@@ -8,7 +8,6 @@
 use kontiki::{LogId, NodeId};
 use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Result};
 
-use crate::compat::unsigned;
 use crate::history::History;
 
 pub(crate) const TABLE: &str = "_kontiki";
@@ -63,7 +62,7 @@ fn rebuild(connection: &Connection) -> Result<()> {
 pub(crate) fn get(connection: &Connection) -> Result<LogId> {
     let mut select =
         connection.prepare_cached("SELECT term, position FROM _kontiki WHERE rowid = 1")?;
-    select.query_row([], |row| Ok(LogId { term: unsigned(row, 0)?, index: unsigned(row, 1)? }))
+    select.query_row([], |row| Ok(LogId { term: row.get(0)?, index: row.get(1)? }))
 }
 
 pub(crate) fn set(connection: &Connection, at: LogId) -> Result<()> {
@@ -98,7 +97,8 @@ pub(crate) fn bind_owner(connection: &Connection, owner: NodeId) -> Result<Strin
 pub(crate) fn hash(connection: &Connection) -> Result<u64> {
     let select = "SELECT position FROM _kontiki WHERE owner = 'hash' AND position NOT NULL
                   ORDER BY position DESC";
-    let hash = connection.query_row(select, [], |row| unsigned(row, 0)).optional()?;
+    let hash =
+        connection.query_row(select, [], |row| row.get(0).map(i64::cast_unsigned)).optional()?;
     Ok(hash.unwrap_or(0))
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn set_hash(connection: &Connection, hash: u64) -> Result<()> {
 /// Returns the positions of the last commands that the servers have agreed to reject, in order.
 pub(crate) fn rejections(connection: &Connection) -> Result<Vec<u64>> {
     let select = "SELECT position FROM _kontiki WHERE owner = 'rejected' ORDER BY position";
-    connection.prepare(select)?.query_map([], |row| unsigned(row, 0))?.collect()
+    connection.prepare(select)?.query_map([], |row| row.get(0))?.collect()
 }
 
 pub(crate) fn set_rejections(connection: &Connection, positions: &[u64]) -> Result<()> {

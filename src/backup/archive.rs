@@ -15,6 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::ArchiveError;
 use super::format::Description;
 use crate::common::id::{LogId, NodeId};
+use crate::common::skip_ahead;
 use crate::common::version::Version;
 use crate::membership::Membership;
 use crate::runtime::{ByteReader, yield_now};
@@ -167,6 +168,11 @@ impl ArchiveReader {
     /// Returns the last log entry that the backup includes.
     pub(crate) fn log_id(&self) -> LogId {
         self.description.log_id()
+    }
+
+    /// Returns the position at which a cluster begins that is created from the backup `now`.
+    pub(crate) fn start_of_new_cluster(&self, now: SystemTime) -> LogId {
+        skip_ahead::after_backup(self.log_id(), self.description.age(now))
     }
 
     /// Returns the members that the cluster had when the backup was taken.

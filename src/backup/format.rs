@@ -1,6 +1,6 @@
 //! The description of a backup in `meta.json`, with Nomad's names.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +75,13 @@ impl Description {
 
     pub(super) fn log_id(&self) -> LogId {
         LogId { term: self.term, index: self.index }
+    }
+
+    /// Returns the time since the backup was taken, which is the last part of its id.
+    pub(super) fn age(&self, now: SystemTime) -> Duration {
+        let millis = self.id.rsplit('-').next().and_then(|millis| millis.parse().ok());
+        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        now.saturating_sub(millis.map_or(now, Duration::from_millis))
     }
 
     pub(super) fn servers(&self) -> Vec<NodeId> {

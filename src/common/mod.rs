@@ -14,6 +14,7 @@ pub(crate) mod limits;
 pub(crate) mod lock;
 pub(crate) mod oneshot;
 pub(crate) mod position;
+pub(crate) mod skip_ahead;
 pub(crate) mod text;
 pub(crate) mod tick;
 pub(crate) mod tree;

@@ -94,7 +94,13 @@ impl Core {
         // the states would differ.
         let is_reported = |new: &&Membership| new.version().kontiki >= Version::TIME;
         let changes = self.engine.status().history.changes(entries);
-        changes.filter(is_reported).cloned().collect()
+        changes.filter(is_reported).filter(|new| !self.is_recovery_change(new)).cloned().collect()
+    }
+
+    /// Returns whether a disaster recovery has made this change, at a position that the old cluster
+    /// may have used. The state machine learns the result from an entry after the skip instead.
+    fn is_recovery_change(&self, new: &Membership) -> bool {
+        self.must_skip_ahead() && self.engine.log().term_of(new.index) == Some(self.term())
     }
 
     /// Halves a range of entries until one job may read it from disk, or only one entry is left.

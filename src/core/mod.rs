@@ -42,7 +42,7 @@ use self::confirmations::Confirmations;
 #[cfg(test)]
 pub(crate) use self::engine::tests::check_config as check_engine;
 pub(crate) use self::engine::{
-    DataLoss, Fetch, HeadStart, WriteJob, is_valid_snapshot, take_won_term,
+    DataLoss, Fetch, HeadStart, MUST_SKIP_AHEAD, WriteJob, is_valid_snapshot, take_won_term,
 };
 use self::engine::{Engine, Proposal};
 use self::guard::Attempts;
@@ -152,6 +152,12 @@ impl Core {
     /// Forbids or permits that this node campaigns while it is the only voter.
     pub(crate) fn hold_campaign(&mut self, is_held: bool) {
         self.engine.hold_campaign(is_held);
+    }
+
+    /// Returns whether a disaster recovery has left the skip of positions to this node. It does not
+    /// campaign until then.
+    pub(crate) fn must_skip_ahead(&self) -> bool {
+        self.engine.must_skip_ahead()
     }
 
     /// Advances the time by one tick.

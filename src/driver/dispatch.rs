@@ -21,6 +21,7 @@ use super::messages::{
 };
 use super::peers::replies::progress_result;
 use super::report::reporter::Source;
+use super::snapshots::remove_snapshots_before;
 use crate::common::id::{LogId, NodeId};
 use crate::error::Removed;
 use crate::results::operations::{ProposeError, SnapshotError};
@@ -61,8 +62,9 @@ impl Driver {
             }
 
             // Membership and leadership.
-            Call::Bootstrap { members, token, responder } => {
-                let founding_write = self.forming.bootstrap(node, members, &token, responder);
+            Call::Bootstrap { members, token, first, responder } => {
+                let founding_write =
+                    self.forming.bootstrap(node, members, &token, first, responder);
                 self.start_first_write(founding_write);
             }
             Call::Join { addresses, responder } => {
@@ -148,7 +150,7 @@ impl Driver {
     pub(super) fn handle_job(&mut self, job: JobDone) {
         // Resume the ticks if the node has paused them because it was idle.
         self.wake_up();
-        let Self { node, commands, forming, machine, snapshots, .. } = self;
+        let Self { node, commands, forming, machine, skip_ahead, snapshots, .. } = self;
 
         match job {
             // The state machine.
@@ -176,7 +178,10 @@ impl Driver {
                 self.handle_first_snapshot(result);
             }
             JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
-            JobDone::SnapshotTaken(Ok(taken)) => snapshots.taken(node, taken),
+            JobDone::SnapshotTaken(Ok(taken)) => match skip_ahead {
+                Some(skip_ahead) if skip_ahead.awaits(&taken) => skip_ahead.handle_snapshot(taken),
+                _ => snapshots.taken(node, taken),
+            },
             // A checkpoint must wait until the database has fsynced its last change.
             JobDone::NotSynced { synced, last_change } => {
                 snapshots.not_synced(node, synced, last_change);
@@ -284,6 +289,7 @@ impl Driver {
         self.space.log_written(self.log.is_full());
 
         match write {
+            Write::Initialization if self.skip_ahead.is_some() => self.finish_skip_ahead(),
             // This server has stored which cluster it belongs to. If it has formed that cluster
             // itself, its log begins after an initial snapshot.
             Write::Initialization => {
@@ -306,6 +312,22 @@ impl Driver {
             }
             // An empty write, which only lets the store manage its disk space.
             Write::SpaceCheck => {}
+        }
+    }
+
+    /// Continues with the log that begins after the positions that a recovered server has skipped.
+    fn finish_skip_ahead(&mut self) {
+        let Self { node, commands, skip_ahead, snapshots, .. } = self;
+        let Some(skip_ahead) = skip_ahead.take() else { return };
+        match skip_ahead.finish(node) {
+            Ok(snapshot) => {
+                let position = snapshot.meta.log_id.index;
+                commands.own.skip_to(position, position);
+                // The older snapshots belong to the old log.
+                remove_snapshots_before(node, snapshot.meta.log_id);
+                snapshots.taken(node, snapshot);
+            }
+            Err(reason) => node.shutdown.fail(reason),
         }
     }
 
@@ -438,7 +460,7 @@ impl Driver {
     /// Takes a task that captures the state, if a follower or a backup needs the state, or if a
     /// snapshot is due. The caller must start the task.
     fn take_capture_task(&mut self) -> Option<ApplyTask> {
-        let Self { node, machine, sleep, snapshots, .. } = self;
+        let Self { node, machine, skip_ahead, sleep, snapshots, .. } = self;
         if machine.is_removed_during_upload(node) {
             // The callers would wait forever.
             let reason = "this server was removed while a backup was being restored; use a member \
@@ -452,6 +474,11 @@ impl Driver {
         }
         if machine.replacement.blocks_snapshots() {
             return None;
+        }
+
+        if let Some(skip_ahead) = skip_ahead {
+            let position = skip_ahead.due_snapshot(&node.core)?;
+            return snapshots.start_at(node, position).map(ApplyTask::Capture);
         }
 
         // An idle node stops its ticks ("sleeps"), and may take a snapshot before that.

@@ -4,15 +4,12 @@
 //! several founders, the replicas would differ. A server that joins receives the state of the
 //! cluster, which would erase the data. Only a server that forms a cluster alone replicates it.
 
-use futures::io::Cursor;
-
 use super::jobs::call_application;
 use crate::common::id::LogId;
 use crate::parts::Parts;
-use crate::results::database::{DatabaseMismatch, REPLICATE_EXISTING};
+use crate::results::database::DatabaseMismatch;
 use crate::results::operations::StartError;
 use crate::state::companion::Companion;
-use crate::state::machine::StateMachine;
 use crate::storage::Recovered;
 
 /// Whether the state machine had data without a position when the node started.
@@ -23,8 +20,6 @@ pub(crate) enum ExistingData {
     Protected,
     /// `restore` sets the data aside, or the application has chosen to discard it.
     Replaceable,
-    /// The state machine does not say.
-    Unknown,
 }
 
 impl ExistingData {
@@ -61,7 +56,7 @@ impl ExistingData {
 
     /// Returns whether this server may be one of so many founders of a cluster.
     pub(super) fn may_found(self, founders: usize) -> bool {
-        founders <= 1 || matches!(self, Self::Absent | Self::Unknown)
+        founders <= 1 || self == Self::Absent
     }
 
     async fn ask(
@@ -80,36 +75,9 @@ impl ExistingData {
         let machine = &mut parts.state_machine;
         let has_data = call_application(async { machine.has_existing_data().await }).await;
         Ok(match has_data.map_err(StartError::state_machine)? {
-            Some(true) if parts.config.discard_existing_data => Self::Replaceable,
-            Some(true) => Self::Protected,
-            None if companion.is_none() => Self::Unknown,
-            Some(false) | None => Self::Absent,
+            true if parts.config.discard_existing_data => Self::Replaceable,
+            true => Self::Protected,
+            false => Self::Absent,
         })
     }
 }
-
-/// Returns whether a snapshot of the state is longer than that of an empty one.
-pub(super) async fn seems_to_have_data(machine: &mut dyn StateMachine) -> bool {
-    let mut buffer = [0; MAX_EMPTY_BYTES + 1];
-    let mut beginning = Cursor::new(&mut buffer[..]);
-    let write_state = async {
-        let state = machine.snapshot().await?;
-        state.write_to(&mut beginning).await
-    };
-
-    // A longer state fills the buffer and then fails, so only the number of bytes matters.
-    let _ = call_application(write_state).await;
-    beginning.position() > MAX_EMPTY_BYTES as u64
-}
-
-/// Warns of a state that seems to have data, although its state machine does not say so.
-pub(super) fn warn_of_unprotected(consequence: &str) {
-    tracing::warn!(
-        "the state of this new server is not empty, {consequence}; implement `has_existing_data` \
-         to protect data from before kontiki; {REPLICATE_EXISTING}"
-    );
-}
-
-/// The size up to which a snapshot is assumed to be that of an empty state. The documentation of
-/// `has_existing_data` contains this number.
-pub(super) const MAX_EMPTY_BYTES: usize = 64;

@@ -359,6 +359,14 @@ impl Inbox for ResponseInbox {
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}
+
+    fn gone(&self, _: NodeId) {}
+
+    fn out_of_descriptors(&self) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }
 
 const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database belongs to \

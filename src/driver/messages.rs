@@ -57,6 +57,8 @@ pub(crate) enum Call {
     Bootstrap {
         members: Vec<Member>,
         token: String,
+        /// The position at which the log begins.
+        first: LogId,
         responder: Responder<BootstrapResult>,
     },
     /// Boxed, because the queue of calls moves commands far more often.

@@ -50,6 +50,7 @@ mod server_env;
 mod sessions;
 pub(crate) mod shared;
 mod shutdown;
+mod skip_ahead;
 mod sleep;
 mod snapshots;
 mod space;
@@ -65,6 +66,7 @@ use self::commands::group_commit::GroupCommit;
 use self::context::NodeContext;
 use self::directory::Directory;
 use self::early_appends::EarlyAppends;
+pub(crate) use self::forming::FIRST_LOG_ID;
 pub(crate) use self::forming::first_members::cluster_of;
 use self::forming::state::Forming;
 use self::health::HealthExchange;
@@ -96,6 +98,7 @@ pub(crate) use self::shared::host_share::HostShare;
 pub(crate) use self::shared::mailbox::Rejected;
 pub(crate) use self::shared::node_state::NodeState;
 pub use self::shared::status_cell::{Events, StatusWatch};
+use self::skip_ahead::SkipAhead;
 use self::sleep::state::Sleep;
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]
@@ -123,6 +126,7 @@ struct Driver {
     machine: Machine,
     members: Members,
     reads: Reads,
+    skip_ahead: Option<Box<SkipAhead>>,
     sleep: Sleep,
     snapshots: Snapshots,
     space: Space,
@@ -405,9 +409,15 @@ impl Driver {
 
     /// Starts the next write of the core, unless a write is in progress.
     fn write_log(&mut self) {
-        if self.log.is_idle()
-            && let Some(job) = self.node.core.take_write()
+        if !self.log.is_idle() {
+            return;
+        }
+
+        if let Some(skip_ahead) = &self.skip_ahead
+            && let Some(batch) = skip_ahead.due_write(&self.node)
         {
+            self.log.initialize(batch);
+        } else if let Some(job) = self.node.core.take_write() {
             self.log.start_write(&self.node, job);
         }
     }

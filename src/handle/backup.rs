@@ -117,23 +117,31 @@ impl Raft {
     /// See [`RestoreError`]. The old state stays, unless the error is [`ProposeError::Unknown`].
     pub async fn restore(&self, backup: ByteReader) -> Result<LogId, RestoreError> {
         let backup = archive::ArchiveReader::new(backup).await?;
-        self.ensure_versions(backup.version()?).await?;
-
-        let next_part = |mut backup: archive::ArchiveReader| async move {
-            Ok(backup.next().await?.map(|bytes| (bytes, backup)))
-        };
         let taken = backup.log_id();
-        let restored = self.upload_state(stream::try_unfold(backup, next_part)).await?;
+        let restored = self.restore_archive(backup).await?;
 
         if taken.index >= restored.index || taken.term > restored.term {
             tracing::warn!(
                 node = %self.id(),
                 "the backup was taken at {taken}, but this cluster continues at {restored}, so \
                  fencing tokens that are based on positions or terms can repeat; to prevent that, \
-                 use `kontiki data restore` with --bump-positions and --bump-terms"
+                 create the new cluster with `kontiki data restore`"
             );
         }
         Ok(restored)
+    }
+
+    /// Replaces the state by that of a backup whose beginning has been read.
+    pub(crate) async fn restore_archive(
+        &self,
+        backup: archive::ArchiveReader,
+    ) -> Result<LogId, RestoreError> {
+        self.ensure_versions(backup.version()?).await?;
+
+        let next_part = |mut backup: archive::ArchiveReader| async move {
+            Ok(backup.next().await?.map(|bytes| (bytes, backup)))
+        };
+        self.upload_state(stream::try_unfold(backup, next_part)).await
     }
 
     /// Replaces the sessions and the state by the content of a snapshot.

@@ -10,6 +10,7 @@ use super::commands::{AtomicBatchLimits, Envelopes, OwnSession};
 use super::reads::LastRead;
 use super::{Handle, Peers, Raft};
 use crate::common::id::ClusterId;
+use crate::common::id::LogId;
 use crate::config::settings::Settings;
 use crate::config::{Config, ConfigError};
 use crate::driver::{self, Call, HostShare, ServerEnv};
@@ -175,8 +176,18 @@ impl Raft {
         members: Vec<Member>,
         token: &str,
     ) -> Result<ClusterId, BootstrapError> {
+        self.bootstrap_at(members, token, driver::FIRST_LOG_ID).await
+    }
+
+    /// Like [`bootstrap`](Self::bootstrap), for a log that begins at the position `first`.
+    pub(crate) async fn bootstrap_at(
+        &self,
+        members: Vec<Member>,
+        token: &str,
+        first: LogId,
+    ) -> Result<ClusterId, BootstrapError> {
         let token = token.to_owned();
-        let call = |responder| Call::Bootstrap { members, token, responder };
+        let call = |responder| Call::Bootstrap { members, token, first, responder };
         self.call(call, |limit| BootstrapError::Overloaded { limit }).await
     }
 

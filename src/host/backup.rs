@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};
 
-use super::{GroupError, Host};
+use super::Host;
 use crate::Error;
+use crate::backup::BackupError;
 use crate::backup::directory::{GroupBackups, remove_unfinished};
-use crate::backup::{ArchiveError, BackupError, RestoreError};
-use crate::common::id::{GroupId, NodeId};
+use crate::common::id::GroupId;
 use crate::common::oneshot;
-use crate::results::operations::ProposeError;
 use crate::runtime::{Files, Runtime};
 use crate::state::machine::BoxError;
 use crate::storage::{StorageError, lock_directory};
@@ -59,27 +58,6 @@ impl Host {
         results
     }
 
-    /// Creates all groups of a [backup](Self::backup) in a new cluster, and restores their state.
-    /// Call it on one server. Every server needs the kinds of the old cluster.
-    ///
-    /// **The state of groups that exist already is replaced**, so repeat the call if it was
-    /// interrupted, but not after the groups were used.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the list of groups cannot be read. A problem with one group does not
-    /// stop the others.
-    pub async fn restore(&self, directory: impl AsRef<Path>) -> Result<GroupResults, RestoreError> {
-        let runtime = self.raft().runtime();
-        let files = runtime.directory(directory.as_ref()).map_err(ArchiveError::from)?;
-        let backups = &GroupBackups::open(files).await.map_err(ArchiveError::from)?;
-        let groups = backups.groups().await.map_err(ArchiveError::from)?;
-
-        let restore = |id, kind| async move { (id, self.restore_group(id, kind, backups).await) };
-        let jobs = groups.iter().map(|(id, kind)| restore(*id, kind)).collect();
-        Ok(GroupResults::of(jobs).await)
-    }
-
     /// Locks a directory. Retries for an election timeout, because the [`Cleanup`] of a dropped
     /// call may still hold the lock.
     async fn lock_backups(&self, files: &dyn Files) -> Result<(), StorageError> {
@@ -119,64 +97,11 @@ impl Host {
         let written = group.backup(&mut file).await;
         file.finish(written.map(drop).map_err(Error::from)).await
     }
-
-    /// Restores one Raft group from its backup in `from`. Creates the group if it does not exist.
-    async fn restore_group(
-        &self,
-        id: GroupId,
-        kind: &str,
-        from: &GroupBackups,
-    ) -> Result<(), Error> {
-        if !from.contains(id) {
-            return Err("the directory contains no backup of this group".into());
-        }
-
-        match self.create(id, kind).await {
-            Ok(()) | Err(GroupError::Exists { .. }) => {}
-            Err(error) => return Err(BoxError::from(error).into()),
-        }
-
-        // Only a server with a replica can restore the group.
-        let planned_servers: Vec<NodeId> = match self.group(id) {
-            Err(GroupError::Elsewhere { servers, .. }) => {
-                servers.iter().map(|server| server.id).collect()
-            }
-            // The normal case: this server has a replica. `replace_state` looks the group up again,
-            // and reports any other error.
-            Ok(_) | Err(_) => return self.replace_state(id, from).await,
-        };
-
-        // This server has no replica, so move one of the replicas here during the restore.
-        let mut temporary_servers = planned_servers.clone();
-        temporary_servers.pop();
-        temporary_servers.push(self.raft().id());
-        self.place(id, &temporary_servers).await.map_err(BoxError::from)?;
-
-        // The replica moves back even if the restore fails.
-        let restored = self.replace_state(id, from).await;
-        self.place(id, &planned_servers).await.map_err(BoxError::from)?;
-        restored
-    }
-
-    /// Restores a group that has a replica on this server. Retries after a change of the leader.
-    async fn replace_state(&self, id: GroupId, from: &GroupBackups) -> Result<(), Error> {
-        let group = self.group(id).map_err(BoxError::from)?;
-
-        let mut retries = 0;
-        loop {
-            let backup = from.read(id).await?;
-            match group.restore(backup).await {
-                Ok(_) => return Ok(()),
-                Err(error) if is_interrupted(&error) && retries < MAX_RETRIES => retries += 1,
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
 }
 
 impl GroupResults {
     /// Runs one job for each group, a few at a time, and collects the results.
-    async fn of(jobs: Vec<impl Future<Output = (GroupId, Result<(), Error>)>>) -> Self {
+    pub(super) async fn of(jobs: Vec<impl Future<Output = (GroupId, Result<(), Error>)>>) -> Self {
         let results = stream::iter(jobs).buffer_unordered(MAX_CONCURRENT);
         let mut results: Vec<_> = results.collect().await;
         results.sort_by_key(|(id, _)| *id);
@@ -226,13 +151,5 @@ impl Drop for Cleanup {
     }
 }
 
-/// Returns whether another leader has interrupted a restore. In a new group, the preferred
-/// leader may take over at this time.
-fn is_interrupted(error: &RestoreError) -> bool {
-    use ProposeError::{Superseded, Unknown};
-    matches!(error, RestoreError::Interrupted | RestoreError::Propose(Superseded | Unknown))
-}
-
 /// The number of groups that are saved or restored at the same time.
 const MAX_CONCURRENT: usize = 4;
-const MAX_RETRIES: u32 = 5;

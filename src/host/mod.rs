@@ -32,6 +32,8 @@ mod operations;
 mod placement;
 mod reconcile;
 mod replica;
+#[cfg(feature = "backup")]
+mod restore;
 mod settle;
 mod shared;
 mod status;

@@ -35,32 +35,9 @@ impl Host {
     #[doc(alias("StartReplica"))]
     pub async fn create(&self, group: GroupId, kind: &str) -> Result<(), GroupError> {
         let shared = self.shared();
-        let size = size(shared, kind)?;
-
-        // Avoid failed servers, if enough others remain.
-        let mut candidates = shared.member_ids();
-        let failed = shared.failed_servers(&candidates);
-        if candidates.len() >= size + failed.len() {
-            candidates.retain(|server| !failed.contains(server));
-        }
-
-        // Select the servers. The replicated list of groups (the catalog) does not show this
-        // selection yet, so note it in `creating`, to make concurrent calls prefer other servers.
-        // Dropping `creation` removes the note.
-        let number = shared.creations.fetch_add(1, Ordering::Relaxed);
-        let creation = Creation { shared, number };
-        let servers = {
-            let mut creating = lock(&shared.creating);
-            let servers = shared.catalog.read_stale(|catalog| {
-                placement::choose(catalog, creating.values(), &candidates, size)
-            });
-            creating.insert(number, servers.clone());
-            servers
-        };
-
-        let created = shared.create(group, kind, servers, size).await;
-        drop(creation);
-        created
+        let size = shared.size_of(kind)?;
+        let (servers, _creation) = shared.choose_servers(size);
+        shared.create(group, kind, shared.new_replicas(&servers)?, size).await
     }
 
     /// Like [`create`](Self::create), but on the given servers, by their id in the cluster of
@@ -77,14 +54,15 @@ impl Host {
         servers: &[NodeId],
     ) -> Result<(), GroupError> {
         // Reject an unknown kind.
-        size(self.shared(), kind)?;
+        self.shared().size_of(kind)?;
 
         // Check only a new group: servers repeat their creations at each start, and expect
         // `Exists`.
         if self.shared().find(group).is_none() {
             self.shared().check_small_group(servers)?;
         }
-        self.shared().create(group, kind, servers.to_vec(), servers.len()).await
+        let replicas = self.shared().new_replicas(servers)?;
+        self.shared().create(group, kind, replicas, servers.len()).await
     }
 
     /// Moves a group to the given servers, by their id in the cluster of [`Host::raft`]. The first
@@ -100,48 +78,9 @@ impl Host {
     /// there are fewer than three servers, and one of them does not respond. See [`GroupError`] for
     /// the other errors.
     pub async fn place(&self, group: GroupId, servers: &[NodeId]) -> Result<(), GroupError> {
-        let shared = self.shared();
-        shared.check_servers(servers)?;
-        shared.check_small_group(servers)?;
-
-        for _ in 0..MAX_PLACEMENTS {
-            let has_moved = self.place_once(group, servers).await?;
-            if has_moved {
-                return Ok(());
-            }
-        }
-        Err(GroupError::Pending { group })
-    }
-
-    /// Proposes a move, and waits until the group is settled. Returns `false` if a leader of the
-    /// catalog with release 0.1.3 or older has undone the move.
-    ///
-    /// Such a leader selects the preferred leaders with a `Place` command, which names all
-    /// replicas. If it has planned that command just before this move, a group that only grows
-    /// loses its new replicas. For any other move, the catalog rejects the late command, which
-    /// names a leaving replica.
-    async fn place_once(&self, group: GroupId, servers: &[NodeId]) -> Result<bool, GroupError> {
-        // Catch up first, because the local catalog may lack the group.
-        let shared = self.shared();
-        shared.catalog.raft().read_barrier().await?;
-        let old_plan = shared.find(group).ok_or(GroupError::NotFound { group })?;
-
-        let command = shared.place_command(group, &old_plan, servers);
-        shared.propose(group, command).await?;
-        let proposed_at = shared.runtime.now();
-        shared.reached(group, Goal::Settled).await?;
-
-        // Only a prompt return to the old servers counts as undone. A later one is the decision of
-        // another caller.
-        let is_recent = shared.runtime.now() < proposed_at + shared.config.request_timeout;
-        let is_as_before = shared.find(group).is_some_and(|plan| {
-            plan.size == old_plan.size
-                && plan.replicas.len() == old_plan.replicas.len()
-                && plan.replicas.iter().all(|replica| old_plan.replicas.contains(replica))
-        });
-        let should_have_grown = old_plan.size < servers.len();
-        let is_undone = should_have_grown && is_as_before && is_recent;
-        Ok(!is_undone)
+        self.shared().check_servers(servers)?;
+        self.shared().check_small_group(servers)?;
+        self.shared().place(group, servers, None).await
     }
 
     /// Removes a group, and deletes its data on all servers. A server that is off does so when it
@@ -161,7 +100,7 @@ impl Host {
 }
 
 /// Removes the entry of a call from [`SharedHost::creating`] when the call ends.
-struct Creation<'a> {
+pub(super) struct Creation<'a> {
     shared: &'a SharedHost,
     number: u64,
 }
@@ -173,25 +112,87 @@ impl Drop for Creation<'_> {
 }
 
 impl SharedHost {
-    /// Adds a Raft group with replicas on `servers` to the catalog (the replicated list of groups),
+    /// Returns the number of replicas of a new group.
+    pub(super) fn size_of(&self, kind: &str) -> Result<usize, GroupError> {
+        let known = self.kinds.get(kind).map(|kind| kind.size);
+        known.ok_or_else(|| GroupError::UnknownKind { kind: kind.to_owned() })
+    }
+
+    /// Selects the servers for a new group.
+    ///
+    /// The replicated list of groups (the catalog) does not show this selection yet, so it is noted
+    /// in `creating`, to make concurrent calls prefer other servers. Dropping the `Creation`
+    /// removes the note.
+    pub(super) fn choose_servers(&self, size: usize) -> (Vec<NodeId>, Creation<'_>) {
+        // Avoid failed servers, if enough others remain.
+        let mut candidates = self.member_ids();
+        let failed = self.failed_servers(&candidates);
+        if candidates.len() >= size + failed.len() {
+            candidates.retain(|server| !failed.contains(server));
+        }
+
+        let number = self.creations.fetch_add(1, Ordering::Relaxed);
+        let mut creating = lock(&self.creating);
+        let servers = self
+            .catalog
+            .read_stale(|catalog| placement::choose(catalog, creating.values(), &candidates, size));
+        creating.insert(number, servers.clone());
+        (servers, Creation { shared: self, number })
+    }
+
+    /// Creates a group whose only founder is this server, and whose log begins at `first`.
+    ///
+    /// Only this process knows `first`. If it ends too early, the log begins at the usual position.
+    #[cfg(feature = "backup")]
+    pub(super) async fn create_at(
+        &self,
+        group: GroupId,
+        kind: &str,
+        size: usize,
+        first: crate::LogId,
+    ) -> Result<(), GroupError> {
+        let founder = PlannedReplica { id: self.new_id(), server: self.id() };
+        // The entry stays after an error, because the group may still be created.
+        lock(&self.first_positions).insert(group, (founder.id, first));
+        self.create(group, kind, vec![founder], size).await?;
+        lock(&self.first_positions).remove(&group);
+        Ok(())
+    }
+
+    /// Proposes a move, and waits until the group is settled. `size` is the desired number of
+    /// replicas, if it does not follow from the move.
+    pub(super) async fn place(
+        &self,
+        group: GroupId,
+        servers: &[NodeId],
+        size: Option<usize>,
+    ) -> Result<(), GroupError> {
+        // Catch up first, because the local catalog may lack the group.
+        self.catalog.raft().read_barrier().await?;
+        let plan = self.find(group).ok_or(GroupError::NotFound { group })?;
+
+        self.propose(group, self.place_command(group, &plan, servers, size)).await?;
+        self.reached(group, Goal::Settled).await
+    }
+
+    /// Returns a replica with a new id on each of the servers.
+    fn new_replicas(&self, servers: &[NodeId]) -> Result<Vec<PlannedReplica>, GroupError> {
+        self.check_servers(servers)?;
+        Ok(servers.iter().map(|&server| PlannedReplica { id: self.new_id(), server }).collect())
+    }
+
+    /// Adds a Raft group with these replicas to the catalog (the replicated list of groups),
     /// and waits until the group has a leader. `size` is the desired number of replicas, which a
     /// small cluster may not reach yet.
     async fn create(
         &self,
         group: GroupId,
         kind: &str,
-        servers: Vec<NodeId>,
+        replicas: Vec<PlannedReplica>,
         size: usize,
     ) -> Result<(), GroupError> {
-        self.check_servers(&servers)?;
-
         // The random token distinguishes this group from an earlier one with the same number.
         let token = format!("{:016x}{:016x}", self.runtime.random(), self.runtime.random());
-        let replicas = servers
-            .into_iter()
-            .map(|server| PlannedReplica { id: self.new_id(), server })
-            .collect();
-
         let version = self.version_for_new_group();
         let kind = kind.to_owned();
         let command =
@@ -249,6 +250,7 @@ impl SharedHost {
         group: GroupId,
         plan: &GroupPlan,
         servers: &[NodeId],
+        size: Option<usize>,
     ) -> CatalogCommand {
         let mut replicas = Vec::with_capacity(servers.len());
         for &server in servers {
@@ -259,8 +261,9 @@ impl SharedHost {
             replicas.push(PlannedReplica { id, server });
         }
 
-        // The desired size changes only together with the number of replicas.
-        let size = if servers.len() == plan.replicas.len() { plan.size } else { servers.len() };
+        // By default, the desired size changes only together with the number of replicas.
+        let is_same_count = servers.len() == plan.replicas.len();
+        let size = size.unwrap_or(if is_same_count { plan.size } else { servers.len() });
         CatalogCommand::Place { group: group.0, token: plan.token.clone(), replicas, size }
     }
 
@@ -305,12 +308,3 @@ impl SharedHost {
         })
     }
 }
-
-/// Returns the number of replicas of a new group.
-fn size(shared: &SharedHost, kind: &str) -> Result<usize, GroupError> {
-    let known = shared.kinds.get(kind).map(|kind| kind.size);
-    known.ok_or_else(|| GroupError::UnknownKind { kind: kind.to_owned() })
-}
-
-/// The number of attempts of a move that is undone.
-const MAX_PLACEMENTS: usize = 8;

@@ -10,12 +10,13 @@ use super::kind::Kind;
 use super::shared::{Failure, HostState, OpenReplica, Running, SharedHost};
 use super::stores;
 use crate::common::error_chain::Chain;
-use crate::common::id::{ClusterId, GroupId, NodeId};
+use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
+use crate::common::lock::lock;
 use crate::common::oneshot;
 use crate::config::Config;
 use crate::core::DataLoss;
-use crate::driver::cluster_of;
 use crate::driver::jobs::caught;
+use crate::driver::{FIRST_LOG_ID, cluster_of};
 use crate::error::panic_text;
 use crate::handle::Raft;
 use crate::membership::{Membership, Role};
@@ -157,7 +158,8 @@ impl SharedHost {
         let started = Raft::start_in_host(parts, Arc::clone(&self.limits)).await;
         let raft = started.map_err(|error| Chain(&error).to_string())?;
 
-        if let Err(error) = bootstrap_if_new(&raft, plan).await {
+        let first = self.first_position(group, replica.id);
+        if let Err(error) = bootstrap_if_new(&raft, plan, first).await {
             // Release the stores for the next attempt.
             let _ = raft.shutdown().await;
             return Err(Chain(&error).to_string());
@@ -167,6 +169,14 @@ impl SharedHost {
         let handle = (application.into_handle)(raft.clone());
         kind.started(group, &*handle);
         Ok(Running { raft, state: application.state, priority: leader_priority })
+    }
+
+    /// Returns the position at which the log begins if `replica` founds its group.
+    fn first_position(&self, group: GroupId, replica: NodeId) -> LogId {
+        match lock(&self.first_positions).get(&group) {
+            Some((founder, first)) if *founder == replica => *first,
+            _ => FIRST_LOG_ID,
+        }
     }
 
     /// Opens the log and the snapshots of a replica.
@@ -265,12 +275,16 @@ impl SharedHost {
 }
 
 /// Forms a group of its founders, unless the node already belongs to a cluster.
-async fn bootstrap_if_new(raft: &Raft, group: &GroupPlan) -> Result<(), BootstrapError> {
+async fn bootstrap_if_new(
+    raft: &Raft,
+    group: &GroupPlan,
+    first: LogId,
+) -> Result<(), BootstrapError> {
     if raft.with_state(|node| node.cluster != ClusterId::NIL) {
         return Ok(());
     }
 
-    match raft.bootstrap(Catalog::first_members(group), &group.token).await {
+    match raft.bootstrap_at(Catalog::first_members(group), &group.token, first).await {
         Ok(_) | Err(BootstrapError::AlreadyInitialized) => Ok(()),
         Err(error) => Err(error),
     }

@@ -14,7 +14,7 @@ use super::link::HostLink;
 use super::stores::Stores;
 use super::waiting::Waiting;
 use crate::common::flag::Flag;
-use crate::common::id::{GroupId, NodeId};
+use crate::common::id::{GroupId, LogId, NodeId};
 use crate::common::lock::lock;
 use crate::common::oneshot;
 use crate::common::tree::CollectTree as _;
@@ -55,6 +55,8 @@ pub(super) struct SharedHost {
     pub(super) discarded_early: Mutex<BTreeSet<NodeId>>,
     /// The servers of groups that this server is creating, by the number of the call.
     pub(super) creating: Mutex<BTreeMap<u64, Vec<NodeId>>>,
+    /// For each group that a restore is creating, its founder and the first position of its log.
+    pub(super) first_positions: Mutex<BTreeMap<GroupId, (NodeId, LogId)>>,
     pub(super) creations: AtomicU64,
     /// The last known entries of all servers that are members, or have replicas.
     servers: Mutex<BTreeMap<NodeId, Member>>,
@@ -147,6 +149,7 @@ impl SharedHost {
             settling: Mutex::default(),
             discarded_early: Mutex::default(),
             creating: Mutex::default(),
+            first_positions: Mutex::default(),
             creations: AtomicU64::new(0),
             servers: Mutex::default(),
             is_stopping: AtomicBool::new(false),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::catalog::{Catalog, GroupPlan};
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::tree::CollectTree as _;
-use crate::recovery::{Bump, RecoveryError, StoppedServer, has_groups};
+use crate::recovery::{RecoveryError, StoppedServer, has_groups};
 use crate::runtime::{Files, OsFiles, Runtime};
 use crate::storage::shared::{LogKey, SharedFiles, SharedLog};
 use crate::storage::{FileSnapshotStore, FileStoreConfig, LOG, SNAPSHOTS, StorageError};
@@ -45,7 +45,6 @@ mod tests;
 pub struct StoppedHost {
     stores: StoppedStores,
     cluster: StoredCluster,
-    bump: Bump,
 }
 
 /// A group of a cluster, as a stopped server knows it.
@@ -112,7 +111,7 @@ impl StoppedHost {
         let stores = StoppedStores { log, snapshots };
 
         match StoredCluster::read(&stores).await {
-            Ok(cluster) => Ok(Self { stores, cluster, bump: Bump::default() }),
+            Ok(cluster) => Ok(Self { stores, cluster }),
             Err(error) => {
                 stores.log.close().await;
                 Err(error)
@@ -163,23 +162,6 @@ impl StoppedHost {
         self.replica(plan).await?.ok_or(RecoveryError::NoGroup { group })
     }
 
-    /// Lets [`recover`](Self::recover) skip positions and terms in each group that it recovers.
-    ///
-    /// # Errors
-    ///
-    /// See [`StoppedServer::bump`].
-    pub async fn bump(&mut self, bump: Bump) -> Result<(), RecoveryError> {
-        self.server().await?.bump(bump)?;
-        for group in self.cluster.groups.values() {
-            if let Some(mut replica) = self.replica(group).await? {
-                replica.bump(bump)?;
-            }
-        }
-
-        self.bump = bump;
-        Ok(())
-    }
-
     /// Makes this server the only one of a new cluster with the id `cluster`, and recovers all
     /// groups of which it has data. They keep their state. Other servers can then join, and get
     /// replicas.
@@ -194,24 +176,18 @@ impl StoppedHost {
     ///
     /// See [`RecoveryError`].
     pub async fn recover(&mut self, cluster: ClusterId) -> Result<(), RecoveryError> {
-        // Recover the catalog first. After an interrupted call, this server may already be alone.
-        let mut server = self.server().await?;
-        server.bump(self.bump)?;
-        let has_others = server.others().next().is_some();
-        let has_bump = self.bump != Bump::default();
-        if has_others || server.data_loss().is_some() || has_bump {
-            server.recover(cluster).await?;
-        }
+        self.server().await?.recover(cluster).await?;
 
-        // This server is now alone. Recover each group that has no quorum without the others.
-        self.cluster.servers = Arc::new(BTreeSet::from([self.cluster.id.to_string()]));
+        // No server counts towards a quorum. Even a group whose only replica is here must skip
+        // ahead, because it may have moved to other servers and continued there.
+        self.cluster.servers = Arc::default();
         for group in self.cluster.groups.values() {
-            let Some(mut replica) = self.replica(group).await? else { continue };
-            replica.bump(self.bump)?;
-            if replica.ensure_majority_lost().is_ok() {
+            if let Some(replica) = self.replica(group).await? {
                 replica.recover(cluster).await?;
             }
         }
+
+        self.cluster.servers = Arc::new(BTreeSet::from([self.cluster.id.to_string()]));
         Ok(())
     }
 

@@ -111,7 +111,7 @@ mod tests {
     use crate::common::id::{ClusterId, LogId};
     use crate::common::lock::lock;
     use crate::membership::{Member, Membership};
-    use crate::recovery::restore_directory;
+    use crate::recovery::{open_stores, restore};
     use crate::runtime::sim::Sim;
     use crate::storage::SnapshotMeta;
 
@@ -151,7 +151,8 @@ mod tests {
         futures::executor::block_on(async {
             let runtime = Sim::new(1).process(1);
             let backup = Box::pin(Cursor::new(backup().await));
-            restore_directory(backup, &*runtime, data).await.unwrap();
+            let (log, snapshots) = open_stores(data).await.unwrap();
+            restore(backup, &*runtime, log, snapshots).await.unwrap();
             check(8, "restore");
             let server = open(data).await.unwrap();
             server.recover(ClusterId::from_random(1, 2)).await.unwrap();
@@ -243,9 +244,7 @@ mod tests {
         fs::write(&segment, [&SHARED_LOG_HEADER[..], &[7; 100]].concat()).unwrap();
         futures::executor::block_on(async {
             assert!(matches!(open(data).await.err(), Some(RecoveryError::SeveralGroups)));
-            let backup = Box::pin(Cursor::new(backup().await));
-            let restored = restore_directory(backup, &*Sim::new(1).process(1), data).await;
-            assert!(matches!(restored, Err(RestoreError::NotEmpty)), "{restored:?}");
+            assert!(matches!(open_stores(data).await.err(), Some(RestoreError::NotEmpty)));
         });
         let files: Vec<_> = fs::read_dir(data.join(LOG)).unwrap().collect();
         assert_eq!((files.len(), fs::read(segment).unwrap().len()), (1, 112));

@@ -4,7 +4,7 @@
 //! from the cluster, so a group has lost its quorum if most of its replicas are on removed
 //! servers. Only then can it be recovered alone.
 
-use super::{Bump, RecoveryError, StoppedServer};
+use super::{RecoveryError, StoppedServer};
 
 impl StoppedServer {
     /// Returns an error if this is a group of a `Host` that can continue without a recovery,
@@ -20,11 +20,7 @@ impl StoppedServer {
     pub fn ensure_majority_lost(&self) -> Result<(), RecoveryError> {
         let Some(servers) = &self.servers else { return Ok(()) };
 
-        // An operator may notice only after a recovery that it needed a bump. The replica is then
-        // the only member.
-        let is_late_bump = self.bump != Bump::default() && self.others().next().is_none();
-        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some() || is_late_bump;
-
+        let is_stuck = self.skipped.first().is_some() || self.data_loss().is_some();
         let can_continue = |id| {
             if is_stuck && id == self.identity.node.to_raft() {
                 return false;

@@ -87,6 +87,14 @@ impl Inbox for ResponseInbox {
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}
+
+    fn gone(&self, _: NodeId) {}
+
+    fn out_of_descriptors(&self) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }
 
 const TIMEOUT_MS: u32 = 10_000;

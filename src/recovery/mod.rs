@@ -14,7 +14,6 @@ use futures::io::AsyncReadExt as _;
 
 #[cfg(feature = "backup")]
 mod backup_state;
-mod bump;
 #[cfg(feature = "storage-file")]
 mod directory;
 mod group;
@@ -36,7 +35,6 @@ mod witness;
 
 #[cfg(feature = "backup")]
 pub use self::backup_state::backup_state;
-pub use self::bump::Bump;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::directory::has_groups;
 #[cfg(feature = "storage-file")]
@@ -49,22 +47,24 @@ pub use self::join_again::{join_again, join_again_on};
 use self::log::{LogSuffix, StoppedLog};
 #[cfg(feature = "backup")]
 pub use self::old_witness::OldWitness;
+#[cfg(all(feature = "backup", feature = "storage-file"))]
+pub use self::restore::open_stores;
 #[cfg(feature = "backup")]
 pub use self::restore::restore;
-#[cfg(all(feature = "backup", feature = "storage-file"))]
-pub use self::restore::restore_directory;
 use self::skip::Skipped;
 pub use self::skip::{SkipError, SkippedCommand, SkippedKind};
 pub use self::witness::RecoveryLoss;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId, RaftId};
 use crate::common::position::{EntryIndex, Positions};
-use crate::core::{DataLoss, membership_at, take_won_term};
+use crate::common::skip_ahead;
+use crate::core::{DataLoss, MUST_SKIP_AHEAD, membership_at, take_won_term};
+use crate::driver::InternalEntry;
 use crate::format_0;
 use crate::membership::{Change, ChangeRecord, Member, Membership, MembershipError, Role};
 use crate::runtime::{LONGEST, Runtime};
 use crate::storage::{
-    Entry, HardState, Identity, LogStore, Recovered, SnapshotMeta, SnapshotStore, StorageError,
-    WriteBatch,
+    Entry, EntryKind, HardState, Identity, LogStore, Recovered, SnapshotMeta, SnapshotStore,
+    StorageError, WriteBatch,
 };
 use crate::transport::{Bound, RequestId};
 
@@ -77,7 +77,6 @@ pub struct StoppedServer {
     recovered: Recovered,
     membership: Membership,
     skipped: Skipped,
-    bump: Bump,
     /// The witness that may still vote for another server.
     witness: Option<RaftId>,
     /// The servers of the cluster, if this is a group of a `Host`. The replicas have them as
@@ -144,15 +143,6 @@ pub enum RecoveryError {
         /// The reason why it was not retired.
         reason: String,
     },
-    /// A [`Bump`] exceeds its limit.
-    #[error(
-        "at most {max_positions} positions can be skipped; to skip more, take a backup of the new \
-         cluster, and restore it with another bump"
-    )]
-    BumpTooLarge {
-        /// The limit.
-        max_positions: u64,
-    },
 }
 
 impl std::fmt::Debug for StoppedServer {
@@ -201,8 +191,6 @@ impl StoppedServer {
         let membership =
             membership_at(&recovered, end_of_log).map_err(RecoveryError::Inconsistent)?;
 
-        // By default, no commands are dropped (`skipped`), and no terms or positions are left
-        // out (`bump`).
         let skipped = Skipped::new(membership.positions());
         let witness = witness_in_use(&recovered, &membership);
 
@@ -213,7 +201,6 @@ impl StoppedServer {
             recovered,
             membership,
             skipped,
-            bump: Bump::default(),
             witness,
             servers: None,
         })
@@ -373,6 +360,10 @@ impl StoppedServer {
     /// It treats its whole log as committed. Use a new random id ([`ClusterId::from_random`]), so
     /// that the servers of the old cluster cannot connect.
     ///
+    /// The new cluster [skips ahead](crate::guide::tasks::restore#fencing-tokens) of the positions
+    /// and terms that the old one may have used. For this, the server applies its log and takes a
+    /// snapshot at its next start, before it leads.
+    ///
     /// One of the Raft groups of a multi-group server (`Host`) ignores `cluster` and keeps its id,
     /// because the other servers know that id. The lost servers must therefore not return with
     /// their old data.
@@ -409,16 +400,21 @@ impl StoppedServer {
     /// Returns the write batch of a disaster recovery, which makes this server the only member of
     /// `cluster`. A group of a multi-group server keeps its cluster id instead.
     fn sole_voter_batch(&self, cluster: ClusterId) -> Result<WriteBatch, RecoveryError> {
-        // Continue in a new term. The operator may have requested a bump: a jump over the terms and
-        // log positions that the old cluster may have used. Empty entries fill these positions.
-        let id = self.identity.node;
-        let term = self.recovered.hard_state.term() + 1 + self.bump.terms;
-        let mut entries = self.empty_entries(term);
+        // Skip the terms that the old cluster may have used, unless a recovery has done so since
+        // the last start. Only the node can skip the positions, because that needs its state.
+        let stored = self.recovered.hard_state;
+        let has_skipped_terms = stored.vote == MUST_SKIP_AHEAD;
+        let term = stored.term + if has_skipped_terms { 0 } else { 1 + skip_ahead::TERMS };
 
-        // Remove all other members. The state machine sees the positions of these membership
-        // changes, so they must follow the empty entries.
-        let last_bumped_index = self.recovered.last.index + entries.len() as u64;
-        let changes = removals(self.membership.clone(), id, last_bumped_index, term)
+        // An unfinished restore would prevent that snapshot, and only a leader cancels one.
+        let log_id = LogId { term, index: self.recovered.last.index + 1 };
+        let data = InternalEntry::Cancel { upload: None }.encode();
+        let mut entries =
+            vec![Entry { kind: EntryKind::System, ..Entry::application(log_id, &data) }];
+
+        // Remove all other members.
+        let id = self.identity.node;
+        let changes = removals(self.membership.clone(), id, log_id.index, term)
             .map_err(|_| RecoveryError::NotMember { id })?;
         entries.extend(changes);
 
@@ -429,7 +425,7 @@ impl StoppedServer {
         Ok(WriteBatch {
             identity: Some(Identity { cluster, ..self.identity }),
             entries,
-            hard_state: Some(HardState::new(term, None, last.index)),
+            hard_state: Some(HardState { term, vote: MUST_SKIP_AHEAD, commit: last.index }),
             sync: true,
             ..WriteBatch::default()
         })

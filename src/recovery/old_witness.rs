@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::Bump;
 use super::restore::{RANDOM_ID_BIT, restore_after};
 use super::witness::{open_store, write_final_record};
 use crate::backup::RestoreError;
@@ -31,13 +30,12 @@ pub struct OldWitness {
     store: Arc<dyn Witness>,
     object: Option<String>,
     listing: BTreeSet<String>,
-    bump: Bump,
 }
 
 impl OldWitness {
     /// Uses the store in which the old cluster kept its witness.
     pub fn new(runtime: Arc<dyn Runtime>, store: Arc<dyn Witness>) -> Self {
-        Self { runtime, store, object: None, listing: BTreeSet::new(), bump: Bump::default() }
+        Self { runtime, store, object: None, listing: BTreeSet::new() }
     }
 
     /// Sets the name of the object, which must exist.
@@ -58,12 +56,6 @@ impl OldWitness {
         Self { listing: names.into_iter().collect(), ..self }
     }
 
-    /// Lets the new cluster skip positions and terms.
-    #[must_use]
-    pub fn with_bump(self, bump: Bump) -> Self {
-        Self { bump, ..self }
-    }
-
     /// Like [`restore`](super::restore()), but retires the witness after it has checked the backup.
     /// Returns the names of the objects that now have a final record.
     ///
@@ -80,23 +72,7 @@ impl OldWitness {
         let retire = |servers| async {
             self.retire(servers).await.map_err(|reason| RestoreError::Witness { reason })
         };
-        restore_after(retire, self.bump, backup, &*self.runtime, log, snapshots).await
-    }
-
-    /// Like [`restore`](Self::restore), with the [data directory](crate::Builder::data_dir) of the
-    /// new server.
-    ///
-    /// # Errors
-    ///
-    /// See [`restore`](Self::restore).
-    #[cfg(feature = "storage-file")]
-    pub async fn restore_directory(
-        &self,
-        backup: ByteReader,
-        data_dir: impl AsRef<std::path::Path>,
-    ) -> Result<Vec<String>, RestoreError> {
-        let (log, snapshots) = super::restore::open_stores(data_dir.as_ref()).await?;
-        self.restore(backup, log, snapshots).await
+        restore_after(retire, backup, &*self.runtime, log, snapshots).await
     }
 
     /// Disables the witness (tiebreaker) of the cluster that a restored backup replaces, so that no

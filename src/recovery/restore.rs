@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use futures::io::AsyncWriteExt as _;
 
-use super::Bump;
 #[cfg(feature = "storage-file")]
 use super::directory::has_groups;
 use crate::backup::RestoreError;
@@ -19,8 +18,9 @@ use crate::storage::{
 /// Writes the data of a new server from a [backup](crate::Raft::backup). The server is the only
 /// voter of a new cluster with a random id. Other servers can join it.
 ///
-/// The stores must be empty. Start the server on them afterwards. If positions or terms serve as
-/// fencing tokens, use [`Bump::restore`].
+/// The stores must be empty, and [`open_stores`] opens those of a data directory. Start the server
+/// on them afterwards. The new cluster [skips ahead](crate::guide::tasks::restore#fencing-tokens)
+/// of the positions and terms that the old one may have used since the backup.
 ///
 /// If the new cluster replaces one with a witness, use [`OldWitness`](super::OldWitness) instead.
 /// Otherwise, one old server that starts again accepts writes, too (split brain).
@@ -34,62 +34,22 @@ pub async fn restore(
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
 ) -> Result<(), RestoreError> {
-    Bump::default().restore(backup, runtime, log, snapshots).await
+    restore_after(|_| std::future::ready(Ok(())), backup, runtime, log, snapshots).await
 }
 
-/// Like [`restore`], with the [data directory](crate::Builder::data_dir) of the new server.
+/// Opens the log and the snapshots in the [data directory](crate::Builder::data_dir) of a new
+/// server, for a [`restore`].
 ///
 /// If an administrator calls this, new files belong to the owner of the data directory.
 ///
 /// # Errors
 ///
-/// See [`RestoreError`].
+/// Returns an error if the directory cannot be opened, or if it belongs to a `Host`.
 #[cfg(feature = "storage-file")]
-pub async fn restore_directory(
-    backup: ByteReader,
-    runtime: &dyn Runtime,
+pub async fn open_stores(
     data_dir: impl AsRef<std::path::Path>,
-) -> Result<(), RestoreError> {
-    Bump::default().restore_directory(backup, runtime, data_dir).await
-}
-
-impl Bump {
-    /// Like [`restore()`], but the new cluster begins so far after the position of the backup.
-    ///
-    /// # Errors
-    ///
-    /// See [`RestoreError`].
-    pub async fn restore(
-        self,
-        backup: ByteReader,
-        runtime: &dyn Runtime,
-        log: Box<dyn LogStore>,
-        snapshots: Arc<dyn SnapshotStore>,
-    ) -> Result<(), RestoreError> {
-        restore_after(|_| std::future::ready(Ok(())), self, backup, runtime, log, snapshots).await
-    }
-
-    /// Like [`restore`](Self::restore), with the data directory of the new server.
-    ///
-    /// # Errors
-    ///
-    /// See [`RestoreError`].
-    #[cfg(feature = "storage-file")]
-    pub async fn restore_directory(
-        self,
-        backup: ByteReader,
-        runtime: &dyn Runtime,
-        data_dir: impl AsRef<std::path::Path>,
-    ) -> Result<(), RestoreError> {
-        let (log, snapshots) = open_stores(data_dir.as_ref()).await?;
-        self.restore(backup, runtime, log, snapshots).await
-    }
-}
-
-#[cfg(feature = "storage-file")]
-pub(super) async fn open_stores(
-    data_dir: &std::path::Path,
 ) -> Result<(Box<dyn LogStore>, Arc<dyn SnapshotStore>), RestoreError> {
+    let data_dir = data_dir.as_ref();
     if has_groups(data_dir)? {
         return Err(RestoreError::NotEmpty);
     }
@@ -104,7 +64,6 @@ pub(super) async fn open_stores(
 /// `retire`.
 pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>>(
     retire: impl FnOnce(Vec<NodeId>) -> F,
-    bump: Bump,
     backup: ByteReader,
     runtime: &dyn Runtime,
     mut log: Box<dyn LogStore>,
@@ -112,13 +71,9 @@ pub(super) async fn restore_after<T, F: Future<Output = Result<T, RestoreError>>
 ) -> Result<T, RestoreError> {
     ensure_empty(&mut *log, &*snapshots).await?;
 
-    // The new log begins after the backup. `bump` also skips the terms and indexes that the old
-    // cluster may have used since, so that fencing tokens keep increasing.
     let mut backup = ArchiveReader::new(backup).await?;
     let version = backup.version()?;
-    let mut log_id = backup.log_id();
-    log_id.term = log_id.term.saturating_add(bump.terms);
-    log_id.index = log_id.index.saturating_add(bump.positions);
+    let log_id = backup.start_of_new_cluster(runtime.wall_clock());
 
     // The server gets a new id, with the bit that marks generated ids. "restored" is a placeholder
     // for its address until it starts.

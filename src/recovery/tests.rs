@@ -107,9 +107,11 @@ fn only_the_skipped_command_changes() {
                 _ => assert_eq!(new, old),
             }
         }
-        // The removals of the other servers follow.
+        // An entry that cancels any restore follows, and then the removals of the other servers.
         let stopped = open(&stores).await;
-        assert!(after.len() > before.len() && after[before.len()..].iter().all(Entry::is_change));
+        let (cancel, removals) = after[before.len()..].split_first().unwrap();
+        assert_eq!(cancel.kind, EntryKind::System);
+        assert!(!removals.is_empty() && removals.iter().all(Entry::is_change));
         assert_eq!((stopped.cluster(), stopped.others().count()), (cluster, 0));
         assert_eq!(stopped.hard_state().commit(), stopped.last().index);
         let repeated = open(&stores).await.skip(at(13)).await;

@@ -99,11 +99,8 @@ pub trait Files: Debug + Send + Sync + 'static {
     }
 
     /// Returns an unpredictable number for the first record of a new log, so that no client can
-    /// imitate records. The default implementation returns `None`. The log then overwrites each
-    /// segment with zeros before it reuses it.
-    fn random(&self) -> Option<u64> {
-        None
-    }
+    /// imitate records.
+    fn random(&self) -> u64;
 }
 
 /// Operations on whole directories. Paths are like those of

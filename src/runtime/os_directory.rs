@@ -1,9 +1,12 @@
-//! Directories in the file system of the operating system: creation, owner and durability.
+//! Directories in the file system of the operating system: creation, owner, permissions and
+//! durability.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 #[cfg(unix)]
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
+};
 use std::path::Path;
 
 /// The user and the group that own new files. By default, these are those of the process.
@@ -46,8 +49,27 @@ impl Owner {
     }
 }
 
-/// Creates a directory and its missing parents, and makes their names durable. Otherwise a power
-/// loss could remove the directory with its fsynced files.
+/// Opens a file for writing, and makes it private to its owner.
+#[cfg(unix)]
+pub(super) fn open_private(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    let file = options.mode(PRIVATE_FILE_MODE).open(path)?;
+
+    // A log reuses its segments, so new commands would be as readable as an old file. A failure is
+    // no reason to stop: the file may have another owner, or the file system may have no modes.
+    let is_shared = file.metadata().is_ok_and(|metadata| metadata.mode() & 0o077 != 0);
+    if is_shared {
+        let _ = file.set_permissions(std::fs::Permissions::from_mode(PRIVATE_FILE_MODE));
+    }
+    Ok(file)
+}
+
+#[cfg(windows)]
+pub(super) fn open_private(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    options.open(path)
+}
+
+/// Creates a private directory and its missing parents, and makes their names durable. Otherwise a
+/// power loss could remove the directory with its fsynced files.
 ///
 /// The existing parents are fsynced too, because they may have been created by a process that ended
 /// before its fsync. Errors are ignored for them, because they may belong to other users.
@@ -57,7 +79,10 @@ pub(super) fn create(
     mut sync: impl FnMut(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
     let existing = directory.ancestors().find(|path| path.exists()).map(Path::to_owned);
-    std::fs::create_dir_all(directory).map_err(failed("creating", directory))?;
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(PRIVATE_DIRECTORY_MODE);
+    builder.recursive(true).create(directory).map_err(failed("creating", directory))?;
 
     // Walk upwards. All directories below the first one that already existed are new.
     let mut is_new = true;
@@ -142,6 +167,11 @@ pub(super) fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Err
         io::Error::new(error.kind(), text)
     }
 }
+
+#[cfg(unix)]
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
+#[cfg(unix)]
+const PRIVATE_FILE_MODE: u32 = 0o600;
 
 #[cfg(test)]
 mod tests {

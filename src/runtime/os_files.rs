@@ -17,12 +17,14 @@ use futures::channel::oneshot;
 
 use super::files::{FileId, FileOp, FileSystem, Files, OpenMode};
 use super::os_deletion::Deleter;
-use super::os_directory::{self, Owner, failed};
+use super::os_directory::{self, Owner, failed, open_private};
 use super::os_file_system::OsFileSystem;
 use super::os_worker::{Job, LazyWorker, worker};
 use crate::common::lock::lock;
 
 /// A directory in the file system.
+///
+/// On Unix, only their owner can use the directories that it creates and the files that it writes.
 ///
 /// It starts two threads, one for changes and one for reads, so that reads never wait for an fsync,
 /// and so that changes are executed in order. Two more start on demand, for concurrent fsyncs and
@@ -169,8 +171,9 @@ impl Files for OsFiles {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
 
-            let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-            let file = file.map_err(failed("opening", &path))?;
+            let mut options = OpenOptions::new();
+            options.create(true).truncate(false).write(true);
+            let file = open_private(&mut options, &path).map_err(failed("opening", &path))?;
             owner.give(&path)?;
             let is_locked = file.try_lock_exclusive().map_err(failed("locking", &path))?;
             if !is_locked {
@@ -217,7 +220,10 @@ impl Files for OsFiles {
             let mut options = OpenOptions::new();
             options.read(true).write(mode != OpenMode::Read);
             options.create(mode == OpenMode::Create).truncate(mode == OpenMode::Create);
-            let file = options.open(&path)?;
+            let file = match mode {
+                OpenMode::Read => options.open(&path)?,
+                OpenMode::Create | OpenMode::Write => open_private(&mut options, &path)?,
+            };
             if mode == OpenMode::Create {
                 owner.give(&path)?;
             }
@@ -325,8 +331,8 @@ impl Files for OsFiles {
         let _ = self.on(&self.reads, advise).await;
     }
 
-    fn random(&self) -> Option<u64> {
-        Some(RandomState::new().hash_one(0_u8))
+    fn random(&self) -> u64 {
+        RandomState::new().hash_one(0_u8)
     }
 }
 

@@ -74,14 +74,25 @@ pub trait BlockingStateMachine: Send + 'static {
     }
 
     /// Returns whether the store contains data of the application. The node then protects data from
-    /// before kontiki; see [`StateMachine::has_existing_data`].
+    /// before kontiki; see [`StateMachine::has_existing_data`]. There is no default:
+    ///
+    /// ```compile_fail,E0046
+    /// # use std::io::Read;
+    /// # use kontiki::blocking::{BlockingStateMachine, WriteSnapshot};
+    /// # use kontiki::{BoxResult, Bytes, Command, storage::SnapshotMeta};
+    /// struct Store;
+    ///
+    /// impl BlockingStateMachine for Store {
+    ///     fn apply(&mut self, _: Vec<Command>) -> BoxResult<Vec<Bytes>> { Ok(Vec::new()) }
+    ///     fn snapshot(&mut self) -> BoxResult<WriteSnapshot> { Err("none".into()) }
+    ///     fn restore(&mut self, _: &SnapshotMeta, _: &mut dyn Read) -> BoxResult<()> { Ok(()) }
+    /// }
+    /// ```
     ///
     /// # Errors
     ///
     /// After an error, the node does not start.
-    fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
-        Ok(None)
-    }
+    fn has_existing_data(&mut self) -> Result<bool, BoxError>;
 
     /// Returns whether equal states have equal snapshots; see
     /// [`StateMachine::has_comparable_snapshots`].
@@ -271,7 +282,7 @@ impl<M: BlockingStateMachine> StateMachine for Adapter<M> {
         self.call(move |machine| machine.claim(owner)).await
     }
 
-    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
         self.call(M::has_existing_data).await
     }
 

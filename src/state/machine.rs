@@ -96,17 +96,28 @@ pub trait StateMachine: Send + 'static {
     /// owner. The node calls this method at its start, if [`applied`](Self::applied) returns no
     /// position. Such data is from before kontiki, and no other server has it.
     ///
-    /// With `Some(true)`, the server can only form a cluster alone, whose first state is this data.
-    /// It refuses to form one with others, to join one, and to load another state; see
-    /// [the guide](crate::guide::own_database#existing-data). The remains of an interrupted
-    /// [`restore`](Self::restore) must not count, and a state in memory returns `Some(false)`.
+    /// With `true`, the server can only form a cluster alone, whose first state is this data. It
+    /// refuses to form one with others, to join one, and to load another state; see
+    /// [the guide](crate::guide::own_database#existing-data). With `false`, the state of the
+    /// cluster replaces the content of the store. The remains of an interrupted
+    /// [`restore`](Self::restore) must not count, and a state in memory returns `false`.
     ///
-    /// With the default, `None`, the data has no protection. The node only logs a warning if a
-    /// snapshot of it has more than 64 bytes.
+    /// There is no default, because a forgotten method would let the cluster erase the only copy:
+    ///
+    /// ```compile_fail,E0046
+    /// # use kontiki::{BoxResult, Bytes, Command, Snapshot, StateMachine};
+    /// # use kontiki::{runtime::ByteReader, storage::SnapshotMeta};
+    /// struct Store;
+    ///
+    /// #[async_trait::async_trait]
+    /// impl StateMachine for Store {
+    ///     async fn apply(&mut self, _: Vec<Command>) -> BoxResult<Vec<Bytes>> { Ok(Vec::new()) }
+    ///     async fn snapshot(&mut self) -> BoxResult<Box<dyn Snapshot>> { Err("none".into()) }
+    ///     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> BoxResult<()> { Ok(()) }
+    /// }
+    /// ```
     #[doc(alias("has_imported_state", "is_empty"))]
-    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
-        Ok(None)
-    }
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError>;
 
     /// Returns whether equal states have equal snapshots. The default is `true`. With `false`, the
     /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every).

@@ -102,7 +102,7 @@ pub trait Wrapper: Send + 'static {
     }
 
     /// Wraps [`StateMachine::has_existing_data`].
-    async fn has_existing_data(&mut self, inner: &mut dyn StateMachine) -> BoxResult<Option<bool>> {
+    async fn has_existing_data(&mut self, inner: &mut dyn StateMachine) -> BoxResult<bool> {
         inner.has_existing_data().await
     }
 
@@ -299,7 +299,7 @@ impl<W: Wrapper> StateMachine for Wrapped<W> {
         self.wrapper.claim(&mut *self.inner, owner).await
     }
 
-    async fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
         self.wrapper.has_existing_data(&mut *self.inner).await
     }
 

@@ -254,18 +254,12 @@ pub trait Inbox: Send + Sync + 'static {
     /// Timeouts, failed handshakes, full queues and connections that this server has closed are no
     /// evidence. A wrong report is safe, but can cause an election. The next message of `peer`
     /// cancels the report, so repeat it for a moment if earlier messages may still arrive.
-    ///
-    /// The default implementation does nothing. A wrapper around an inbox should forward the call.
-    fn gone(&self, peer: NodeId) {
-        let _ = peer;
-    }
+    fn gone(&self, peer: NodeId);
 
     /// Reports that a connection could not be opened or accepted, because the process has no file
     /// descriptor left. For some seconds, the node then names this as the cause of a missing
     /// leader, so repeat the call after each such failure. This call is optional.
-    ///
-    /// The default implementation does nothing. A wrapper around an inbox should forward the call.
-    fn out_of_descriptors(&self) {}
+    fn out_of_descriptors(&self);
 
     /// Delivers a stream. Returns after the whole stream has been received or rejected.
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected>;
@@ -283,12 +277,8 @@ pub trait Inbox: Send + Sync + 'static {
     /// ([`Stream::peer_name`](crate::runtime::Stream::peer_name)). It may not if the cluster knows
     /// it under another name.
     ///
-    /// Call this method in the handshake of an authenticated connection, on both sides. The default
-    /// implementation returns `true`.
-    fn is_name_of(&self, node: NodeId, name: &str) -> bool {
-        let _ = (node, name);
-        true
-    }
+    /// Call this method in the handshake of an authenticated connection, on both sides.
+    fn is_name_of(&self, node: NodeId, name: &str) -> bool;
 
     /// Reports that `by` responded with [`Admission::Removed`] when this server connected to it.
     /// Has no effect unless `by` is a member of the cluster.

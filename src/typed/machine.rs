@@ -35,6 +35,9 @@ use crate::storage::SnapshotMeta;
 /// [`Node::builder`]: super::Node::builder
 #[must_use]
 pub fn machine<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
+    // The default `needs` fails the build if the version was raised, but only if it is compiled.
+    let _: fn(&S::Command) -> u32 = S::needs;
+
     json::warn_about_features();
     let shared = Shared::new(initial);
     let machine = Machine {
@@ -175,8 +178,8 @@ impl<S: State> StateMachine for Machine<S> {
         self.format = Format::Json;
     }
 
-    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
-        Ok(Some(false))
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {

@@ -107,7 +107,25 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     const FORMAT: Format = Format::Json;
 
     /// Returns the lowest [`VERSION`](Self::VERSION) that supports this command.
+    ///
+    /// A state with a higher version than 1 must implement this method, or the build fails:
+    ///
+    /// ```compile_fail,E0080
+    /// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// struct Stock;
+    ///
+    /// impl kontiki::State for Stock {
+    ///     const VERSION: u32 = 2;
+    ///     type Command = u64;
+    ///     type Response = ();
+    ///
+    ///     fn apply(&mut self, _: kontiki::LogId, _: u64) {}
+    /// }
+    ///
+    /// let _ = kontiki::typed::machine(Stock);
+    /// ```
     fn needs(_command: &Self::Command) -> u32 {
+        const { assert!(Self::VERSION <= 1, "a `VERSION` above 1 requires the method `needs`") }
         1
     }
 

@@ -49,8 +49,27 @@ pub trait Replicate: Send + Sync + 'static {
     /// Replaces the whole content.
     fn restore(&self, snapshot: Self::Snapshot);
 
-    /// See [`State::needs`].
+    /// See [`State::needs`]. A type with a higher version than 1 must implement this method, or the
+    /// build fails:
+    ///
+    /// ```compile_fail,E0080
+    /// struct Stock;
+    ///
+    /// impl kontiki::typed::Replicate for Stock {
+    ///     const VERSION: u32 = 2;
+    ///     type Command = u64;
+    ///     type Response = ();
+    ///     type Snapshot = ();
+    ///
+    ///     fn apply(&self, _: kontiki::LogId, _: u64) {}
+    ///     fn snapshot(&self) {}
+    ///     fn restore(&self, (): ()) {}
+    /// }
+    ///
+    /// let _ = kontiki::typed::machine(kontiki::typed::Replicated::new(Stock));
+    /// ```
     fn needs(_command: &Self::Command) -> u32 {
+        const { assert!(Self::VERSION <= 1, "a `VERSION` above 1 requires the method `needs`") }
         1
     }
 

@@ -57,8 +57,7 @@ impl<S: Publish> Node<S> {
     /// position.
     ///
     /// Positions belong to one [cluster](crate::Status::cluster). A cluster that is created from a
-    /// backup, or recovered, may use the positions of lost commands again. If it
-    /// [skips them](crate::recovery::Bump), all positions of the old cluster get `MissingEvents`.
+    /// backup, or recovered, skips ahead, so all positions of the old cluster get `MissingEvents`.
     ///
     /// ```no_run
     /// # use std::collections::BTreeMap;

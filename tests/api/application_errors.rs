@@ -232,6 +232,10 @@ impl StateMachine for Deadlock {
     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 /// Forms a cluster whose leader is server 1, and proposes a command that hangs on the servers in
@@ -289,6 +293,10 @@ impl StateMachine for FailingDatabase {
 
     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
         Ok(())
+    }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
     }
 }
 

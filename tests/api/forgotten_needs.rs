@@ -25,6 +25,11 @@ impl<const VERSION: u32> State for New<VERSION> {
     type Command = i64;
     type Response = ();
 
+    /// The mistake: negative numbers are new.
+    fn needs(_: &i64) -> u32 {
+        1
+    }
+
     fn apply(&mut self, _: LogId, _: i64) {
         self.0 += 1;
     }

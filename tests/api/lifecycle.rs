@@ -155,6 +155,10 @@ impl StateMachine for FailingStateMachine {
     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 struct Nothing;

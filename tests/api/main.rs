@@ -35,6 +35,8 @@ mod dropped_calls;
 mod events;
 mod existing_types;
 mod failover;
+#[cfg(unix)]
+mod file_modes;
 mod first_activation;
 mod first_leader;
 mod forgotten_needs;
@@ -60,6 +62,7 @@ mod options;
 mod overload;
 mod proposals;
 mod reads;
+mod recovered_server;
 mod recovery;
 #[cfg(feature = "slow-tests")]
 mod restorations;

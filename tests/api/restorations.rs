@@ -408,6 +408,10 @@ impl StateMachine for SlowMachine {
         self.1.timer(self.1.now() + Duration::from_secs(5)).await;
         self.0.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 pub(crate) async fn second_restoration_allows_no_commands(mut cluster: Cluster) {
@@ -496,6 +500,10 @@ impl StateMachine for Text {
         let text = read(snapshot).await?;
         self.0.lock().unwrap().current = text;
         Ok(())
+    }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
     }
 }
 

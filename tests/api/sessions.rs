@@ -157,6 +157,10 @@ impl kontiki::StateMachine for Disk {
     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
         Err("the state is on disk".into())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 struct Empty;

@@ -60,6 +60,10 @@ impl StateMachine for OnDisk {
         from.read_to_end(&mut Vec::new()).await?;
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 /// Stops a server with two snapshots, the newer of which is damaged.

@@ -361,6 +361,10 @@ impl BlockingStateMachine for Database {
     fn restore(&mut self, _: &SnapshotMeta, _: &mut dyn Read) -> BoxResult<()> {
         Ok(())
     }
+
+    fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
+    }
 }
 
 #[test]
@@ -417,6 +421,10 @@ impl StateMachine for SlowCheck {
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> BoxResult<()> {
         self.0.restore(meta, from).await
+    }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
     }
 }
 

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::patches;
 use crate::project::target;
 use crate::steps::{chaos_command, run};
-use crate::patches;
 
 /// Checks a number of new seeds, and four times as many short ones.
 pub(crate) fn run_command(options: &[&str]) -> Result<(), String> {

@@ -59,11 +59,8 @@ async fn recover_group(
         return Ok(());
     }
 
-    // Skip log positions and terms if requested, so that fencing tokens do not go back.
-    replica.bump(options.bump.bump()?)?;
     replica.ensure_majority_lost()?;
 
-    options.bump.explain();
     super::print_data_loss(&replica);
     println!("This server has all entries of the group up to {}.", replica.last());
     if !options.yes {
@@ -80,11 +77,6 @@ async fn recover_group(
 /// Recovers a stopped multi-group server from quorum loss: it becomes the only server of a new
 /// cluster, with all Raft groups of which it has data. Without `--yes`, only prints the effects.
 async fn recover_all(options: &Recover, mut host: StoppedHost) -> Result<(), Box<dyn Error>> {
-    // Set how many log positions and terms the recovery will skip, so that fencing tokens do not go
-    // back.
-    let bump = options.bump.bump()?;
-    host.bump(bump).await?;
-
     // The server's own Raft log has the members of the cluster, and the list of groups.
     let server = host.server().await?;
     let id = server.id();

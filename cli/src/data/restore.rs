@@ -9,7 +9,6 @@ use kontiki::backup::RestoreError;
 use kontiki::recovery::{self, StoppedServer};
 use kontiki::runtime::Smol;
 
-use super::bump::BumpOptions;
 use crate::new_file::sync_name;
 use crate::witness::Store;
 
@@ -34,8 +33,6 @@ pub(crate) struct Restore {
     /// for the witness of the servers in the backup.
     #[arg(long, value_name = "NAME", requires = "witness")]
     witness_object: Option<String>,
-    #[command(flatten)]
-    bump: BumpOptions,
 }
 
 /// Creates the data directory of a new cluster from a backup.
@@ -46,8 +43,6 @@ pub(crate) struct Restore {
 pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     let backup_name = options.file.display();
     let directory = &options.directory;
-    // The log positions and terms to skip, so that fencing tokens do not go back.
-    let bump = options.bump.bump()?;
     let opened = smol::fs::File::open(&options.file).await;
     let backup = Box::pin(opened.map_err(|error| format!("{backup_name}: {error}"))?);
 
@@ -60,11 +55,13 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
         may_have_witness = old_object_name.is_some();
     }
 
+    let old_witness = options.store.old_witness()?;
+    let (log, snapshots) = recovery::open_stores(directory).await?;
+
     // Without `--witness`, only restore the data.
-    let Some(mut witness) = options.store.old_witness()? else {
-        bump.restore_directory(backup, &Smol::new(), directory).await?;
+    let Some(mut witness) = old_witness else {
+        recovery::restore(backup, &Smol::new(), log, snapshots).await?;
         println!("restored {backup_name} to {}", directory.display());
-        options.bump.explain();
         if may_have_witness {
             eprintln!("{WITNESS_NOT_RETIRED}");
         }
@@ -79,7 +76,7 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     }
 
     // Restore the data, and retire the witness in the same call.
-    let retired_objects = match witness.with_bump(bump).restore_directory(backup, directory).await {
+    let retired_objects = match witness.restore(backup, log, snapshots).await {
         Err(error @ RestoreError::Witness { .. }) => {
             return Err(format!("{error}; {advice_on_error}").into());
         }
@@ -88,7 +85,6 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     };
 
     println!("restored {backup_name} to {}", directory.display());
-    options.bump.explain();
     for object_name in &retired_objects {
         println!("retired the witness {object_name}");
     }

@@ -229,8 +229,8 @@ impl BlockingStateMachine for Store {
         Ok(owner)
     }
 
-    fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
-        Ok(Some(!self.current().data.is_empty()?))
+    fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(!self.current().data.is_empty()?)
     }
 
     fn has_repeatable_snapshots(&self) -> bool {

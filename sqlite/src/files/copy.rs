@@ -23,7 +23,7 @@ use super::paths::WAL_SUFFIX;
 use super::reader::Reader;
 use super::readers::ReaderKind;
 use crate::cancel::CancelToken;
-use crate::compat::unsigned_pragma;
+use crate::connect::unsigned_pragma;
 use crate::lock::lock;
 use crate::{Options, connect, position};
 

@@ -21,13 +21,15 @@ pub(crate) mod scratch;
 mod vacuum;
 pub(crate) mod wal;
 
-use self::paths::{SCRATCH_SUFFIXES, open_lock_file, path_with_suffix, remove_database};
+use self::paths::{
+    SCRATCH_SUFFIXES, create_private, open_lock_file, path_with_suffix, remove_database,
+};
 use self::readers::ReaderPool;
 use self::retired::RetiredFileLock;
 use crate::lock::lock;
 use crate::server::Server;
 use crate::writer::Writer;
-use crate::{Error, Options, temporary};
+use crate::{Error, Options, connect, temporary};
 
 /// A database that this process has locked. Fields are dropped in declaration order, so the
 /// connections close before the file handle, and the lock is released last.
@@ -66,6 +68,8 @@ impl DatabaseFiles {
     pub(crate) fn open(options: Options) -> Result<Self, Error> {
         let path = options.path.clone();
         let open_error = |source: BoxError| Error::Open { path: path.clone(), source };
+        connect::check_version(rusqlite::version_number()).map_err(open_error)?;
+
         // This also resolves symlinks in the path of the database.
         let (resolved_path, lock_file) =
             open_lock_file(&path).map_err(|error| open_error(error.into()))?;
@@ -95,6 +99,10 @@ impl DatabaseFiles {
                 remove_database(&files.path_with_suffix(suffix))?;
             }
             temporary::ensure_directory(files.path())?;
+            // SQLite would create a file that all users can read. Its WAL gets the same mode.
+            if !files.path().exists() {
+                create_private(files.path())?;
+            }
             files.open_writer(&mut lock(&files.writer))
         };
         clean_up_and_open().map_err(open_error)?;
@@ -128,14 +136,11 @@ impl DatabaseFiles {
         path_with_suffix(self.path(), suffix)
     }
 
-    /// Creates an empty file with the permissions of the database. Fails if the file exists.
-    fn create_private(&self, path: &Path) -> std::io::Result<File> {
+    /// Creates an empty file that can replace the database, and therefore has its permissions.
+    /// Fails if the file exists.
+    fn create_replacement(&self, path: &Path) -> std::io::Result<File> {
         let permissions = fs::metadata(self.path())?.permissions();
-        let mut options = File::options();
-        // With the default mode, another user could open the file before its permissions are set.
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let file = options.write(true).create_new(true).open(path)?;
+        let file = create_private(path)?;
         // Some file systems have no permissions.
         let _ = file.set_permissions(permissions);
         Ok(file)

@@ -1,6 +1,6 @@
 //! The files beside the database.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ pub(super) fn open_lock_file(path: &Path) -> io::Result<(PathBuf, File)> {
     let missing: Vec<&Path> =
         path.ancestors().skip(1).take_while(|ancestor| !ancestor.exists()).collect();
     for directory in missing.into_iter().rev() {
-        fs::create_dir_all(directory)?;
+        private_directory().create(directory)?;
         sync_parent(directory)?;
     }
 
@@ -30,12 +30,35 @@ pub(super) fn open_lock_file(path: &Path) -> io::Result<(PathBuf, File)> {
         path.push(target);
     }
 
-    let lock = File::options()
+    let lock = private_file()
         .create(true)
         .append(true)
         .read(true)
         .open(path_with_suffix(&path, "-lock"))?;
     Ok((path, lock))
+}
+
+/// Creates an empty file that only its owner can use. Fails if the file exists.
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    private_file().write(true).create_new(true).open(path)
+}
+
+/// On Windows, new files and directories inherit the permissions of their parent instead.
+fn private_file() -> OpenOptions {
+    #[cfg_attr(not(unix), expect(unused_mut, reason = "only Unix has modes"))]
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+fn private_directory() -> DirBuilder {
+    let mut builder = DirBuilder::new();
+    // Another server of this process may create the same directory.
+    builder.recursive(true);
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder
 }
 
 /// The path of a temporary database, which is deleted with its journals on drop.

@@ -9,7 +9,7 @@ use kontiki::{BoxError, LogId};
 use rusqlite::Connection;
 
 use super::paths::{
-    IMPORT_SUFFIX, ScratchDatabase, path_with_suffix, remove_database, sync_parent,
+    IMPORT_SUFFIX, ScratchDatabase, create_private, path_with_suffix, remove_database, sync_parent,
 };
 use super::reader::Reader;
 use super::readers::ReaderKind;
@@ -28,7 +28,7 @@ pub(crate) fn export(
 ) -> Result<(), BoxError> {
     let path = std::path::absolute(path)?;
     // Reserve the name first, so that the final rename never overwrites an existing file.
-    drop(files.create_private(&path)?);
+    drop(create_private(&path)?);
     let written = write_export(files, &path, cancel_token);
     if written.is_err() {
         let _ = fs::remove_file(&path);
@@ -45,7 +45,7 @@ fn write_export(
     // After a crash, an incomplete export must not have the final name.
     let partial = ScratchDatabase(path_with_suffix(path, "-kontiki-export"));
     remove_database(&partial.0)?;
-    drop(files.create_private(&partial.0)?);
+    drop(create_private(&partial.0)?);
 
     let reader = Reader::new(files, ReaderKind::Scan, cancel_token)?;
     // Open the copy without the application's `on_connect` hook. The hook may enable WAL mode, in
@@ -80,7 +80,7 @@ impl Import {
         let copy_path = files.path_with_suffix(IMPORT_SUFFIX);
 
         // The working copy has a fixed name, so only one import can run at a time.
-        match files.create_private(&copy_path) {
+        match create_private(&copy_path) {
             Ok(file) => drop(file),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 return Err("another import is running".into());

@@ -8,7 +8,6 @@ use rusqlite::{Connection, ffi};
 use super::readers::ReaderKind;
 use super::{DatabaseFiles, integrity};
 use crate::cancel::CancelToken;
-use crate::compat::assume_installed;
 use crate::error::has_code;
 use crate::{Error, connect, position};
 
@@ -41,10 +40,8 @@ impl Reader {
         let connection = reader.connection.insert(connection);
 
         let cancel_token = AssertUnwindSafe(Arc::clone(&reader.cancel_token));
-        assume_installed(&connection.progress_handler(
-            STEPS_PER_CANCEL_CHECK,
-            Some(move || cancel_token.check_cancelled().is_err()),
-        ));
+        let is_cancelled = move || cancel_token.check_cancelled().is_err();
+        connection.progress_handler(STEPS_PER_CANCEL_CHECK, Some(is_cancelled))?;
 
         connection.execute_batch("BEGIN")?;
         // `BEGIN` is deferred: the transaction gets its view of the database with its first read.
@@ -81,7 +78,7 @@ impl Reader {
 
     /// Ends the transaction. Returns the connection if another read can use it, or else closes it.
     fn recycle(&self, connection: Connection) -> Option<Connection> {
-        assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
+        connection.progress_handler(0, None::<fn() -> bool>).ok()?;
         if self.kind != ReaderKind::Read {
             return None;
         }

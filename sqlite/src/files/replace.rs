@@ -52,7 +52,7 @@ impl DatabaseFiles {
     ) -> Result<(), BoxError> {
         let new = ScratchDatabase(self.path_with_suffix(REPLACEMENT_SUFFIX));
         remove_database(&new.0)?;
-        work(self.create_private(&new.0)?, &new.0)
+        work(self.create_replacement(&new.0)?, &new.0)
     }
 
     /// Makes the file `new` the database, with the first method that works: a rename under an

@@ -12,8 +12,8 @@ use rusqlite::{Connection, Result};
 use super::DatabaseFiles;
 use super::paths::WAL_SUFFIX;
 use super::readers::ReaderKind;
-use crate::compat::unsigned_pragma;
 use crate::connect::WAL_TRUNCATE_BYTES;
+use crate::connect::unsigned_pragma;
 
 impl DatabaseFiles {
     /// Empties SQLite's WAL if it has become large. Call this with the writer's connection.

@@ -339,6 +339,10 @@ impl BlockingStateMachine for BlockingMachine {
         self.checked_version = None;
         self.check_new_schema()
     }
+
+    fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 impl Drop for BlockingMachine {

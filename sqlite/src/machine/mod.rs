@@ -169,4 +169,8 @@ impl StateMachine for SqliteMachine {
     async fn restore(&mut self, meta: &SnapshotMeta, snapshot: ByteReader) -> Result<(), BoxError> {
         self.blocking.restore(meta, snapshot).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }

@@ -420,14 +420,14 @@ impl<'a> Attempt<'a> {
         let is_limited = max_steps > 0 && !self.mode.ignores_step_limit;
 
         self.set_flags(db, has_foreign_keys)?;
-        self.sandbox.install_hooks(db);
-        self.sandbox.limit_steps(db, is_limited.then_some(max_steps));
+        self.sandbox.install_hooks(db)?;
+        self.sandbox.limit_steps(db, is_limited.then_some(max_steps))?;
         let execute = || self.execute_operation(db, log_id, operation, before);
         let (result, effects) = self.sandbox.run(rules, execute);
 
         // Remove SQLite's progress handler, which enforces the step limit. Even without a limit,
         // the command may have installed its own handler, which would interrupt later statements.
-        self.sandbox.limit_steps(db, None);
+        self.sandbox.limit_steps(db, None)?;
         self.record_effects(db, &effects, is_migration);
         Ok(SandboxRun { result, rules, effects, max_steps })
     }

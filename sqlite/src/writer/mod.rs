@@ -139,7 +139,6 @@ impl Writer {
     pub(crate) fn open(server: Arc<Server>) -> Result<Self, BoxError> {
         let connection = Self::connect(&server)?;
         server.retry_while_locked(|| position::create(&connection))?;
-        connect::warn_of_wal_reset_bug(&connection)?;
         *server.progress() = ApplyProgress::load(&connection)?;
         server.disk.count_pages(&connection)?;
         Ok(Self::new(connection, server)?)

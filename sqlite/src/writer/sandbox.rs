@@ -13,7 +13,6 @@ use rusqlite::{Connection, Result};
 use super::changes::ChangedRows;
 use super::modules::HiddenModules;
 use super::rules::{self, Effects, Rules};
-use crate::compat::assume_installed;
 use crate::envelope::ProposerInputs;
 use crate::lock::lock;
 
@@ -52,7 +51,7 @@ impl Sandbox {
     pub(super) fn install_authorizer(self: &Arc<Self>, connection: &Connection) -> Result<()> {
         let sandbox = Arc::clone(self);
         let mut modules = HiddenModules::new(connection, &self.hidden_modules)?;
-        assume_installed(&connection.authorizer(Some(move |context: AuthContext<'_>| {
+        connection.authorizer(Some(move |context: AuthContext<'_>| {
             let execution = &mut *sandbox.execution();
             let Some(rules) = &execution.rules else { return Authorization::Allow };
             let is_refused = modules.refuse(&context.action, &mut execution.effects);
@@ -60,16 +59,15 @@ impl Sandbox {
                 return Authorization::Deny;
             }
             rules::authorize(rules, &context, &mut execution.effects)
-        })));
-        Ok(())
+        }))
     }
 
     /// Installs the commit hook and the update hook, unless both are still installed. A command may
     /// have replaced them.
-    pub(super) fn install_hooks(self: &Arc<Self>, connection: &Connection) {
+    pub(super) fn install_hooks(self: &Arc<Self>, connection: &Connection) -> Result<()> {
         // `self` holds one reference to the token, and each installed hook holds another.
         if Arc::strong_count(&self.hook_token) == 3 {
-            return;
+            return Ok(());
         }
 
         // Veto commits during a command. If `apply` ignores an error that has rolled back the
@@ -77,26 +75,28 @@ impl Sandbox {
         // position.
         let sandbox = Arc::clone(self);
         let token = Arc::clone(&self.hook_token);
-        assume_installed(&connection.commit_hook(Some(move || {
+        connection.commit_hook(Some(move || {
             let _until_the_hook_is_replaced = &token;
             sandbox.execution().is_command_running()
-        })));
+        }))?;
 
         let sandbox = Arc::clone(self);
         let token = Arc::clone(&self.hook_token);
-        assume_installed(&connection.update_hook(Some(
-            move |action, database: &str, table: &str, rowid| {
-                let _until_the_hook_is_replaced = &token;
-                sandbox.execution().row_changed(action, database, table, rowid);
-            },
-        )));
+        connection.update_hook(Some(move |action, database: &str, table: &str, rowid| {
+            let _until_the_hook_is_replaced = &token;
+            sandbox.execution().row_changed(action, database, table, rowid);
+        }))
     }
 
     /// Interrupts the next command after about `steps` virtual machine steps. `None` removes the
     /// limit.
-    pub(super) fn limit_steps(self: &Arc<Self>, connection: &Connection, steps: Option<u64>) {
+    pub(super) fn limit_steps(
+        self: &Arc<Self>,
+        connection: &Connection,
+        steps: Option<u64>,
+    ) -> Result<()> {
         let Some(steps) = steps else {
-            return assume_installed(&connection.progress_handler(0, None::<fn() -> bool>));
+            return connection.progress_handler(0, None::<fn() -> bool>);
         };
 
         self.execution().steps_left = steps;
@@ -114,9 +114,7 @@ impl Sandbox {
             execution.steps_left = execution.steps_left.saturating_sub(steps_taken);
             execution.effects.exceeds_step_limit
         };
-        assume_installed(
-            &connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded)),
-        );
+        connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded))
     }
 
     /// Runs a command. Returns its result, and what it has done.

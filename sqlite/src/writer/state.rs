@@ -83,8 +83,8 @@ impl ConnectionSettings {
     ) -> Result<SchemaCache> {
         // Restore the callbacks and pragmas, which a command may have changed.
         sandbox.install_authorizer(connection)?;
-        sandbox.install_hooks(connection);
-        sandbox.limit_steps(connection, None);
+        sandbox.install_hooks(connection)?;
+        sandbox.limit_steps(connection, None)?;
         for (name, is_on) in &self.pragmas {
             connection.pragma_update(None, name, is_on)?;
         }

@@ -31,6 +31,24 @@ fn single_server_begins_with_its_file_and_a_joining_server_keeps_its_own() {
     });
 }
 
+#[cfg(unix)]
+#[test]
+fn new_database_and_its_copies_are_private() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    run(async |runtime| {
+        let servers = Servers::start_all(runtime, 1, |options| options).await;
+        servers.execute("CREATE TABLE secrets (text)").await;
+        servers[0].database().export(servers.file("copy.db")).await.unwrap();
+
+        for name in ["0.db", "0.db-wal", "0.db-shm", "copy.db"] {
+            let mode = fs::metadata(servers.file(name)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{name}");
+        }
+        servers.stop_all().await;
+    });
+}
+
 #[test]
 fn server_with_a_file_joins_through_a_list() {
     run(async |runtime| {

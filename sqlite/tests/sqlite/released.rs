@@ -227,42 +227,42 @@ fn released_server_replays_typed_commands_and_a_migration() {
 #[test]
 fn released_server_replays_a_new_function_and_a_failed_migration() {
     for name in FAILED_MIGRATIONS {
-    run(async |runtime| {
-        let data = DataSet::with_failed_migration(runtime, name);
-        let servers = data.start_and_check_rows().await;
-        for server in &servers {
-            assert_eq!(server.database().schema_version(), 3);
-            assert_eq!(data.migration_error(server).await, data.expected["migration_error"]);
+        run(async |runtime| {
+            let data = DataSet::with_failed_migration(runtime, name);
+            let servers = data.start_and_check_rows().await;
+            for server in &servers {
+                assert_eq!(server.database().schema_version(), 3);
+                assert_eq!(data.migration_error(server).await, data.expected["migration_error"]);
 
-            // Another version of SQLite has other functions, and therefore makes another attempt.
-            let history = history(server).await;
-            assert_eq!(history["checksums"], data.expected["checksums"]);
-            for field in ["number", "checksum", "reason"] {
-                assert_eq!(history["failure"][field], data.expected["failure"][field]);
+                // Another version of SQLite has other functions, so it makes another attempt.
+                let history = history(server).await;
+                assert_eq!(history["checksums"], data.expected["checksums"]);
+                for field in ["number", "checksum", "reason"] {
+                    assert_eq!(history["failure"][field], data.expected["failure"][field]);
+                }
             }
-        }
 
-        // Without the duplicate, the migration succeeds.
-        let steps = vec![Step::Sql("DELETE FROM tags WHERE name = 'twice'".to_owned())];
-        servers[1].propose(&Change::Steps { needs: 0, steps }).await.unwrap();
-        assert_eq!(servers[1].database().migrate().await.unwrap(), 4);
-        assert!(servers[0].database().compare().await.unwrap().is_equal());
-        shut_down(servers).await;
-    });
+            // Without the duplicate, the migration succeeds.
+            let steps = vec![Step::Sql("DELETE FROM tags WHERE name = 'twice'".to_owned())];
+            servers[1].propose(&Change::Steps { needs: 0, steps }).await.unwrap();
+            assert_eq!(servers[1].database().migrate().await.unwrap(), 4);
+            assert!(servers[0].database().compare().await.unwrap().is_equal());
+            shut_down(servers).await;
+        });
     }
 }
 
 #[test]
 fn released_history_refuses_a_changed_script() {
     for name in FAILED_MIGRATIONS {
-    run(async |runtime| {
-        let mut data = DataSet::with_failed_migration(runtime, name);
-        data.migrations[0] = "SELECT 1".to_owned();
+        run(async |runtime| {
+            let mut data = DataSet::with_failed_migration(runtime, name);
+            data.migrations[0] = "SELECT 1".to_owned();
 
-        let error = data.start(1).await.err().unwrap();
-        let error = Chain(&*error).to_string();
-        assert!(error.contains("migration 1 of this release differs"), "{error}");
-    });
+            let error = data.start(1).await.err().unwrap();
+            let error = Chain(&*error).to_string();
+            assert!(error.contains("migration 1 of this release differs"), "{error}");
+        });
     }
 }
 
@@ -271,18 +271,18 @@ fn released_backup_of_a_database_is_restored() {
     const ORDERS: &str = "SELECT id, item, created, hex(token), note FROM orders ORDER BY id";
 
     for name in FAILED_MIGRATIONS {
-    run(async |runtime| {
-        let data = DataSet::with_failed_migration(runtime, name);
-        let servers = data.start_and_check_rows().await;
+        run(async |runtime| {
+            let data = DataSet::with_failed_migration(runtime, name);
+            let servers = data.start_and_check_rows().await;
 
-        let backup = fs::read(data.directory.path().join("backup.tgz")).unwrap();
-        servers[0].raft().restore(Box::pin(Cursor::new(backup))).await.unwrap();
+            let backup = fs::read(data.directory.path().join("backup.tgz")).unwrap();
+            servers[0].raft().restore(Box::pin(Cursor::new(backup))).await.unwrap();
 
-        let expected = Value::from(&data.expected["rows"][ORDERS].as_array().unwrap()[..29]);
-        for server in &servers {
-            assert_eq!(server.read(|db| rows(db, ORDERS)).await.unwrap(), expected);
-        }
-        shut_down(servers).await;
-    });
+            let expected = Value::from(&data.expected["rows"][ORDERS].as_array().unwrap()[..29]);
+            for server in &servers {
+                assert_eq!(server.read(|db| rows(db, ORDERS)).await.unwrap(), expected);
+            }
+            shut_down(servers).await;
+        });
     }
 }

@@ -104,6 +104,11 @@ impl Engine {
         }
     }
 
+    /// Returns whether a disaster recovery has left the skip of positions to this node.
+    pub(crate) fn must_skip_ahead(&self) -> bool {
+        self.raw.raft.vote == MUST_SKIP_AHEAD
+    }
+
     /// Stops the engine, and plans the write that forbids further starts.
     pub(super) fn stop_for(&mut self, loss: DataLoss, evidence: Option<String>) {
         let raft = &self.raw.raft;
@@ -151,4 +156,6 @@ pub(crate) fn take_won_term(state: &mut HardState, id: RaftId) -> Option<u64> {
     Some(state.term)
 }
 
+/// The vote with which a disaster recovery tells the node to skip positions before it leads.
+pub(crate) const MUST_SKIP_AHEAD: u64 = u64::from_le_bytes(*b"KTKSKIPS");
 const WON_ELECTION: u64 = u64::from_le_bytes(*b"KTKLEADS");

@@ -264,8 +264,11 @@ impl Engine {
     /// Returns whether this node is the only voter, as in `(1)` and `(1)&&(1)`, and has to wait. It
     /// would elect itself at once, which it must not do while the end of its log is not durable
     /// (W5), or while the driver holds its campaign.
+    ///
+    /// A recovered server also waits until it has skipped the positions of the old cluster.
     pub(super) fn must_not_campaign(&self) -> bool {
-        (self.clock.is_campaign_held || !self.is_log_durable()) && self.is_only_voter()
+        let must_wait = self.clock.is_campaign_held || !self.is_log_durable();
+        self.must_skip_ahead() || (must_wait && self.is_only_voter())
     }
 
     pub(crate) fn is_only_voter(&self) -> bool {

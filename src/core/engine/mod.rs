@@ -52,7 +52,7 @@ use self::apply::ApplyProgress;
 use self::barriers::Barriers;
 use self::change::ProposedChanges;
 pub(super) use self::convert::Proposal;
-pub(crate) use self::data_loss::{DataLoss, take_won_term};
+pub(crate) use self::data_loss::{DataLoss, MUST_SKIP_AHEAD, take_won_term};
 use self::election::ElectionClock;
 pub(crate) use self::election::HeadStart;
 use self::failover::Failover;

@@ -32,7 +32,7 @@ impl Driver {
             node, leader_watch, snapshots,
             commands: _, directory: _, early_appends: _, event_loop: _, forming: _, health: _,
             leadership: _, log: _, log_time: _, machine: _, members: _, reads: _, sleep: _,
-            space: _, witness: _,
+            skip_ahead: _, space: _, witness: _,
         } = self;
 
         if let Some(config) = node.shared.take_changed_config() {
@@ -191,6 +191,8 @@ impl Driver {
             leader_watch: _,
             // The leader stays awake until this server has all entries.
             early_appends: _,
+            // There is no leader until the skip has ended.
+            skip_ahead: _,
         } = self;
 
         node.shared.check_member().is_err()
@@ -216,7 +218,7 @@ impl Driver {
             node, commands, forming, leader_watch, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
-            early_appends: _, health: _, space: _,
+            early_appends: _, health: _, skip_ahead: _, space: _,
         } = self;
 
         for call in node.shared.calls.close() {

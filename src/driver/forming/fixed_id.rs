@@ -82,7 +82,7 @@ impl Forming {
         }
 
         let Phase::Checking(checking) = self.take_state() else { return None };
-        Some(self.start_founding(checking.cluster, checking.responder))
+        Some(self.start_founding(checking.cluster, super::FIRST_LOG_ID, checking.responder))
     }
 }
 

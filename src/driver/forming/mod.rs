@@ -37,7 +37,6 @@ use self::discovery::{NO_ROUND, redact_membership, request_introduction};
 use self::first_members::{check_first_members, cluster_of};
 use self::state::{CatchingUp, Forming, Founding, LogWrite, Phase};
 use super::context::NodeContext;
-use super::existing_data::{ExistingData, MAX_EMPTY_BYTES, warn_of_unprotected};
 use super::messages::{BootstrapResult, JoinResult, Responder, SaveError, TakenSnapshot};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
@@ -119,7 +118,11 @@ impl Forming {
                 // The cluster id lets its holder send requests like a member. Anyone can learn the
                 // membership, so the id also depends on the join secret.
                 let id = cluster_of(&membership, config.join_policy.secret());
-                return Some(self.start_founding(Cluster { id, membership }, Responder::None));
+                return Some(self.start_founding(
+                    Cluster { id, membership },
+                    FIRST_LOG_ID,
+                    Responder::None,
+                ));
             }
             Decision::Join(addresses) => {
                 self.join(node, addresses, Responder::None, request_deadline);
@@ -145,7 +148,7 @@ impl Forming {
         if can_write_first_state {
             // By writing the initial snapshot and log itself, this server can vote immediately,
             // even if all others have crashed.
-            self.start_founding(cluster, Responder::None)
+            self.start_founding(cluster, FIRST_LOG_ID, Responder::None)
         } else {
             // Store only the cluster id, and receive the state from the leader.
             self.start_catching_up(node, cluster.id, Responder::None, node.now)
@@ -197,13 +200,14 @@ impl Forming {
         None
     }
 
-    /// Starts to form a cluster of `members`. Returns the write to start, unless the call is
-    /// rejected or the other founders must be asked first.
+    /// Starts to form a cluster of `members`, whose log begins at `first`. Returns the write to
+    /// start, unless the call is rejected or the other founders must be asked first.
     pub(super) fn bootstrap(
         &mut self,
         node: &mut NodeContext,
         members: Vec<Member>,
         token: &str,
+        first: LogId,
         responder: Responder<BootstrapResult>,
     ) -> Option<FirstWrite> {
         if let Err(error) = self.check_bootstrap(node, &members, token) {
@@ -220,7 +224,7 @@ impl Forming {
         if node.env.config.id.is_some() && node.env.host.is_none() {
             return self.check_founders(node, cluster, responder);
         }
-        Some(self.start_founding(cluster, responder))
+        Some(self.start_founding(cluster, first, responder))
     }
 
     /// Returns an error if this server must not form a cluster with these members and this token.
@@ -270,12 +274,13 @@ impl Forming {
     fn start_founding(
         &mut self,
         cluster: Cluster,
+        first: LogId,
         responder: Responder<BootstrapResult>,
     ) -> FirstWrite {
         let system = cluster.membership.encode();
         let founding = Founding { cluster, responder, log_write: None };
         self.state = Phase::Founding(Box::new(founding));
-        FirstWrite::Snapshot(SnapshotMeta { log_id: FIRST_LOG_ID, system, size_bytes: 0 })
+        FirstWrite::Snapshot(SnapshotMeta { log_id: first, system, size_bytes: 0 })
     }
 
     /// Continues to form a cluster after the snapshot of the empty state was written. Returns the
@@ -302,20 +307,12 @@ impl Forming {
             }
         };
 
-        // Each initial member snapshots its own state machine, so data that was already there does
-        // not reach the others. Warn if the snapshot is too large for an empty state.
-        let seems_to_have_data = node.env.existing_data == ExistingData::Unknown
-            && snapshot.cost.bytes > MAX_EMPTY_BYTES as u64;
-        if seems_to_have_data && founding.cluster.membership.members().count() > 1 {
-            let consequence = "and the other founders do not receive it";
-            warn_of_unprotected(consequence);
-        }
-
         // Create a log that begins at the snapshot.
+        let first = snapshot.meta.log_id;
         let batch = WriteBatch {
             identity: Some(node.env.identity(founding.cluster.id)),
-            reset_to: Some(Base { log_id: FIRST_LOG_ID, system: snapshot.meta.system.clone() }),
-            hard_state: Some(FIRST_HARD_STATE),
+            reset_to: Some(Base { log_id: first, system: snapshot.meta.system.clone() }),
+            hard_state: Some(first_hard_state(first)),
             sync: true,
             ..WriteBatch::default()
         };
@@ -373,13 +370,15 @@ impl Forming {
     fn finish_founding(&mut self, node: &mut NodeContext) -> Option<LogId> {
         let Phase::Founding(founding) = self.take_state() else { return None };
         let Founding { cluster: Cluster { id, membership }, responder, log_write } = *founding;
+        let snapshot = log_write?.snapshot;
+        let first = snapshot.log_id;
 
         // Start a new core as if the log that was just written had been recovered from disk.
         let recovered = Recovered {
             identity: Some(node.env.identity(id)),
-            base: Base { log_id: FIRST_LOG_ID, system: membership.encode() },
-            hard_state: FIRST_HARD_STATE,
-            last: FIRST_LOG_ID,
+            base: Base { log_id: first, system: membership.encode() },
+            hard_state: first_hard_state(first),
+            last: first,
             ..Recovered::default()
         };
         let started = Core::start(Start {
@@ -388,8 +387,8 @@ impl Forming {
             ticks: node.env.ticks,
             seed: node.env.seed,
             recovered,
-            snapshot: log_write.map(|write| write.snapshot),
-            applied: FIRST_LOG_ID,
+            snapshot: Some(snapshot),
+            applied: first,
         });
         match started {
             Ok(core) => node.core = core,
@@ -411,7 +410,7 @@ impl Forming {
         warn_if_anyone_may_join(node);
         self.become_member(node);
         responder.respond_locally(Ok(id));
-        Some(FIRST_LOG_ID)
+        Some(first)
     }
 
     /// Extends or enforces the deadline of `join` while an accepted server waits for its snapshot.
@@ -614,9 +613,12 @@ fn learn_from_member(
     Some(cluster.membership)
 }
 
-/// The first position in the log of every cluster.
-const FIRST_LOG_ID: LogId = LogId { term: 1, index: 1 };
-const FIRST_HARD_STATE: HardState = HardState { term: 1, vote: 0, commit: 1 };
+fn first_hard_state(first: LogId) -> HardState {
+    HardState::new(first.term, None, first.index)
+}
+
+/// The first position in the log of a cluster that does not come from a backup.
+pub(crate) const FIRST_LOG_ID: LogId = LogId { term: 1, index: 1 };
 /// The number of timeouts for which an accepted server waits for the first part of the state, if
 /// the cluster sends heartbeats.
 const MAX_TIMEOUTS_WITHOUT_STATE: u32 = 30;

@@ -12,7 +12,6 @@ use super::uploads::Uploads;
 use crate::common::position::EntryIndex;
 use crate::core::Core;
 use crate::driver::env::Env;
-use crate::driver::existing_data::ExistingData;
 use crate::driver::messages::{ApplyTask, JobDone};
 use crate::driver::recent_responses::RecentResponses;
 use crate::driver::sessions::table::SessionTable;
@@ -49,10 +48,6 @@ impl Applier {
         shared: &Arc<SharedNode>,
     ) -> Self {
         let has_comparable_snapshots = machine.has_comparable_snapshots();
-        let is_new_server = core.applied().index == 0;
-        // The state machine of a new server may contain data that was never replicated. If that is
-        // unknown, the task checks and warns before a snapshot overwrites the state.
-        let may_be_unreplicated = is_new_server && env.existing_data == ExistingData::Unknown;
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
         shared.skipped_positions.set_start(core.snapshot().map_or(0, |meta| meta.log_id.index));
 
@@ -64,7 +59,7 @@ impl Applier {
             progress: Progress::new(core),
             sessions,
             callbacks: Callbacks::default(),
-            database: Database::new(may_be_unreplicated),
+            database: Database::default(),
             digests: Digests::new(has_comparable_snapshots),
             call_times: CallTimes::new(env),
             state_tests: StateTests::new(snapshot_bytes),

@@ -17,7 +17,6 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
 use crate::common::version::Version;
-use crate::driver::existing_data::{seems_to_have_data, warn_of_unprotected};
 use crate::driver::jobs::call_application;
 use crate::driver::messages::{JobDone, SaveError, SnapshotKind, UnknownSize, UploadEvent};
 use crate::driver::snapshots::save::{Checkpoint, export, write_checkpoint, write_snapshot};
@@ -51,7 +50,6 @@ enum Durability {
 impl Applier {
     /// Starts to write a checkpoint if the state is in a database, and otherwise a snapshot.
     pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
-        self.database.may_be_unreplicated = false;
         self.deliver_membership_changes().await?;
 
         match self.plan_save(meta).await? {
@@ -305,19 +303,6 @@ impl Applier {
 
         self.database.has_owner = true;
         Ok(())
-    }
-
-    /// Warns if the state of the cluster is about to replace what seems to be existing data.
-    pub(super) async fn warn_if_overwriting_existing_data(&mut self) {
-        if !self.database.may_be_unreplicated {
-            return;
-        }
-        self.database.may_be_unreplicated = false;
-
-        let has_data = seems_to_have_data(&mut **self.machine.lock().await).await;
-        if has_data {
-            warn_of_unprotected("and the state of the cluster replaces it");
-        }
     }
 
     /// Makes a newly restored state durable, with this server as its owner. Returns the kind of the

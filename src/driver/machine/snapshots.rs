@@ -79,7 +79,6 @@ impl Applier {
     /// opened at the moment, returns `NotRestored`, and the event loop retries.
     pub(super) async fn restore(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         let began = self.node.now();
-        self.warn_if_overwriting_existing_data().await;
         let mut reader = match self.node.snapshots.open(&meta, 0).await {
             Ok(reader) => reader,
             Err(error) if is_transient(&error) => return Ok(JobDone::NotRestored(meta, error)),

@@ -62,8 +62,8 @@ impl Progress {
         }
     }
 
-    /// Records an empty entry, and returns whether a disaster recovery has appended it to skip
-    /// positions. A leader begins its term with only one empty entry, and a recovery with several.
+    /// Records an empty entry, and returns whether it is one of the several entries of one term
+    /// with which a stored log can skip positions. A leader begins its term with only one.
     pub(super) fn note_empty(&mut self, entry: EntryIndex, term: u64) -> bool {
         let previous = self.last_empty.replace((entry, term));
         previous.is_some_and(|(last, last_term)| last.next() == entry && last_term == term)
@@ -165,17 +165,9 @@ pub(super) struct Database {
     /// The last command that the state machine has received since the start.
     pub(super) last_command: LogId,
     pub(super) has_owner: bool,
-    /// Whether the state may be from before kontiki, although the state machine does not say so.
-    pub(super) may_be_unreplicated: bool,
     /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
     /// because the sync might never catch up with the commands.
     pub(super) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
-}
-
-impl Database {
-    pub(super) fn new(may_be_unreplicated: bool) -> Self {
-        Self { may_be_unreplicated, ..Self::default() }
-    }
 }
 
 /// Permits one computation of a digest of the state at a time. Clones share this limit.

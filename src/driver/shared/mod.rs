@@ -1,7 +1,7 @@
 //! State that the event loop shares with its handles, its jobs and the transport.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -73,6 +73,9 @@ pub(crate) struct SharedNode {
     pub(crate) companion: Option<Arc<dyn Companion>>,
     pub(crate) queries: PendingQueries,
     pub(crate) skipped_positions: SkippedPositions,
+    /// Set until a recovered server has skipped ahead. Its new snapshot does not belong to the log
+    /// yet, so a start after a crash needs the older ones.
+    pub(crate) keeps_all_snapshots: AtomicBool,
     pub(crate) reception: SnapshotReception,
     config: Mutex<SharedConfig>,
     /// Held while an application changes the settings. Protects no value, so that foreign code may
@@ -163,6 +166,7 @@ impl SharedNode {
             companion: None,
             queries: PendingQueries::default(),
             skipped_positions: SkippedPositions::default(),
+            keeps_all_snapshots: AtomicBool::new(false),
             reception: SnapshotReception::default(),
             config: Mutex::new(SharedConfig { current: config.clone(), is_changed: false }),
             configuring: Mutex::default(),

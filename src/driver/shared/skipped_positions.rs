@@ -1,7 +1,7 @@
-//! Tells subscriptions that a disaster recovery has skipped positions (`src/recovery/bump.rs`).
+//! Tells subscriptions that a disaster recovery has skipped positions (`src/driver/skip_ahead.rs`).
 //!
-//! The state machine does not see the empty entries that take these positions. A subscriber from
-//! before them may have seen commands that the recovery has lost, so it must read the state again.
+//! The state machine does not see the skip. A subscriber from before it may have seen commands that
+//! the recovery has lost, so it must read the state again.
 
 use std::sync::{Mutex, Weak};
 

@@ -1,7 +1,12 @@
 //! The source for a state that each snapshot file contains completely.
 
+use std::sync::Arc;
+
+use super::save::prune;
+use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{Cost, TakenSnapshot};
+use crate::driver::jobs::spawn_job;
+use crate::driver::messages::{Cost, JobDone, TakenSnapshot};
 
 /// Transfers and backups read the newest file. Writing a file is expensive for a large state.
 pub(super) struct Files {
@@ -20,4 +25,14 @@ impl Files {
         let keep = node.env.config.trailing_entries.max(since_oldest);
         node.core.handle_snapshot_taken(meta, keep);
     }
+}
+
+/// Removes all snapshots before `newest` in the background.
+pub(crate) fn remove_snapshots_before(node: &NodeContext, newest: LogId) {
+    let store = Arc::clone(&node.env.snapshots);
+    let shared = Arc::clone(&node.shared);
+    spawn_job(&*node.env.runtime, &node.shared, async move {
+        prune(&*store, &shared, newest, 1).await;
+        JobDone::Ended
+    });
 }

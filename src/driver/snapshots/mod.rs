@@ -39,6 +39,7 @@ mod verify;
 
 use self::backoff::Backoff;
 use self::cost::Costs;
+pub(super) use self::files::remove_snapshots_before;
 use self::live_transfers::LiveTransfers;
 use self::need::SnapshotNeed;
 use self::pending_exports::PendingExports;
@@ -128,8 +129,21 @@ impl Snapshots {
     ) -> Option<SnapshotMeta> {
         let need = self.need(node, will_sleep);
         let meta = self.schedule.start_due(node, &self.source, need)?;
+        self.claim_permit(node, meta)
+    }
 
-        // The groups of a `Host` share a limit on concurrent snapshots.
+    /// Returns a snapshot of the current state with the position `log_id`, if one can be taken now.
+    pub(super) fn start_at(&mut self, node: &NodeContext, log_id: LogId) -> Option<SnapshotMeta> {
+        if self.schedule.must_wait(node.now) {
+            return None;
+        }
+        let meta = self.schedule.start_export(node, log_id)?;
+        self.claim_permit(node, meta)
+    }
+
+    /// Returns `meta`, unless the groups of a `Host` have reached their common limit on concurrent
+    /// snapshots.
+    fn claim_permit(&mut self, node: &NodeContext, meta: SnapshotMeta) -> Option<SnapshotMeta> {
         if let Some(host) = &node.env.host {
             let Some(permit) = host.begin_snapshot_of(&node.shared) else {
                 // Retry in a later turn.

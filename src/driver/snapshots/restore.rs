@@ -16,7 +16,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::{LogId, NodeId};
 use crate::common::position::Positions;
 use crate::core::{ApplyJob, membership_at};
-use crate::driver::existing_data::{ExistingData, seems_to_have_data, warn_of_unprotected};
+use crate::driver::existing_data::ExistingData;
 use crate::driver::jobs::call_application;
 use crate::driver::messages::{Cost, SnapshotKind};
 use crate::driver::sessions::table::SessionTable;
@@ -123,21 +123,15 @@ pub(crate) async fn restore(
     let id = recovered.identity.expect("a node has an identity when it starts").node;
     let has_stored_state = applied != LogId::default();
     let is_database = has_stored_state && is_database(parts).await?;
-    let mut attempt = StartAttempt {
-        parts,
-        recovered,
-        positions,
-        id,
-        applied,
-        is_database,
-        existing_data,
-        may_lose_data: false,
-    };
+    let mut attempt =
+        StartAttempt { parts, recovered, positions, id, applied, is_database, existing_data };
 
     if usable.is_empty() {
         return Ok(attempt.start_without_snapshot());
     }
-    attempt.protect_existing_data(usable).await?;
+    if existing_data == ExistingData::Protected {
+        attempt.applied = find_equal_snapshot(attempt.parts, usable).await?;
+    }
     attempt.start_from_newest(usable).await
 }
 
@@ -199,8 +193,6 @@ struct StartAttempt<'a> {
     applied: LogId,
     is_database: bool,
     existing_data: ExistingData,
-    /// Whether the state machine seems to have data from before kontiki, but does not say so.
-    may_lose_data: bool,
 }
 
 impl StartAttempt<'_> {
@@ -222,20 +214,6 @@ impl StartAttempt<'_> {
         }
     }
 
-    /// Examines data from before kontiki, which loading a snapshot would erase.
-    async fn protect_existing_data(&mut self, usable: &[SnapshotMeta]) -> Result<(), StartError> {
-        match self.existing_data {
-            ExistingData::Absent | ExistingData::Replaceable => {}
-            ExistingData::Protected => {
-                self.applied = find_equal_snapshot(self.parts, usable).await?;
-            }
-            ExistingData::Unknown => {
-                self.may_lose_data = seems_to_have_data(&mut *self.parts.state_machine).await;
-            }
-        }
-        Ok(())
-    }
-
     /// Restores the state at startup from the newest of the `usable` files that works. A file is
     /// either a snapshot, which must be readable, or a checkpoint, which only names a log id that
     /// the state machine's own database must have reached.
@@ -245,10 +223,6 @@ impl StartAttempt<'_> {
         let mut corrupt_files = Vec::new();
         let restored = self.start_with_fallback(usable, &mut corrupt_files).await?;
 
-        // The database seemed to have data from before it was replicated.
-        if self.may_lose_data && self.is_database {
-            warn_of_unprotected("and a snapshot has replaced it");
-        }
         for meta in corrupt_files {
             self.parts.snapshots.remove(meta).await?;
         }

@@ -238,6 +238,10 @@ pub(crate) async fn prune(
     newest: LogId,
     keep: usize,
 ) -> LogId {
+    if shared.keeps_all_snapshots.load(Ordering::Relaxed) {
+        return LogId::default();
+    }
+
     let oldest = match keep {
         1 => Ok(newest),
         _ => store.list().await.map(|stored| oldest_to_keep(&stored, newest, keep)),

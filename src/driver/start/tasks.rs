@@ -23,7 +23,8 @@ use crate::driver::witness::numbers::RecordNumbers;
 use crate::driver::{
     Clock, Commands, Directory, Driver, EarlyAppends, EventLoop, Forming, GroupCommit,
     HealthExchange, LeaderWatch, Leadership, LogClock, LogWriter, Machine, Members, NodeContext,
-    Reads, RequestDeduplicator, SharedNode, Sleep, Snapshots, Space, Timings, Witnessing,
+    Reads, RequestDeduplicator, SharedNode, SkipAhead, Sleep, Snapshots, Space, Timings,
+    Witnessing,
 };
 use crate::parts::Parts;
 use crate::results::operations::StartError;
@@ -212,6 +213,7 @@ fn new_driver(
         machine: Machine::new(apply_queue),
         members: Members::new(&node),
         reads: Reads::new(),
+        skip_ahead: SkipAhead::new(&node),
         sleep: Sleep::new(env.incarnation),
         space: Space::new(&node, snapshots.disk_use(&node)),
         snapshots,

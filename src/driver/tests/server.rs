@@ -597,6 +597,10 @@ impl StateMachine for Lengths {
         self.fault.check(Fault::Restore);
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]

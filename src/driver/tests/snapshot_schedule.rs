@@ -60,6 +60,10 @@ impl StateMachine for Weighted {
         self.bytes = from.read_to_end(&mut Vec::new()).await?;
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]

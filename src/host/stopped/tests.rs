@@ -187,7 +187,7 @@ fn data_is_found_after_every_command_of_the_catalog() {
         let (id, servers, groups) = (NodeId::from(1), Arc::default(), BTreeMap::new());
         let (stores, cluster) =
             (StoppedStores { log, snapshots }, StoredCluster { id, servers, groups });
-        let mut host = StoppedHost { stores, cluster, bump: Bump::default() };
+        let mut host = StoppedHost { stores, cluster };
         let (mut rng, mut catalog) = (fastrand::Rng::with_seed(1), Catalog::default());
         let (mut last_id, mut stored, mut leaving) = (0, BTreeMap::new(), 0);
         for index in 1..1_000 {

@@ -166,6 +166,14 @@ pub(crate) enum StepKind {
 }
 
 impl ChangeRecord {
+    fn new(steps: Vec<Step>, mut after: Membership) -> Self {
+        // These fields depend on the log index of the entry, which is not known yet. Each server
+        // fills them in when the entry takes effect.
+        after.index = Membership::PENDING_INDEX;
+        after.batches_after = None;
+        Self { steps, after }
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Encoder::default();
         out.put(&self.steps).raw(&self.after.encode());
@@ -345,11 +353,14 @@ impl Membership {
             return Err(MembershipError::TooLarge);
         }
 
-        // These fields depend on the log index of the entry, which is not known yet. Each server
-        // fills them in when the entry takes effect.
-        after.index = Self::PENDING_INDEX;
-        after.batches_after = None;
-        Ok(Some(ChangeRecord { steps, after }))
+        Ok(Some(ChangeRecord::new(steps, after)))
+    }
+
+    /// Returns a change without an effect, which only tells state machines this membership again.
+    pub(crate) fn plan_repetition(&self) -> ChangeRecord {
+        let unchanged = |voter: &Member| Step { kind: StepKind::Voter, id: voter.id.to_raft() };
+        let steps = self.voters().take(1).map(unchanged).collect();
+        ChangeRecord::new(steps, self.clone())
     }
 
     /// Drops the pending promotions, demotions and removals that a change has made obsolete.

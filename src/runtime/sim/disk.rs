@@ -694,8 +694,8 @@ impl Files for SimFiles {
         });
     }
 
-    fn random(&self) -> Option<u64> {
-        Some(self.directory.process.random())
+    fn random(&self) -> u64 {
+        self.directory.process.random()
     }
 }
 

@@ -69,4 +69,8 @@ impl BlockingStateMachine for Empty {
     fn restore(&mut self, _: &SnapshotMeta, _: &mut dyn Read) -> Result<(), BoxError> {
         Ok(())
     }
+
+    fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }

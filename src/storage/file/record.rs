@@ -323,12 +323,9 @@ pub(super) fn is_guessable(sequence: u64) -> bool {
 }
 
 /// Returns the number of the first record of a new log.
-pub(super) fn first_sequence(random: Option<u64>) -> u64 {
-    match random {
-        // The shift keeps the number far below the highest possible one.
-        Some(random) => (random >> 2).max(MIN_RANDOM_SEQUENCE),
-        None => 1,
-    }
+pub(super) fn first_sequence(random: u64) -> u64 {
+    // The shift keeps the number far below the highest possible one.
+    (random >> 2).max(MIN_RANDOM_SEQUENCE)
 }
 
 /// Returns the length of the `expected` record, if at least a part of it was written.

@@ -3,7 +3,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{FileLogStore, FileStoreConfig};
+use super::metadata::Metadata;
+use super::segment::{Format, SegmentStart, first_parts};
+use super::{FileLogStore, FileStoreConfig, record};
 use crate::common::id::{ClusterId, GroupId, LogId};
 use crate::runtime::sim::{Sim, SimFiles};
 use crate::runtime::{FileOp, Files, OpenMode, OsFiles, Runtime as _};
@@ -45,9 +47,16 @@ async fn open(files: &Arc<SimFiles>) -> Result<FileLogStore, StorageError> {
 
 /// Opens a log that begins with the record 1 if it is new, as in releases up to 0.1.3.
 async fn open_old(files: &Arc<SimFiles>) -> Result<FileLogStore, StorageError> {
-    // These files offer no random number.
-    let files = crash::FaultyFiles::new(Arc::clone(files), u64::MAX, crash::Fault::Once);
-    FileLogStore::open(files, SMALL).await
+    if files.list().await.unwrap().is_empty() {
+        let start = SegmentStart { format: Format::Single, sequence: 1, last_index: 0 };
+        let (parts, _) = first_parts(1, start, &record::encode(&Metadata::default().batch()));
+        let file = files.open("log-00000000000000000001.seg", OpenMode::Create).await.unwrap();
+        let allocate = FileOp::SetLen { file, len: SMALL.segment_bytes };
+        let write = FileOp::Write { file, at: 0, parts };
+        files.run(vec![allocate, write, FileOp::SyncData { file }]).await.unwrap();
+        files.close(file);
+    }
+    open(files).await
 }
 
 /// Recovers a store and reads all its entries.

@@ -362,4 +362,9 @@ impl Files for Part {
             files.close(file);
         }
     }
+
+    fn random(&self) -> u64 {
+        // After the directory was closed, no file can be created with this number.
+        self.directory.files().map_or(0, |files| files.random())
+    }
 }

@@ -126,6 +126,10 @@ impl StateMachine for Machine {
         *self.0.lines.lock().unwrap() = text.lines().map(str::to_owned).collect();
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
+    }
 }
 
 /// Returns an empty state machine with a companion. It responds `x!` to the envelope of `x`.

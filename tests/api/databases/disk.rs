@@ -119,4 +119,8 @@ impl BlockingStateMachine for Database {
         (disk.content, disk.applied, disk.owner) = (content, meta.log_id, None);
         Ok(())
     }
+
+    fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }

@@ -160,6 +160,10 @@ impl StateMachine for SlowCheck {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> BoxResult<()> {
         self.0.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
+    }
 }
 
 /// The checks of the three servers take 60 s, 20 s and no time.

@@ -236,6 +236,39 @@ fn all_groups_are_saved_and_restored_in_a_new_cluster() {
 }
 
 #[test]
+fn restored_groups_skip_ahead_of_the_old_cluster() {
+    run(|machines| async move {
+        let position = async |host: &Host, group| {
+            write(host, group, "a line").await;
+            host.group(GroupId(group)).unwrap().status().last
+        };
+        let hosts = machines.start_all(3).await;
+        let mut used = Vec::new();
+        for group in [1, 2] {
+            hosts[0].create(GroupId(group), "journal").await.unwrap();
+            used.push(position(&hosts[0], group).await);
+        }
+        assert_eq!(hosts[0].backup("backup").await.unwrap().done.len(), 2);
+        try_join_all(hosts.into_iter().map(Host::shutdown)).await.unwrap();
+
+        let starts = (1..=3).map(|n| machines.builder(n).data_dir("new").start());
+        let hosts = try_join_all(starts).await.unwrap();
+        hosts[0].ready(LIMIT).await.unwrap();
+        // Applications often create their groups at each start.
+        hosts[0].create(GroupId(2), "journal").await.unwrap();
+        let restored = hosts[0].restore("backup").await.unwrap();
+        assert!(restored.missing.is_empty(), "{:?}", restored.missing);
+
+        for (group, old) in (1..).zip(used) {
+            let new = position(&hosts[1], group).await;
+            assert!(new.index > old.index + 1_000_000_000_000, "{new} after {old}");
+            assert!(new.term >= old.term + 1_000_000, "{new} after {old}");
+            assert_eq!(lines(&hosts[2], group).await.len(), 2);
+        }
+    });
+}
+
+#[test]
 fn failed_backup_leaves_no_unfinished_file() {
     run(|machines| async move {
         let hosts = machines.start_all(3).await;

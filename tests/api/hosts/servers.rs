@@ -132,6 +132,10 @@ impl StateMachine for OnDisk {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         self.state.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[test]

@@ -5,7 +5,6 @@ use kontiki::{Builder, DatabaseMismatch, JoinError, Member, Raft, StartError};
 
 use super::{Server, ready};
 use crate::harness::address;
-use crate::logs;
 use crate::machines::{SECOND, run};
 
 fn with_data() -> Server {
@@ -73,38 +72,5 @@ fn data_with_a_position_is_replaced_after_the_loss_of_its_log() {
         orphan.content().position = "3:7".parse().unwrap();
         let _both = (empty.single(&machines).await, ready(orphan.member(&machines, 2)).await);
         assert!(orphan.rows().is_empty());
-    });
-}
-
-#[test]
-fn state_machine_that_does_not_say_causes_a_warning_only_at_risk() {
-    logs::install();
-    for (has_data, is_single, warnings) in [
-        ([false, false], false, 0),
-        ([true, false], false, 1),
-        ([true, false], true, 0),
-        ([false, true], true, 1),
-    ] {
-        run(|machines| async move {
-            let servers = has_data.map(|has| if has { with_data() } else { Server::default() });
-            let [one, two] = servers.map(|server| Server { is_silent: true, ..server });
-            let first = match is_single {
-                true => one.builder(&machines, 1).single_server(),
-                false => one.member(&machines, 1),
-            };
-            let _both = join(ready(first), ready(two.member(&machines, 2))).await;
-        });
-        assert_eq!(logs::take_warnings().matches("`has_existing_data`").count(), warnings);
-    }
-}
-
-#[test]
-fn snapshot_over_undeclared_data_causes_a_warning() {
-    logs::install();
-    run(|machines| async move {
-        let server = Server { is_silent: true, ..Server::default() };
-        server.single(&machines).await.shutdown().await.unwrap();
-        Server { content: with_data().content, ..server }.single(&machines).await;
-        assert!(logs::take_warnings().contains("a snapshot has replaced it"));
     });
 }

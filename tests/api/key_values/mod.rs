@@ -11,8 +11,8 @@ use kontiki::{
     BoxResult, Builder, Bytes, Command, LogId, NodeId, Publisher, Raft, SubscriptionError,
 };
 
-mod bumps;
 mod existing_data;
+mod skip_ahead;
 
 use crate::harness::address;
 use crate::machines::{LIMIT, Machines, run};
@@ -32,8 +32,6 @@ struct Server {
     log: MemoryLogStore,
     snapshots: MemorySnapshotStore,
     events: Publisher<Bytes>,
-    /// Whether it lacks `has_existing_data`.
-    is_silent: bool,
 }
 
 impl Server {
@@ -75,8 +73,8 @@ impl BlockingStateMachine for Server {
         Ok(*self.content().owner.get_or_insert(owner))
     }
 
-    fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
-        Ok((!self.is_silent).then(|| !self.rows().is_empty()))
+    fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(!self.rows().is_empty())
     }
 
     fn has_repeatable_snapshots(&self) -> bool {

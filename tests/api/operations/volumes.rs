@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki::host::StoppedHost;
-use kontiki::recovery::{Bump, StoppedServer};
+use kontiki::recovery::StoppedServer;
 use kontiki::runtime::{FileOp, Files as _, Runtime as _};
 use kontiki::storage::{FileLogStore, FileSnapshotStore, StorageError};
 use kontiki::{Change, ClusterId, StartError, StopReason};
@@ -81,26 +81,26 @@ pub(super) async fn lost_server_is_replaced(servers: &mut Servers) {
 }
 
 pub(super) async fn recovery_keeps_the_data_and_skips_positions(servers: &mut Servers) {
-    const POSITIONS: u64 = 1 << 30;
-    const TERMS: u32 = 100;
+    const POSITIONS: u64 = 1_000_000_000_000;
+    const TERMS: u64 = 1_000_000;
 
     servers.write(1).await;
     let before = Vec::from_iter(servers.server(1).groups().iter().map(|group| group.status().last));
     servers.kill_all();
-    recover_first(servers, Bump::new(POSITIONS, TERMS).unwrap()).await;
+    recover_first(servers).await;
     servers.start(1).await;
 
     servers.write(1).await;
     for (group, old) in servers.server(1).groups().iter().zip(before) {
         let new = group.status().last;
         assert!(new.index > old.index + POSITIONS, "{new} follows {old}");
-        assert!(new.term > old.term + u64::from(TERMS), "{new} follows {old}");
+        assert!(new.term > old.term + TERMS, "{new} follows {old}");
     }
     join_with_new_volumes(servers, &[2, 3]).await;
 }
 
 /// Makes server 1 the only member of a new cluster.
-async fn recover_first(servers: &Servers, bump: Bump) {
+async fn recover_first(servers: &Servers) {
     let process = servers.machines.sim.process(1);
     let cluster = ClusterId::from_random(process.random(), process.random());
     let log = process.files("data/log");
@@ -109,15 +109,13 @@ async fn recover_first(servers: &Servers, bump: Bump) {
     match servers.shape {
         Shape::Host => {
             let mut data = StoppedHost::new(log, snapshots, process).await.unwrap();
-            data.bump(bump).await.unwrap();
             data.recover(cluster).await.unwrap();
             data.close().await;
         }
         Shape::Node => {
             let log = FileLogStore::open(log, STORE).await.unwrap();
             let snapshots = FileSnapshotStore::open(snapshots).await.unwrap();
-            let mut data = StoppedServer::new(Box::new(log), Arc::new(snapshots)).await.unwrap();
-            data.bump(bump).unwrap();
+            let data = StoppedServer::new(Box::new(log), Arc::new(snapshots)).await.unwrap();
             data.recover(cluster).await.unwrap();
         }
     }

@@ -117,6 +117,10 @@ impl Files for DefectiveFiles {
     fn close(&self, file: FileId) {
         self.1.close(file);
     }
+
+    fn random(&self) -> u64 {
+        self.1.random()
+    }
 }
 
 /// Yields once, so that other futures run first.

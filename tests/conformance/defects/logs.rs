@@ -64,6 +64,10 @@ impl Files for FaultyDisk {
     fn close(&self, file: FileId) {
         self.files.close(file);
     }
+
+    fn random(&self) -> u64 {
+        self.files.random()
+    }
 }
 
 /// Returns a fixture for the log in files, with a faulty disk or a wrapper around the store.

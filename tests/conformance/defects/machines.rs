@@ -121,6 +121,10 @@ impl StateMachine for Machine {
         }
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]

@@ -116,9 +116,9 @@ impl StateMachine for Defective {
         self.result("claim", result, Ok(owner))
     }
 
-    async fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
         let result = self.target_mut("has_existing_data").has_existing_data().await;
-        self.result("has_existing_data", result, Ok(None))
+        self.result("has_existing_data", result, Ok(false))
     }
 
     fn has_comparable_snapshots(&self) -> bool {
@@ -210,6 +210,10 @@ impl StateMachine for Defaults {
 
     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> BoxResult<()> {
         Ok(())
+    }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
     }
 }
 

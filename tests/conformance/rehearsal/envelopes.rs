@@ -37,6 +37,10 @@ impl StateMachine for Release {
     async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> BoxResult<()> {
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
+    }
 }
 
 impl Companion for Release {

@@ -46,9 +46,9 @@ impl Wrapper for Release {
         inner.claim(owner).await
     }
 
-    async fn has_existing_data(&mut self, _: &mut dyn StateMachine) -> BoxResult<Option<bool>> {
+    async fn has_existing_data(&mut self, _: &mut dyn StateMachine) -> BoxResult<bool> {
         self.enter("has_existing_data")?;
-        Ok(Some(*self == Self::HasExistingData))
+        Ok(*self == Self::HasExistingData)
     }
 
     async fn apply(

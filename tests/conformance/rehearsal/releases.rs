@@ -175,6 +175,10 @@ fn database_with_a_state_is_not_replaced() {
         async fn restore(&mut self, _: &SnapshotMeta, _: ByteReader) -> Result<(), BoxError> {
             Err("the database was replaced".into())
         }
+
+        async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+            Ok(false)
+        }
     }
     let server = recorded();
     let new = Rehearsal::state_machine(Smol::new(), || Box::new(Database), server.data());

@@ -125,6 +125,14 @@ impl Inbox for Counter {
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}
+
+    fn gone(&self, _: NodeId) {}
+
+    fn out_of_descriptors(&self) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }
 
 fn cluster() -> ClusterId {

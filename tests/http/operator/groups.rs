@@ -346,6 +346,10 @@ impl StateMachine for SlowToLoad {
         self.0.timer(self.0.now() + Duration::from_secs(10)).await;
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 /// Otherwise, a rolling restart would stop the next server too early.

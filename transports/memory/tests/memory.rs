@@ -49,6 +49,14 @@ impl Inbox for FakeInbox {
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}
+
+    fn gone(&self, _: NodeId) {}
+
+    fn out_of_descriptors(&self) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }
 
 struct Fixture {

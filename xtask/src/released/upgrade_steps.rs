@@ -1,4 +1,4 @@
-//! The steps of the changelog that change code, as replacements in the programs of the last release.
+//! The upgrade steps of the changelog, as replacements in the programs of the last release.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use super::programs::list;
 use crate::project::{read, write};
 
 /// Each step is an old text and its replacement. `CHANGELOG.md` must have an entry for it.
-const STEPS: [(&str, &str); 6] = [
+const STEPS: [(&str, &str); 5] = [
     (".with_exact_paths()", ""),
     (".reject_cross_site()", ""),
     ("ServerOptions::default()", "ServerOptions::in_memory()"),
@@ -14,7 +14,6 @@ const STEPS: [(&str, &str); 6] = [
         "fn has_existing_data(&mut self) -> BoxResult<Option<bool>>",
         "fn has_existing_data(&mut self) -> BoxResult<bool>",
     ),
-    ("Ok(Some(!self.current().data.is_empty()?))", "Ok(!self.current().data.is_empty()?)"),
     ("Ok(Some(!self.current().data.is_empty()?))", "Ok(!self.current().data.is_empty()?)"),
 ];
 

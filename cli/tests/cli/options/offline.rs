@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 
+use kontiki::LogId;
 use kontiki::http::{Server, ServerConfig, WitnessHandler};
 use kontiki::runtime::Smol;
 use kontiki::witness::SharedFolder;
-use kontiki::{LogId, recovery};
 use tempfile::TempDir;
 
 use super::{first_lines, run};
@@ -43,23 +43,20 @@ fn last_entries(root: &Path, data: &str) -> Vec<LogId> {
     text.split("last entry").skip(1).map(first_word).collect()
 }
 
-#[track_caller]
-fn assert_bumped(before: &[LogId], after: &[LogId]) {
-    assert!(!before.is_empty() && before.len() == after.len(), "{before:?}, then {after:?}");
-    for (before, after) in before.iter().zip(after) {
-        assert!(after.term >= before.term + 500, "{before}, then {after}");
-        assert!(after.index >= before.index + 70_000, "{before}, then {after}");
-    }
-}
-
+/// The server skips the positions at its next start, because that needs its state machine.
 #[test]
-fn recovery_skips_positions_and_terms_of_a_node_and_of_all_groups_of_a_host() {
+fn recovery_skips_the_terms_of_a_node_and_of_all_groups_of_a_host() {
     for commit in ["276ef79", "276ef79-groups"] {
         let root = server_of(commit);
         let before = last_entries(root.path(), "data");
 
-        run(root.path(), &format!("{RECOVER} --yes {BUMP}")).unwrap();
-        assert_bumped(&before, &last_entries(root.path(), "data"));
+        run(root.path(), &format!("{RECOVER} --yes")).unwrap();
+
+        let after = last_entries(root.path(), "data");
+        assert!(!before.is_empty() && before.len() == after.len(), "{before:?}, then {after:?}");
+        for (before, after) in before.iter().zip(after) {
+            assert!(after.term > before.term + SKIPPED_TERMS, "{before}, then {after}");
+        }
     }
 }
 
@@ -67,13 +64,11 @@ fn recovery_skips_positions_and_terms_of_a_node_and_of_all_groups_of_a_host() {
 fn restore_skips_positions_and_terms_with_and_without_a_witness() {
     let root = pair();
     let root = root.path();
-    let backup = Box::pin(futures::io::Cursor::new(fs::read(root.join("backup")).unwrap()));
-    smol::block_on(recovery::restore_directory(backup, &Smol::new(), root.join("plain"))).unwrap();
-    let plain = last_entries(root, "plain");
 
     for (data, witness) in [("first", ""), ("second", "--witness=witness")] {
-        run(root, &format!("data restore backup {data} {BUMP} {witness}")).unwrap();
-        assert_bumped(&plain, &last_entries(root, data));
+        run(root, &format!("data restore backup {data} {witness}")).unwrap();
+        let last = last_entries(root, data)[0];
+        assert!(last.term > SKIPPED_TERMS && last.index > SKIPPED_POSITIONS, "{last}");
     }
 }
 
@@ -149,5 +144,6 @@ fn inspection_finds_corruption_inside_a_snapshot() {
     assert!(text.contains("bytes, corrupt"), "{text}");
 }
 
-const BUMP: &str = "--bump-positions=70000 --bump-terms=500";
+const SKIPPED_POSITIONS: u64 = 1_000_000_000_000;
+const SKIPPED_TERMS: u64 = 1_000_000;
 const RECOVER: &str = "data recover data --skip-leader-check";

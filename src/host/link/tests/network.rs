@@ -181,4 +181,10 @@ impl Inbox for Recorder {
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}
+
+    fn gone(&self, _: NodeId) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }

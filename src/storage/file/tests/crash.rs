@@ -107,6 +107,10 @@ impl Files for FaultyFiles {
     fn close(&self, file: FileId) {
         self.inner.close(file);
     }
+
+    fn random(&self) -> u64 {
+        self.inner.random()
+    }
 }
 
 /// Batches that together contain every kind of change, several times, and the state of the log

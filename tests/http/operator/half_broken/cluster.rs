@@ -203,6 +203,10 @@ impl StateMachine for Faulty<Box<dyn StateMachine>> {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         self.inner.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]

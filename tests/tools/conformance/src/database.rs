@@ -176,10 +176,7 @@ impl Cluster {
         let owner_id = 1.into();
         required(database.claim(owner_id).await, "`claim`")?;
         let has_data = required(database.has_existing_data().await, "`has_existing_data`")?;
-        ensure!(
-            has_data == Some(false),
-            "`has_existing_data` returned {has_data:?} for an empty store"
-        );
+        ensure!(!has_data, "`has_existing_data` returned `true` for an empty store");
 
         // Create a database with data, but without an applied index or an owner, by restoring a
         // snapshot with empty metadata.
@@ -193,7 +190,7 @@ impl Cluster {
         ensure!(
             matches!(started, Err(StartError::Database(DatabaseMismatch::NotEmpty))),
             "a server with data but no position would form a cluster with empty ones; \
-             `has_existing_data` must return `Some(true)` if the store has any data"
+             `has_existing_data` must return `true` if the store has any data"
         );
 
         // It can form a cluster alone, and a server that joins must receive the data.

@@ -256,6 +256,11 @@ impl Files for Disk {
     fn close(&self, file: FileId) {
         self.lock().open.remove(&file.0);
     }
+
+    fn random(&self) -> u64 {
+        // A constant keeps the inputs reproducible.
+        0
+    }
 }
 
 const SECTOR: usize = 512;

@@ -78,6 +78,14 @@ impl Inbox for RecordingInbox {
     }
 
     fn removed(&self, _: NodeId, _: Removed) {}
+
+    fn gone(&self, _: NodeId) {}
+
+    fn out_of_descriptors(&self) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }
 
 /// Connects peers that send arbitrary bytes to the transport.

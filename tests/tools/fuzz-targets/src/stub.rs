@@ -59,6 +59,10 @@ impl StateMachine for State {
         *lock(&self.0) = content;
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 struct Captured(Vec<u8>);

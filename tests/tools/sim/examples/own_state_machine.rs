@@ -94,6 +94,10 @@ impl StateMachine for Entrants {
         self.names = names.into_iter().collect();
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 struct Names(Vec<u8>);

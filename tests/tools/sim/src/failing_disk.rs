@@ -91,4 +91,8 @@ impl StateMachine for RegistersOnDisk {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         self.registers.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }

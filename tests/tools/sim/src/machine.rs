@@ -511,16 +511,11 @@ impl StateMachine for WatchedMachine {
         }
     }
 
-    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
-        if self.real_database.is_some() {
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        if self.real_database.is_some() || self.is_from_user {
             return self.inner.has_existing_data().await;
         }
-        if self.is_from_user {
-            // With `None`, the node would mistake the padding of a snapshot for existing data.
-            let has_data = self.inner.has_existing_data().await?;
-            return Ok(Some(has_data.unwrap_or(false)));
-        }
-        Ok(Some(self.database().is_some_and(|database| database.is_from_before_kontiki())))
+        Ok(self.database().is_some_and(|database| database.is_from_before_kontiki()))
     }
 
     fn has_comparable_snapshots(&self) -> bool {

@@ -675,6 +675,10 @@ impl Inbox for WatchedInbox {
     fn removed(&self, by: NodeId, removed: Removed) {
         self.inner.removed(by, removed);
     }
+
+    fn is_name_of(&self, node: NodeId, name: &str) -> bool {
+        self.inner.is_name_of(node, name)
+    }
 }
 
 #[async_trait]

@@ -206,6 +206,10 @@ impl StateMachine for Counter {
         self.count = read_count(snapshot).await?;
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
+    }
 }
 
 struct Count(u64);

@@ -38,6 +38,10 @@ impl StateMachine for FixedState {
             self.0.push(piece.into());
         }
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]

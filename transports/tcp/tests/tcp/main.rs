@@ -123,6 +123,8 @@ impl Inbox for FakeInbox {
     fn removed(&self, by: NodeId, removed: Removed) {
         self.received.lock().unwrap().removals.push((by, removed));
     }
+
+    fn out_of_descriptors(&self) {}
 }
 
 pub(crate) fn cluster(n: u64) -> ClusterId {

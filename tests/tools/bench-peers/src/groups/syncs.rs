@@ -127,7 +127,7 @@ impl Files for Counted {
         self.files.drop_cache(file, len).await;
     }
 
-    fn random(&self) -> Option<u64> {
+    fn random(&self) -> u64 {
         self.files.random()
     }
 }

@@ -51,6 +51,10 @@ impl BlockingStateMachine for Sleeper {
     fn restore(&mut self, _: &SnapshotMeta, _: &mut dyn Read) -> Result<(), BoxError> {
         Ok(())
     }
+
+    fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 /// Opens a database in which each command scans a table, and inserts the result into another one.

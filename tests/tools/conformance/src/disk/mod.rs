@@ -316,6 +316,11 @@ impl Files for DiskFiles {
         // After a crash, the file is already closed.
         let _ = self.with(|state| Ok(state.open.remove(&file.0)));
     }
+
+    fn random(&self) -> u64 {
+        // A constant keeps the cases reproducible.
+        0
+    }
 }
 
 impl Drop for DiskFiles {

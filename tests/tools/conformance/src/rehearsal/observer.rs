@@ -184,7 +184,7 @@ impl StateMachine for Observer {
         self.0.lock().await.machine().claim(owner).await
     }
 
-    async fn has_existing_data(&mut self) -> Result<Option<bool>, BoxError> {
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
         self.0.lock().await.machine().has_existing_data().await
     }
 

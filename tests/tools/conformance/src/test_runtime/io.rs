@@ -232,7 +232,7 @@ impl Files for Pausing<dyn Files> {
         self.paused(self.inner.drop_cache(file, len)).await;
     }
 
-    fn random(&self) -> Option<u64> {
+    fn random(&self) -> u64 {
         self.inner.random()
     }
 }

@@ -206,6 +206,14 @@ impl Inbox for Recorder {
     fn removed(&self, by: NodeId, removed: Removed) {
         self.change(|state| state.received.removed.push((by, removed)));
     }
+
+    fn gone(&self, _: NodeId) {}
+
+    fn out_of_descriptors(&self) {}
+
+    fn is_name_of(&self, _: NodeId, _: &str) -> bool {
+        true
+    }
 }
 
 /// Counts a stream as open until it is dropped.

@@ -104,9 +104,9 @@ impl StateMachine for Mock {
         Ok(self.choose(NodeId::from(2), owner))
     }
 
-    async fn has_existing_data(&mut self) -> BoxResult<Option<bool>> {
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
         self.call("has_existing_data", ())?;
-        Ok(self.choose(Some(true), None))
+        Ok(self.choose(true, false))
     }
 
     fn has_comparable_snapshots(&self) -> bool {

@@ -176,6 +176,10 @@ impl StateMachine for StatelessWithCompanion {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> BoxResult<()> {
         Stateless.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> BoxResult<bool> {
+        Ok(false)
+    }
 }
 
 /// Leaves the command of an envelope, and returns the stamp.

@@ -259,6 +259,10 @@ impl StateMachine for Broken {
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
         self.state.restore(meta, from).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 const KIND: &str = "broken";

@@ -38,6 +38,10 @@ impl StateMachine for Numbered {
         let head = vec![0; if meta.system.is_empty() { self.0.head_bytes() } else { 0 }];
         self.0.restore(meta, Box::pin(Cursor::new(head).chain(from))).await
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 fn numbered(mut commands: Vec<Command>) -> Vec<Command> {

@@ -189,6 +189,10 @@ impl StateMachine for Registers {
         *self.lock() = restored;
         Ok(())
     }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures::io::Cursor;
-use kontiki::recovery::OldWitness;
+use kontiki::recovery::{self, OldWitness};
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::transport::Bound;
 use kontiki::{BoxError, LogId, Raft};
 
 use super::Run;
-use super::recovered::check_bumped;
+use super::recovered::check_skipped_ahead;
 use crate::checker::Invariant;
 use crate::cluster::{Cluster, State};
 use crate::machine::{Registers, Write, with_number};
@@ -87,20 +87,15 @@ impl Cluster {
         let log = MemoryLogStore::new();
         let snapshots = Arc::new(MemorySnapshotStore::new());
         let empty_log = Box::new(log.clone());
-        // A bump makes the new cluster skip log positions and terms, so that fencing tokens keep
-        // increasing.
-        let no_version_limit = u32::MAX;
-        let (bump, skipped_to) = self.bump(last_in_backup, no_version_limit)?;
         match self.read_stopped(n).await?.witness_object() {
             // The restore also retires the old cluster's witness, so that it elects no old server.
             Some(object) => {
                 let object_names = self.objects().names();
                 let old_witness = OldWitness::new(process.clone(), Arc::new(self.witness_of(n)));
-                let old_witness =
-                    old_witness.with_object(object).with_listing(object_names).with_bump(bump);
+                let old_witness = old_witness.with_object(object).with_listing(object_names);
                 old_witness.restore(bytes, empty_log, snapshots.clone()).await?;
             }
-            None => bump.restore(bytes, &*process, empty_log, snapshots.clone()).await?,
+            None => recovery::restore(bytes, &*process, empty_log, snapshots.clone()).await?,
         }
 
         // Start a node on these stores.
@@ -123,7 +118,7 @@ impl Cluster {
         let no_padding = [];
         let command = with_number(command_number, &any_write, &no_padding);
         let first_position = raft.propose(command).await?.log_id;
-        check_bumped(first_position, skipped_to)?;
+        check_skipped_ahead(first_position, last_in_backup)?;
         Ok(has_backup_state)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::{Buf as _, Bytes};
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use kontiki::recovery::{Bump, RecoveryError, StoppedServer};
+use kontiki::recovery::{RecoveryError, StoppedServer};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
 use kontiki::transport::Bound;
@@ -140,14 +140,6 @@ impl Cluster {
         (machine, registers)
     }
 
-    /// Returns what the operator skips after `last`, and the position and term to be exceeded.
-    pub(super) fn bump(&self, last: LogId, version: u32) -> Result<(Bump, LogId), RecoveryError> {
-        let count = u32::try_from(self.options.seed % 3 * 20).expect("it is small");
-        let positions = u64::from(count) * if version > 1 { 4_001 } else { 1 };
-        let min = LogId { term: last.term + u64::from(count), index: last.index + positions };
-        Ok((Bump::new(positions, count)?, min))
-    }
-
     /// Performs disaster recovery: turns one stopped member into a new cluster. Returns whether
     /// this survivor has kept its state and has adopted the new cluster id, or `true` if there is
     /// no survivor to test.
@@ -158,11 +150,7 @@ impl Cluster {
         let new_cluster_id = ClusterId::from_random(1, 2);
         let mut survivor = self.read_stopped(n).await?;
         survivor.retire_witness(self.sim.process(n), Arc::new(self.witness_of(n))).await?;
-        // A bump makes the new cluster skip log positions and terms, so that fencing tokens keep
-        // increasing.
-        let (bump, skipped_to) =
-            self.bump(survivor.last(), survivor.membership().version().kontiki)?;
-        survivor.bump(bump)?;
+        let old_last = survivor.last();
         survivor.recover(new_cluster_id).await?;
 
         let machine = self.unwatched_machine(n);
@@ -176,7 +164,7 @@ impl Cluster {
         let write = Write::Put { key: 0, value: 0 }.encode();
         let command = crate::machine::with_number(0, &write, &[]);
         let first_position = raft.propose(command).await?.log_id;
-        check_bumped(first_position, skipped_to)?;
+        check_skipped_ahead(first_position, old_last)?;
         Ok(is_same && raft.status().cluster == new_cluster_id)
     }
 
@@ -194,7 +182,10 @@ impl Cluster {
     }
 }
 
-pub(super) fn check_bumped(first: LogId, min: LogId) -> Result<(), BoxError> {
+/// Checks that the `first` command of a new cluster is as far after the `last` known entry of the
+/// old one as the guide promises.
+pub(super) fn check_skipped_ahead(first: LogId, last: LogId) -> Result<(), BoxError> {
+    let min = LogId { term: last.term + 1_000_000, index: last.index + 1_000_000_000_000 };
     if first.term <= min.term || first.index <= min.index {
         return Err(format!("its first command is at {first}, not after {min}").into());
     }
@@ -246,6 +237,10 @@ impl StateMachine for Unwatched {
     async fn restore(&mut self, meta: &SnapshotMeta, mut from: ByteReader) -> Result<(), BoxError> {
         from.read_exact(&mut vec![0; HEAD_BYTES + self.state_bytes]).await?;
         self.inner.restore(meta, from).await
+    }
+
+    async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
+        Ok(false)
     }
 }
 

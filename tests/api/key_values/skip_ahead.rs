@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use kontiki::recovery::{Bump, RecoveryError, StoppedServer};
+use futures::io::Cursor;
+use kontiki::recovery::{StoppedServer, restore};
 use kontiki::transport::Bound;
 use kontiki::{ClusterId, LogId, Node, Publish, Raft, State, SubscriptionError};
 
 use super::{Server, back_up, ready};
 use crate::harness::address;
 use crate::logs;
-use crate::machines::{Machines, run, start};
+use crate::machines::{Machines, SECOND, run, start};
 
 /// Checks that the next command follows `min`, also after a restart and on a server that joins.
 async fn assert_continues_after(machines: &Machines, server: &Server, min: LogId) {
@@ -24,7 +25,29 @@ async fn assert_continues_after(machines: &Machines, server: &Server, min: LogId
     assert_eq!(other.rows(), server.rows());
 }
 
-#[cfg(feature = "slow-tests")]
+/// Returns the last position that a new cluster must skip after `known`.
+fn last_skipped(known: LogId) -> LogId {
+    LogId { term: known.term + 1_000_000, index: known.index + 1_000_000_000_000 }
+}
+
+/// Recovers a stopped server, and returns the last position that it must skip.
+async fn recover(server: &Server) -> LogId {
+    let log = Box::new(server.log.clone());
+    let stopped = StoppedServer::new(log, Arc::new(server.snapshots.clone())).await.unwrap();
+    let last = stopped.last();
+    stopped.recover(ClusterId::from_random(1, 2)).await.unwrap();
+    last_skipped(last)
+}
+
+/// Returns a new server with the content of a backup.
+async fn restored(machines: &Machines, backup: &[u8]) -> Server {
+    let server = Server::default();
+    let (log, snapshots) = (Box::new(server.log.clone()), Arc::new(server.snapshots.clone()));
+    let backup = Box::pin(Cursor::new(backup.to_vec()));
+    restore(backup, &*machines.sim.process(1), log, snapshots).await.unwrap();
+    server
+}
+
 #[test]
 fn recovery_keeps_the_positions_of_unapplied_commands() {
     run(|machines| async move {
@@ -33,43 +56,67 @@ fn recovery_keeps_the_positions_of_unapplied_commands() {
         raft.propose("applied").await.unwrap();
         raft.snapshot().await.unwrap();
         let synced = server.content().clone();
-        raft.propose_many(["not", "yet"]).await.into_iter().for_each(|it| drop(it.unwrap()));
+        for result in raft.propose_many(["not", "yet"]).await {
+            result.unwrap();
+        }
         raft.shutdown().await.unwrap();
         let before = std::mem::replace(&mut *server.content(), synced).rows;
 
-        let (log, snapshots) = (Box::new(server.log.clone()), Arc::new(server.snapshots.clone()));
-        let mut stopped = StoppedServer::new(log, snapshots).await.unwrap();
-        let (last, max) = (stopped.last(), 1 << 32);
-        let error = stopped.bump(Bump::new(max + 1, 0).unwrap()).unwrap_err();
-        assert!(
-            matches!(error, RecoveryError::BumpTooLarge { max_positions } if max_positions == max)
-        );
-        stopped.bump(Bump::new(max, 500).unwrap()).unwrap();
-        stopped.recover(ClusterId::from_random(1, 2)).await.unwrap();
-        let min = LogId { term: last.term + 500, index: last.index + max };
+        let min = recover(&server).await;
+
         assert_continues_after(&machines, &server, min).await;
         assert!(before.iter().all(|(key, position)| server.rows()[key] == *position));
     });
 }
 
 #[test]
-fn restore_skips_ahead_of_lost_commands() {
-    Bump::new((1 << 48) + 1, 0).unwrap_err();
+fn recovery_skips_ahead_although_it_is_repeated_before_the_start() {
     run(|machines| async move {
-        let old = Server::default();
-        let raft = old.single(&machines).await;
+        let server = Server::default();
+        server.single(&machines).await.shutdown().await.unwrap();
+
+        let min = recover(&server).await;
+        recover(&server).await;
+
+        assert_continues_after(&machines, &server, min).await;
+    });
+}
+
+#[test]
+fn restore_skips_ahead_of_lost_commands() {
+    run(|machines| async move {
+        let raft = Server::default().single(&machines).await;
         let kept = raft.propose("kept").await.unwrap().log_id;
-        let backup = back_up(&raft).await;
+        let mut backup = Vec::new();
+        raft.backup(&mut backup).await.unwrap();
         raft.propose("lost").await.unwrap();
         raft.shutdown().await.unwrap();
 
-        let new = Server { content: old.content, ..Server::default() };
-        let (log, snapshots) = (Box::new(new.log.clone()), Arc::new(new.snapshots.clone()));
-        let bump = Bump::new(1 << 48, u32::MAX).unwrap();
-        bump.restore(backup, &*machines.sim.process(1), log, snapshots).await.unwrap();
-        assert_continues_after(&machines, &new, LogId { term: 1 << 32, index: 1 << 48 }).await;
+        let new = restored(&machines, &backup).await;
+
+        assert_continues_after(&machines, &new, last_skipped(kept)).await;
         assert_eq!(new.rows()[&b"kept"[..]], kept.to_string().into_bytes());
         assert!(!new.rows().contains_key(&b"lost"[..]));
+    });
+}
+
+#[test]
+fn second_restore_of_a_backup_skips_ahead_of_the_first_one() {
+    run(|machines| async move {
+        let raft = Server::default().single(&machines).await;
+        let mut backup = Vec::new();
+        raft.backup(&mut backup).await.unwrap();
+        raft.shutdown().await.unwrap();
+
+        let first = restored(&machines, &backup).await.single(&machines).await;
+        let mut used = LogId::default();
+        for _ in 0..100 {
+            used = first.propose("lost").await.unwrap().log_id;
+            machines.pause(SECOND / 10).await;
+        }
+        first.shutdown().await.unwrap();
+
+        assert_continues_after(&machines, &restored(&machines, &backup).await, used).await;
     });
 }
 
@@ -89,16 +136,6 @@ fn restore_into_a_younger_cluster_warns() {
     });
 }
 
-/// Recovers a stopped server, and returns the last of the `positions` that it has skipped.
-async fn recover(server: &Server, positions: u64) -> u64 {
-    let log = Box::new(server.log.clone());
-    let mut stopped = StoppedServer::new(log, Arc::new(server.snapshots.clone())).await.unwrap();
-    let last_skipped = stopped.last().index + positions;
-    stopped.bump(Bump::new(positions, 0).unwrap()).unwrap();
-    stopped.recover(ClusterId::from_random(1, 2)).await.unwrap();
-    last_skipped
-}
-
 async fn assert_cannot_resume(server: &Server, raft: &Raft, after: u64) {
     let next = server.events.subscribe(raft, after).next().await;
     assert_eq!(next, Some(Err(SubscriptionError::MissingEvents { after })));
@@ -111,7 +148,7 @@ fn subscriber_notices_skipped_positions_after_a_checkpoint_and_on_a_new_server()
         let raft = server.single(&machines).await;
         raft.propose("kept").await.unwrap();
         raft.shutdown().await.unwrap();
-        let lost = recover(&server, 1 << 16).await;
+        let lost = recover(&server).await.index;
 
         let raft = server.single(&machines).await;
         assert_cannot_resume(&server, &raft, lost).await;
@@ -144,7 +181,7 @@ impl Publish for Echo {
 }
 
 #[test]
-fn typed_subscriber_notices_the_smallest_skip_but_no_election() {
+fn typed_subscriber_notices_the_skip_but_no_election() {
     run(|machines| async move {
         let server = Server::default();
         let builder = || {
@@ -155,12 +192,12 @@ fn typed_subscriber_notices_the_smallest_skip_but_no_election() {
                 .single_server()
         };
         start(builder()).await.shutdown().await.unwrap();
-        let after = recover(&server, 1).await;
+        let after = recover(&server).await.index;
 
-        // Each start applies the skip again, and adds the empty entry of an election.
+        // Each start adds the empty entry of an election.
         let mut positions = Vec::new();
         for _ in 0..3 {
-            let node = builder().start().await.unwrap();
+            let node = start(builder()).await;
             let next = node.subscribe(after).next().await;
             assert_eq!(next, Some(Err(SubscriptionError::MissingEvents { after })));
             positions.push(node.read_with_position(|_| ()).await.unwrap().1);
