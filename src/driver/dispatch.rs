@@ -177,7 +177,12 @@ impl Driver {
             JobDone::SnapshotTaken(result) if forming.is_founding() => {
                 self.handle_first_snapshot(result);
             }
-            JobDone::SnapshotTaken(Err(error)) => snapshots.not_taken(node, error),
+            JobDone::SnapshotTaken(Err(error)) => {
+                if skip_ahead.is_some() {
+                    tracing::error!(%error, "a recovered server needs a snapshot before it leads");
+                }
+                snapshots.not_taken(node, error);
+            }
             JobDone::SnapshotTaken(Ok(taken)) => match skip_ahead {
                 Some(skip_ahead) if skip_ahead.awaits(&taken) => skip_ahead.handle_snapshot(taken),
                 _ => snapshots.taken(node, taken),

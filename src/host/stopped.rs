@@ -3,8 +3,8 @@
 //! After the loss of a majority of the servers, one of them becomes the only server of a new
 //! cluster. The catalog is recovered first. From then on, the other servers cannot connect, and a
 //! group that had replicas there has lost them. Then each of these groups is recovered. Every log
-//! changes in one step, and groups that were not reached yet have no leader, so an interrupted
-//! recovery can be repeated. The catalog needs no further change: the running `Host` gives replicas
+//! changes in one step, so an interrupted recovery can be repeated, as it must be before the next
+//! start. The catalog needs no further change: the running `Host` gives replicas
 //! of removed servers to others.
 
 use std::collections::{BTreeMap, BTreeSet};

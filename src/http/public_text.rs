@@ -81,13 +81,13 @@ impl MayBePrivate for Error {
             Self::Subscription(_) => None,
 
             Self::Bootstrap(BootstrapError::Stopped(reason))
-            | Self::Membership(MembershipError::Stopped(reason))
             | Self::Stopped(reason)
             | Self::Transfer(TransferError::Stopped(reason)) => reason.private_kind(),
             Self::Bootstrap(BootstrapError::Snapshot { .. }) => Some(SNAPSHOT),
-            Self::Bootstrap(_) | Self::MayStop(_) | Self::Membership(_) | Self::Transfer(_) => None,
+            Self::Bootstrap(_) | Self::MayStop(_) | Self::Transfer(_) => None,
 
             Self::Join(error) => error.private_kind(),
+            Self::Membership(error) => error.private_kind(),
             Self::Propose(error) => error.private_kind(),
             Self::Read(error) => error.private_kind(),
             Self::Snapshot(error) => error.private_kind(),
@@ -155,7 +155,18 @@ impl MayBePrivate for ReadError {
 impl MayBePrivate for JoinError {
     fn private_kind(&self) -> Option<&'static str> {
         match self {
+            Self::Rejected { source, .. } => source.private_kind(),
             Self::Snapshot { .. } => Some(SNAPSHOT),
+            Self::Stopped(reason) => reason.private_kind(),
+            _ => None,
+        }
+    }
+}
+
+impl MayBePrivate for MembershipError {
+    fn private_kind(&self) -> Option<&'static str> {
+        match self {
+            Self::StateNotSaved { .. } => Some("the leader cannot save its state for a new server"),
             Self::Stopped(reason) => reason.private_kind(),
             _ => None,
         }
@@ -187,3 +198,18 @@ impl MayBePrivate for GroupError {
 
 const SNAPSHOT: &str = "the state cannot be saved";
 const STORAGE: &str = "the storage failed";
+
+#[cfg(all(test, feature = "operator"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_of_the_leader_is_private_on_a_joining_server() {
+        let source = MembershipError::StateNotSaved { reason: "a stored value".to_owned() };
+        let rejected = JoinError::Rejected { id: 1.into(), source: source.clone() };
+
+        let expected = with_advice("the leader cannot save its state for a new server");
+        assert_eq!(of_health(&Health::Joining(Some(rejected))), expected);
+        assert_eq!(of_error(&source.into()), expected);
+    }
+}

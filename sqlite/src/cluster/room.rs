@@ -17,7 +17,7 @@ use crate::lock::lock;
 use crate::server::{Estimate, Server};
 
 /// Returns the condition for which the migration `number` must wait, if a server lacks space.
-/// Servers that do not respond, as those of earlier releases, do not count.
+/// Servers that do not respond do not count.
 pub(super) async fn awaited_space(
     server: &Server,
     peers: &Peers,

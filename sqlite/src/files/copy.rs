@@ -283,8 +283,8 @@ pub(crate) fn load(
 
     let check_and_open = || {
         let connection = connect::open(path, options)?;
-        // Earlier releases send their file unchecked. A corrupt file must not replace this
-        // database.
+        // A backup of an earlier release was not checked when it was written. A corrupt file must
+        // not replace this database.
         integrity::check(&connection)?;
         connect::use_wal(&connection)?;
         // Create or repair the table that stores the applied log position, if necessary.

@@ -1,8 +1,9 @@
 //! Backups of all groups, and recoveries after the loss of servers.
 
 use std::path::Path;
+use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{select, try_join_all};
 use kontiki::host::{Host, StoppedHost};
 use kontiki::recovery::RecoveryError;
 use kontiki::runtime::{FileOp, Files as _, OpenMode, Runtime as _};
@@ -266,6 +267,31 @@ fn restored_groups_skip_ahead_of_the_old_cluster() {
             assert_eq!(lines(&hosts[2], group).await.len(), 2);
         }
     });
+}
+
+#[test]
+fn interrupted_restore_of_a_group_is_repeated() {
+    for step in 0..40 {
+        run(|machines| async move {
+            let hosts = machines.start_all(3).await;
+            hosts[0].create(GroupId(1), "journal").await.unwrap();
+            write(&hosts[0], 1, "kept").await;
+            assert_eq!(hosts[0].backup("backup").await.unwrap().done.len(), 1);
+            hosts[0].remove(GroupId(1)).await.unwrap();
+            hosts[0].create(GroupId(1), "journal").await.unwrap();
+
+            let interruption = machines.pause(Duration::from_millis(step * step));
+            drop(select(Box::pin(hosts[0].restore("backup")), Box::pin(interruption)).await);
+            machines.pause(LIMIT).await;
+            let restored = hosts[0].restore("backup").await.unwrap();
+
+            assert!(restored.missing.is_empty(), "step {step}: {:?}", restored.missing);
+            machines.until(|| status(&hosts[0], 1).servers.len() == 3).await;
+            assert_eq!(lines(&hosts[1], 1).await, ["kept"], "step {step}");
+            let last = hosts[1].group(GroupId(1)).unwrap().status().last;
+            assert!(last.index > 1_000_000_000_000, "step {step}: {last}");
+        });
+    }
 }
 
 #[test]
