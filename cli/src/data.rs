@@ -25,11 +25,20 @@ use crate::skip::{self, Selection};
 use crate::witness::Retirement;
 
 mod host;
+mod init;
 mod restore;
 
-/// Inspect and recover the data directory of a stopped server.
+/// Initialize, inspect and recover the data directory of a server.
 #[derive(Subcommand)]
 pub(crate) enum Command {
+    /// Permit the listed servers to form a new, empty cluster.
+    ///
+    /// Run it once, on one server, which may be running. Never put it into a start script: servers
+    /// that have lost their volumes would then serve an empty state.
+    Init {
+        /// The data directory.
+        directory: PathBuf,
+    },
     /// Print the identity, the members, the end of the log and the snapshots, and check them for
     /// corruption.
     Inspect {
@@ -79,6 +88,9 @@ pub(crate) struct Recover {
     /// addresses.
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
+    /// The file with the secret of the cluster, if the servers use one.
+    #[arg(long, value_name = "FILE", conflicts_with = "tls")]
+    secret_file: Option<PathBuf>,
     /// The directory with the certificates of this server, if the servers use TLS.
     #[arg(long, value_name = "DIR", requires = "cluster")]
     tls: Option<PathBuf>,
@@ -107,6 +119,7 @@ pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
     let _guard = warnings.with_writer(io::stderr).without_time().finish().set_default();
 
     match command {
+        Command::Init { directory } => init::run(directory),
         Command::Inspect { directory, group } => match open(directory, *group).await? {
             Data::Host(host) => host::inspect(&host, directory, *group).await,
             Data::Server(server) => inspect(&server, directory, "").await,
@@ -293,12 +306,18 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
         return Err("this server is not a member of its cluster".into());
     };
     let own_address = own_member.address.as_str();
+    let read = |file| kontiki::read_text(file).map_err(|e| format!("{}: {e}", Path::display(file)));
+    let secret = options.secret_file.as_deref().map(read).transpose()?;
 
     // Listen for the responses of the members at the first address that can be bound.
     let runtime = Arc::new(Smol::new());
     let mut last_bind_result = Err("there is no address to listen at".to_owned());
     for listen_address in listen_addresses(options, own_address) {
-        let mut tcp = Tcp::listen(listen_address).advertise(own_address);
+        // This transport only asks for a leader, so an open port exposes nothing.
+        let mut tcp = Tcp::listen(listen_address).advertise(own_address).trust_network();
+        if let Some(secret) = &secret {
+            tcp = tcp.secret(secret);
+        }
         if let (Some(directory), Some(cluster)) = (&options.tls, &options.cluster) {
             tcp = tcp.tls(Tls::new(cluster, directory));
         }
@@ -316,7 +335,8 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
     let transport = last_bind_result?;
 
     println!("Asking the other members for a leader …");
-    match server.find_leader(&*runtime, transport, TIMEOUT).await {
+    let leader = server.find_leader(&*runtime, transport, TIMEOUT).await;
+    match leader.map_err(|error| format!("{error}; {HANDSHAKE_ADVICE}"))? {
         Some(member) => Err(format!(
             "the cluster has a leader, which {} has confirmed; it needs no recovery",
             describe(&member)
@@ -361,6 +381,8 @@ fn describe(member: &Member) -> String {
     format!("{} ({name}) at {}", member.id, member.address)
 }
 
+const HANDSHAKE_ADVICE: &str = "pass the --secret-file or --tls of the cluster, or stop all \
+    servers and use --skip-leader-check";
 /// The time in which a leader confirms its leadership and responds. Both sides may have to look up
 /// a name, which takes five seconds if the first name server does not respond.
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -94,6 +94,11 @@ impl LocalNetwork {
 
 #[async_trait]
 impl Transport for LocalTransport {
+    /// All servers run in this process, so they need no permit to form a cluster.
+    fn is_local(&self, _: &str) -> bool {
+        true
+    }
+
     /// Registers the node's inbox. From then on, other nodes can reach it.
     fn attach(&self, inbox: Arc<dyn Inbox>) {
         let address = (self.address.clone(), inbox.local().group);

@@ -82,14 +82,15 @@ struct Options {
     #[arg(long)]
     peer: String,
     /// The transport between servers. `quic` requires `--tls`. `http` and `grpc` require a
-    /// `--join-secret-file`, and `grpc` also the feature of this name.
+    /// `--secret-file`, and `grpc` also the feature of this name.
     #[arg(long, value_enum, default_value_t = TransportKind::Tcp)]
     transport: TransportKind,
     /// The address on which the server listens for HTTP.
     #[arg(long)]
     http: String,
     /// The peer addresses of all servers, including this one. Pass the same list at each start. The
-    /// servers form a cluster once, and one that has lost its disk joins it again.
+    /// servers form a cluster once, beyond loopback after `kontiki data init`. A server that has
+    /// lost its disk joins it again.
     #[arg(long, value_delimiter = ',')]
     cluster: Vec<String>,
     /// Form a new cluster with this server as the only member. After the loss of its disk, this
@@ -105,6 +106,13 @@ struct Options {
     /// A file with the token for the URL of the witness.
     #[arg(long, requires = "witness")]
     witness_token_file: Option<PathBuf>,
+    /// A file with the secret of the cluster, which protects the connections between its servers.
+    /// Beyond loopback, a server needs this, `--tls` or `--trust-network`.
+    #[arg(long)]
+    secret_file: Option<PathBuf>,
+    /// Use neither a secret nor certificates, because no other host can reach the peer port.
+    #[arg(long)]
+    trust_network: bool,
     /// A file with the secret that servers need to join. It is the same on all servers.
     #[arg(long)]
     join_secret_file: Option<PathBuf>,
@@ -262,17 +270,18 @@ async fn serve<R: Runtime + Net + Clone>(
 }
 
 fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<dyn Bind>, Failure> {
+    let secret = read_secret(options.secret_file.as_deref())?;
     Ok(match (options.transport, tls) {
         #[cfg(feature = "grpc")]
         (TransportKind::Grpc, None) => {
-            let secret = secret(options)?.ok_or("--transport grpc needs a --join-secret-file")?;
+            let secret = secret.ok_or("--transport grpc needs a --secret-file")?;
             Box::new(grpc::serve(&options.peer, &secret)?)
         }
         (TransportKind::Grpc, _) => {
             return Err("--transport grpc needs the feature `grpc`, and has no --tls".into());
         }
         (TransportKind::Http, _) => {
-            let secret = secret(options)?.ok_or("--transport http needs a --join-secret-file")?;
+            let secret = secret.ok_or("--transport http needs a --secret-file")?;
             let http = Http::new(secret).advertise(&options.peer);
             front.serve_peers(http.handler());
             match &options.tls {
@@ -282,8 +291,19 @@ fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<d
         }
         (TransportKind::Quic, Some(tls)) => Box::new(Quic::listen(&options.peer, tls)),
         (TransportKind::Quic, None) => return Err("--transport quic needs --tls".into()),
-        (TransportKind::Tcp, Some(tls)) => Box::new(Tcp::listen(&options.peer).tls(tls)),
-        (TransportKind::Tcp, None) => Box::new(Tcp::listen(&options.peer)),
+        (TransportKind::Tcp, tls) => {
+            let mut tcp = Tcp::listen(&options.peer);
+            if let Some(secret) = secret {
+                tcp = tcp.secret(secret);
+            }
+            if let Some(tls) = tls {
+                tcp = tcp.tls(tls);
+            }
+            if options.trust_network {
+                tcp = tcp.trust_network();
+            }
+            Box::new(tcp)
+        }
     })
 }
 
@@ -297,7 +317,7 @@ where
     R: Runtime + Net + Clone,
 {
     let scale = &options.scale;
-    let secret = secret(options)?;
+    let secret = read_secret(options.join_secret_file.as_deref())?;
     let mut builder = Node::builder(runtime.clone(), Store::default())
         .data_dir(&options.data)
         .transport(transport)
@@ -339,8 +359,8 @@ where
     Ok(builder.start().await?)
 }
 
-fn secret(options: &Options) -> Result<Option<String>, Failure> {
-    let Some(path) = &options.join_secret_file else { return Ok(None) };
+fn read_secret(file: Option<&Path>) -> Result<Option<String>, Failure> {
+    let Some(path) = file else { return Ok(None) };
     let secret = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
     Ok(Some(secret))
 }

@@ -21,7 +21,7 @@
 //! let schema = "CREATE TABLE orders (id INTEGER PRIMARY KEY, item, at DEFAULT CURRENT_TIMESTAMP)";
 //! let shop = Sqlite::builder(Smol::new(), Options::new("data/shop.db").migrations([schema]))?
 //!     .data_dir("data")
-//!     .transport(Tcp::listen("10.0.0.1:7000"))
+//!     .transport(Tcp::listen("10.0.0.1:7000").secret(kontiki::read_text("secret")?))
 //!     .cluster(["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"])
 //!     .start()
 //!     .await?;

@@ -112,11 +112,6 @@ impl JoinPolicy {
         });
         if approved { Ok(()) } else { Err(Rejection::NotApproved) }
     }
-
-    /// Returns whether every server may join.
-    pub(crate) fn is_open(&self) -> bool {
-        self.secret.is_none() && self.approval.is_none()
-    }
 }
 
 impl fmt::Debug for JoinPolicy {

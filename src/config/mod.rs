@@ -2,10 +2,10 @@
 
 mod ignored;
 pub(crate) mod join_policy;
-pub(crate) mod loopback;
 pub(crate) mod settings;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,6 +85,13 @@ pub struct Config {
     /// otherwise form a second cluster. For a cluster of one server, use
     /// [`Builder::single_server`](crate::Builder::single_server) instead.
     pub cluster: Vec<String>,
+    /// The path of the [permit](crate::guide::clusters#the-permit) with which the servers of
+    /// [`cluster`](Self::cluster) form a new one. Default: `new-cluster` in the data directory.
+    ///
+    /// Set it if this server has its own stores and no data directory. The file must be on the
+    /// volume of the stores, and the server must be able to delete it. With this setting, the
+    /// permit is also needed on loopback. Requires the feature `storage-file`.
+    pub permit_file: Option<PathBuf>,
     /// Restricts which servers may join the cluster. A joining server needs the same secret in its
     /// own policy. Default: every server that reaches the peer port may join.
     pub join_policy: JoinPolicy,
@@ -333,6 +340,7 @@ impl Default for Config {
             role: Role::Voter,
 
             cluster: Vec::new(),
+            permit_file: None,
             join_policy: JoinPolicy::new(),
             discard_existing_data: false,
             replace_lost_after: Duration::from_secs(120),
@@ -553,6 +561,10 @@ impl Config {
     /// Returns an error for the first rule that the configuration violates.
     fn check(&self) -> Result<(), ConfigError> {
         self.check_timing()?;
+        let names_file = |path: &PathBuf| path.file_name().and_then(|name| name.to_str()).is_some();
+        if !self.permit_file.as_ref().is_none_or(names_file) {
+            return invalid("permit_file", "must name a file");
+        }
         if !self.join_policy.is_valid() {
             return invalid("join_policy", "must have a secret of at least 16 bytes");
         }

@@ -21,8 +21,9 @@ pub(crate) struct ServerEnv {
     pub(crate) old_cluster: Option<Box<Cluster>>,
     /// Whether the directory had old data when the builder examined it.
     pub(crate) had_old_data: Option<bool>,
-    /// Whether this server must never form a cluster.
-    pub(crate) joins_only: bool,
+    /// Whether this server must stay the only member. It forms a cluster whenever it has no data,
+    /// so with other members, the loss of its disk would cause split brain.
+    pub(crate) is_single: bool,
     /// The reason why the old data cannot be read.
     pub(crate) old_data_error: Option<StorageError>,
     /// Exists if this node replicates the catalog of a `Host`, which is the list of its groups. The

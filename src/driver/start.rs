@@ -51,11 +51,6 @@ fn report_start(parts: &Parts, settings: &Settings, node: &StartingNode) {
     }
 
     shared.warn_of_ignored(&settings.ignored(parts));
-    let has_cluster = !shared.local().cluster.is_nil();
-    if is_standalone && has_cluster {
-        shared.warn_if_open(&parts.config);
-    }
-
     shared.record_stored_removal();
 }
 

@@ -14,6 +14,7 @@ use super::shared::SharedNode;
 use super::shared::mailbox::Mailbox;
 use crate::error::StopReason;
 use crate::results::event::EventKind;
+use crate::transport::closed_after_drop;
 
 /// Fails all pending calls when the event loop is dropped, for any reason.
 struct TaskGuard {
@@ -76,7 +77,9 @@ impl Driver {
         let Err(panic) = caught(self.run_loop()).await else {
             // The node has shut down without a panic. Release the transport first, because another
             // node may start at this address as soon as the stop is published.
+            let closed = closed_after_drop(&transport);
             drop(transport);
+            select(closed, runtime.timer(runtime.now() + timeout)).await;
             return shared.publish_stop();
         };
 

@@ -99,8 +99,8 @@ impl<H> Builder<H> {
     /// Lets the start fail unless the [data directory](Self::data_dir) is on another device than
     /// its parent. Call this in production, if the data has a disk of its own.
     ///
-    /// Otherwise, a server whose disk is not mounted looks like one that has lost its data. If this
-    /// happens to all servers, they form a new, empty cluster.
+    /// Otherwise, a server whose disk is not mounted looks like one that has lost its data, and a
+    /// single server forms a new, empty cluster.
     ///
     /// A directory below the mount point and a bind mount of the same device do not count. A btrfs
     /// subvolume counts although nothing is mounted there, and so does every volume of a container.
@@ -164,7 +164,8 @@ impl<H> Builder<H> {
         self
     }
 
-    /// Sets the addresses of the servers that form the cluster; see [`Config::cluster`].
+    /// Sets the addresses of the servers that form the cluster; see [`Config::cluster`]. Beyond
+    /// loopback, they do so only with a one-time [permit](crate::guide::clusters#the-permit).
     #[must_use]
     #[doc(alias("BootstrapCluster", "initialize"))]
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -176,9 +177,9 @@ impl<H> Builder<H> {
     /// tests. It needs no known address, and leads when [`start`](Self::start) returns. After a
     /// restart, it leads after three heartbeat intervals.
     ///
-    /// Other servers join if their [`cluster`](Self::cluster) contains the address of this one.
-    /// Then start this server with such a list, too, and without this method: it would otherwise
-    /// form a second cluster after the loss of its disk.
+    /// The server accepts no other members, because it would form a second cluster after the loss
+    /// of its disk. To let the cluster grow, restart the server with a [`cluster`](Self::cluster)
+    /// instead. Only a node [in memory](Self::in_memory) is exempt.
     ///
     /// ```no_run
     /// # async fn start<S: kontiki::State>(state: S) -> Result<(), kontiki::Error> {
@@ -198,19 +199,6 @@ impl<H> Builder<H> {
     #[must_use]
     pub fn single_server(mut self) -> Self {
         self.is_single = true;
-        self
-    }
-
-    /// Forbids this server to form a cluster. Without data, it waits until it can join one.
-    ///
-    /// Call this on all servers once the cluster exists. If all of them lose their volumes, or
-    /// start without them, they then report [`JoinsOnly`](crate::FormationProblem::JoinsOnly)
-    /// instead of serving an empty state. With [`single_server`](Self::single_server), a start
-    /// without data fails, and so does [`Raft::bootstrap`].
-    #[must_use]
-    #[doc(alias("initial-cluster-state"))]
-    pub fn never_form_cluster(mut self) -> Self {
-        self.stores.joins_only = true;
         self
     }
 
@@ -408,9 +396,9 @@ impl Builder<Raft> {
 
         // Examine the data directory. If it has data that was moved aside for a rejoin, the server
         // must look for the cluster of that data instead of forming a new one.
-        let server_env = self.stores.server_env(&self.runtime).await?;
+        let mut server_env = self.stores.server_env(&self.runtime).await?;
+        server_env.is_single = self.is_single;
         let forms_cluster = self.is_single && server_env.old_cluster.is_none();
-        let joins_only = server_env.joins_only;
 
         // Open the stores before the transport. If another process uses the same directory and
         // address, the error then names the directory.
@@ -440,12 +428,6 @@ impl Builder<Raft> {
         raft.handle.net.get_or_init(|| self.net);
 
         raft.shared().warn_of_ignored(&ignored_settings);
-        // A single server that has gained peers would form a second cluster after losing its disk,
-        // unless it may only join.
-        if self.is_single && !joins_only {
-            warn_if_not_alone(&raft);
-        }
-
         if forms_cluster {
             form_cluster(&raft, name).await?;
         }
@@ -474,16 +456,6 @@ fn server_name(config: &Config, certified_name: Option<String>) -> Result<String
     }
 
     if name.is_empty() { Ok(config.address.clone()) } else { Ok(name) }
-}
-
-/// Warns if other servers have joined one that still starts as a single server.
-fn warn_if_not_alone(raft: &Raft) {
-    if raft.node_state().membership.members().count() > 1 {
-        tracing::warn!(
-            "this server has peers, but would form a new cluster if it lost its disk (split \
-             brain); replace Builder::single_server by Builder::cluster"
-        );
-    }
 }
 
 /// Returns a warning for each setting that this builder does not use.

@@ -25,7 +25,6 @@ pub(super) struct StoreOptions {
     pub(super) location: Option<Location>,
     pub(super) file_config: Option<FileStoreConfig>,
     pub(super) mount: MountChecks,
-    pub(super) joins_only: bool,
     /// Set by a `Host`, which has opened both stores.
     pub(super) server: Option<ServerEnv>,
 }
@@ -86,16 +85,15 @@ impl StoreOptions {
         &mut self,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<ServerEnv, StartError> {
-        let joins_only = self.joins_only;
         let Some(Location::Directory(path)) = &self.location else {
             self.mount.check_unused()?;
-            return Ok(ServerEnv { joins_only, ..self.server.take().unwrap_or_default() });
+            return Ok(self.server.take().unwrap_or_default());
         };
 
         let has_store = self.log.is_none() || self.snapshots.is_none();
         // Inspect the directory in any case, because the application's own stores may be in it.
         let server = inspect_data_dir(runtime, path, &self.mount).await?;
-        Ok(ServerEnv { path: has_store.then(|| path.clone()), joins_only, ..server })
+        Ok(ServerEnv { path: has_store.then(|| path.clone()), ..server })
     }
 
     /// Opens the stores that the application does not provide, and returns both. If they are in
@@ -167,7 +165,8 @@ pub(crate) async fn inspect_data_dir(
     if let Some(marker) = &mount.marker
         && !DataDir::may_be_marker(path, marker)
     {
-        let rule = "must name a file that is not `keep`, and not in `log` or `snapshots`";
+        let rule =
+            "must name a file that is not `keep` or `new-cluster`, and not in `log` or `snapshots`";
         return Err(ConfigError { field: "require_marker_file", rule }.into());
     }
 

@@ -160,13 +160,6 @@ impl HostBuilder {
         self.with(Builder::single_server)
     }
 
-    /// Forbids this server to form a cluster of servers; see [`Builder::never_form_cluster`]. It
-    /// can still create groups.
-    #[must_use]
-    pub fn never_form_cluster(self) -> Self {
-        self.with(Builder::never_form_cluster)
-    }
-
     /// Sets the name of this server; see [`Builder::name`].
     #[must_use]
     pub fn name(self, name: impl Into<String>) -> Self {

@@ -76,7 +76,7 @@ use crate::typed::{Node, State};
 ///
 /// let host = Host::builder(Smol::new())
 ///     .data_dir("data")
-///     .transport(Tcp::listen("10.0.0.1:4647"))
+///     .transport(Tcp::listen("10.0.0.1:4647").secret(kontiki::read_text("secret")?))
 ///     .cluster(["10.0.0.1:4647", "10.0.0.2:4647", "10.0.0.3:4647"])
 ///     .exactly_once()
 ///     .kind(Kind::new("shard", |_group| S::default()))

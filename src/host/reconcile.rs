@@ -93,7 +93,7 @@ async fn stop(shared: &Arc<SharedHost>) {
     };
 
     shared.stores.close().await;
-    shared.close_link();
+    shared.close_link().await;
     shared.end(reason);
 }
 

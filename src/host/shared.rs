@@ -24,7 +24,7 @@ use crate::error::StopReason;
 use crate::handle::Raft;
 use crate::membership::Member;
 use crate::results::group::GroupError;
-use crate::runtime::Runtime;
+use crate::runtime::{LONGEST, Runtime};
 use crate::typed::Node;
 
 pub(super) struct SharedHost {
@@ -266,9 +266,13 @@ impl SharedHost {
     }
 
     /// Closes the transport, when all nodes have stopped.
-    pub(super) fn close_link(&self) {
-        let link = lock(&self.link).take();
+    pub(super) async fn close_link(&self) {
+        let Some(link) = lock(&self.link).take() else { return };
+        let closed = link.closed();
         drop(link);
+
+        let deadline = self.runtime.now() + self.config.request_timeout.min(LONGEST);
+        future::select(closed, self.runtime.timer(deadline)).await;
     }
 
     pub(super) fn begin_stop(&self) {

@@ -177,7 +177,9 @@ impl BootstrapError {
         match self {
             Self::Overloaded { .. } | Self::Snapshot { .. } => NO_EFFECT,
             Self::Stopped(_) | Self::Unknown => UNKNOWN,
-            Self::Membership(_) | Self::MissingToken => StatusCode::BAD_REQUEST,
+            Self::Address { .. } | Self::Membership(_) | Self::MissingToken => {
+                StatusCode::BAD_REQUEST
+            }
             Self::AlreadyInitialized | Self::LostData { .. } | Self::StateWithoutLog { .. } => {
                 StatusCode::CONFLICT
             }
@@ -194,10 +196,12 @@ impl JoinError {
             Self::Overloaded { .. } => NO_EFFECT,
             // The node sends several requests, of which an earlier one may have been accepted.
             Self::CatchingUp | Self::Formation(_) | Self::NoLeader(_) => UNKNOWN,
-            Self::NoResponse { .. } | Self::Stopped(_) | Self::Unreachable { .. } => UNKNOWN,
+            Self::NoResponse { .. } | Self::Refused { .. } | Self::Unreachable { .. } => UNKNOWN,
+            Self::Stopped(_) => UNKNOWN,
             Self::AlreadyInitialized | Self::ExistingData | Self::LostDisk(_) => {
                 StatusCode::CONFLICT
             }
+            Self::Address { .. } => StatusCode::BAD_REQUEST,
             Self::NotApproved | Self::WrongSecret => StatusCode::FORBIDDEN,
             Self::Rejected { source, .. } => source.http_status(),
             Self::Snapshot { .. } => FAILED,

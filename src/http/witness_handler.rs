@@ -10,7 +10,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
 use super::{Body, BodyError, ClientAddress, Handler};
-use crate::config::loopback::is_loopback;
+use crate::transport::is_loopback;
 use crate::witness::{MAX_OBJECT_BYTES, Witness, check_name};
 
 /// Serves a [`Witness`] to `HttpWitness`, as `kontiki witness` does.

@@ -31,6 +31,12 @@ pub enum MembershipError {
         /// Its role.
         role: Role,
     },
+    /// The transport of the leader does not accept the new address of a member.
+    #[error("{reason}")]
+    BadAddress {
+        /// The message of the transport.
+        reason: String,
+    },
     /// The address is empty, the name or address is longer than 1,024 bytes, or the metadata is
     /// longer than 4 KiB. Or a [target](crate::Change::SetTarget) contains a server twice.
     #[error(
@@ -93,6 +99,12 @@ pub enum MembershipError {
         /// The reason.
         reason: String,
     },
+    /// The leader runs as a [single server](crate::Builder::single_server).
+    #[error(
+        "the leader runs as a single server, which accepts no other members; restart it with a \
+         list of servers"
+    )]
+    SingleServer,
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] StopReason),

@@ -14,6 +14,7 @@
 //! quorum, because each server is part of only one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
@@ -166,13 +167,36 @@ pub enum FormationProblem {
         /// The cluster of the old data.
         cluster: ClusterId,
     },
-    /// No listed server has a cluster, and this one
-    /// [must not form one](crate::Builder::never_form_cluster).
+    /// No listed server has a cluster, and this one has
+    /// [data from before kontiki](crate::guide::own_database#existing-data), so it forms none with
+    /// them.
     #[error(
-        "no listed server has a cluster, and this one must never form one; \
-         mount the volumes, restore a backup, or start once without Builder::never_form_cluster"
+        "no listed server has a cluster, and this one has existing data, so it can only join; \
+         start the server with the data alone first"
     )]
     JoinsOnly,
+    /// No listed server has a cluster, and this one has no
+    /// [permit](crate::guide::clusters#the-permit) to form a new one.
+    #[error(
+        "no listed server has data; if this cluster has existed, mount the volumes or restore a \
+         backup; only if it is new, {}",
+        how_to_permit(path.as_deref())
+    )]
+    NoPermit {
+        /// Where this server looks for the permit. `None` if it has no data directory, and no
+        /// [`permit_file`](crate::Config::permit_file).
+        path: Option<PathBuf>,
+    },
+}
+
+fn how_to_permit(path: Option<&Path>) -> String {
+    match path {
+        Some(path) => format!(
+            "create the permit {} on one server, with `kontiki data init` or `touch`",
+            path.display()
+        ),
+        None => "set Config::permit_file on one server, and create that file".to_owned(),
+    }
 }
 
 /// Returns the message for a server that must not form a cluster with its database.

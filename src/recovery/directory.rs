@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{RecoveryError, StoppedLog, StoppedServer};
-use crate::runtime::{Files, OsFiles};
-use crate::storage::{DataDir, LOG, SNAPSHOTS, StorageError, open_for_tool};
+use crate::runtime::{FileOp, Files, OsFiles};
+use crate::storage::{DataDir, LOG, PERMIT, SNAPSHOTS, StorageError, open_for_tool};
 
 /// Opens the [data directory](crate::Builder::data_dir) of a server that is not running. Repairs an
 /// incomplete last write, as a start of the server would. If an administrator calls this, new files
@@ -62,7 +62,8 @@ fn has_shared_segment(log: &Path) -> io::Result<bool> {
 
 /// Moves the data of a stopped server to a new directory inside the data directory, and returns
 /// that directory. The server can then join any cluster under a new id, or form one. The old data
-/// that [`join_again`](super::join_again()) has kept moves, too.
+/// that [`join_again`](super::join_again()) has kept moves, too. A
+/// [permit](crate::guide::clusters#the-permit) is deleted.
 ///
 /// After a crash, the next call or the next start of the server completes the move.
 ///
@@ -89,6 +90,11 @@ async fn archive(directory: &DataDir) -> Result<PathBuf, RecoveryError> {
     }
 
     let _locks = directory.lock_stores().await?;
+    // A forgotten permit would let the empty server form a cluster.
+    if directory.has(PERMIT).await? {
+        let remove = vec![FileOp::Remove { name: PERMIT.to_owned() }, FileOp::SyncDir];
+        directory.files("")?.run(remove).await.map_err(StorageError::io("deleting the permit"))?;
+    }
     Ok(directory.archive_all().await?)
 }
 

@@ -66,7 +66,7 @@ use crate::storage::{
     Entry, EntryKind, HardState, Identity, LogStore, Recovered, SnapshotMeta, SnapshotStore,
     StorageError, WriteBatch,
 };
-use crate::transport::{Bound, RequestId};
+use crate::transport::{Bound, RequestId, Transport};
 
 /// The data of a server that is not running.
 pub struct StoppedServer {
@@ -141,6 +141,14 @@ pub enum RecoveryError {
     #[error("the witness may still vote for the other server: {reason}")]
     Witness {
         /// The reason why it was not retired.
+        reason: String,
+    },
+    /// A member runs, but could not be asked for its leader.
+    #[error("the cluster may have a leader, because the handshake with {address} fails: {reason}")]
+    Refused {
+        /// The address of that member.
+        address: String,
+        /// The cause.
         reason: String,
     },
 }
@@ -303,12 +311,17 @@ impl StoppedServer {
     ///
     /// A cluster with a leader needs no recovery. The transport in `bound` must listen at the
     /// address that the members know, because they send their responses there.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecoveryError::Refused`] if no leader has responded, but the handshake with a
+    /// member has failed, for example because `bound` lacks the secret of the cluster.
     pub async fn find_leader(
         &self,
         runtime: &dyn Runtime,
         bound: Bound,
         timeout: Duration,
-    ) -> Option<Member> {
+    ) -> Result<Option<Member>, RecoveryError> {
         // `LONGEST` caps the timeout at a duration that the runtime supports.
         let deadline = runtime.now() + timeout.min(LONGEST);
         let (response_inbox, mut first_success) = ResponseInbox::new(self.identity);
@@ -318,6 +331,7 @@ impl StoppedServer {
         // because it may be lost, or arrive during an election.
         let incarnation = runtime.random();
         let mut leader = None;
+        let mut refusal = None;
         for number in 0.. {
             let id = RequestId { origin: self.identity.node, incarnation, number };
             for member in self.others() {
@@ -331,18 +345,19 @@ impl StoppedServer {
                 leader = response.ok();
                 break;
             }
+            // Keep a refusal, because a later attempt may only time out.
+            refusal = refusal.or_else(|| find_refusal(&*bound.transport));
             if runtime.now() >= deadline {
                 break;
             }
         }
         bound.transport.detach(self.identity.group).await;
 
+        let Some((id, address)) = leader else { return refusal.map_or(Ok(None), Err) };
+
         // The stored membership lacks a leader that has joined since this server stopped.
-        let (id, address) = leader?;
-        match self.membership.member(id) {
-            Some(member) => Some(member.clone()),
-            None => Some(Member::voter(id, &*address)),
-        }
+        let member = self.membership.member(id).cloned();
+        Ok(Some(member.unwrap_or_else(|| Member::voter(id, &*address))))
     }
 
     /// Returns the other members.
@@ -434,6 +449,13 @@ impl StoppedServer {
     fn positions(&self) -> Positions {
         self.membership.positions()
     }
+}
+
+fn find_refusal(transport: &dyn Transport) -> Option<RecoveryError> {
+    let mut peers = transport.stats().peers.into_iter();
+    peers.find_map(|peer| {
+        Some(RecoveryError::Refused { reason: peer.refusal?, address: peer.address })
+    })
 }
 
 /// Returns the witness that the cluster may still use, which is normally the one in `membership`,

@@ -227,6 +227,8 @@ pub enum EventKind {
 pub enum JoinRejection {
     /// The approval callback has rejected it.
     NotApproved,
+    /// This server runs as a [single server](crate::Builder::single_server).
+    SingleServer,
     /// Its secret is missing or wrong.
     WrongSecret,
     /// It did not respond at the address that it has given. The leader adds only servers that it
@@ -424,6 +426,7 @@ impl fmt::Display for JoinRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NotApproved => "it is not approved",
+            Self::SingleServer => "this is a single server; restart it with a list of servers",
             Self::Unreachable => "it does not respond at this address",
             Self::WrongSecret => "its join secret is wrong",
         })

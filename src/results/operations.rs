@@ -102,6 +102,12 @@ impl StartError {
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
+    /// The transport does not accept the address of a member.
+    #[error("{reason}")]
+    Address {
+        /// The message of the transport.
+        reason: String,
+    },
     /// Too many requests are pending. Retry later.
     #[error("overloaded: more than {limit} requests are pending")]
     Overloaded {
@@ -155,6 +161,12 @@ pub enum BootstrapError {
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
+    /// The transport does not accept one of the addresses.
+    #[error("{reason}")]
+    Address {
+        /// The message of the transport.
+        reason: String,
+    },
     /// The cluster accepted this server, which has not received the cluster's state yet. It
     /// continues to catch up; do not join again. It is ready when
     /// [`Status::membership`](crate::Status::membership) contains its id.
@@ -185,6 +197,15 @@ pub enum JoinError {
     /// The cluster has no leader.
     #[error(transparent)]
     NoLeader(#[from] NoLeader),
+    /// A server accepts connections, but their handshake fails, for example because it has another
+    /// secret.
+    #[error("the handshake with {address} fails: {reason}")]
+    Refused {
+        /// The address of that server.
+        address: String,
+        /// The cause.
+        reason: String,
+    },
     /// The cluster rejected the server.
     #[error("the cluster rejected server {id}")]
     Rejected {

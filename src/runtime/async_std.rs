@@ -77,6 +77,10 @@ impl Net for AsyncStd {
     fn connects_to_kernel(&self) -> bool {
         true
     }
+
+    fn needs_host_and_port(&self) -> bool {
+        true
+    }
 }
 
 struct AsyncStdListener(TcpListener);

@@ -93,7 +93,8 @@ pub trait Runtime: Debug + Send + Sync + 'static {
     /// the panic, but the process must continue.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static>;
 
-    /// Returns the wall-clock time. Used only for display, never for comparisons.
+    /// Returns the wall-clock time. Used for display, and for the age of a backup. No timeout
+    /// depends on it.
     #[expect(
         clippy::disallowed_methods,
         reason = "the default implementation uses the system clock"
@@ -116,6 +117,13 @@ pub trait Runtime: Debug + Send + Sync + 'static {
     #[cfg(feature = "storage-file")]
     fn directory(&self, path: &Path) -> io::Result<Arc<dyn Files>> {
         Ok(Arc::new(OsFiles::new(path)?))
+    }
+
+    /// Returns whether the network and the disks are simulated, so that no server needs a secret or
+    /// a permit. Not part of the API.
+    #[doc(hidden)]
+    fn is_simulated(&self) -> bool {
+        false
     }
 }
 
@@ -148,6 +156,10 @@ impl<R: Runtime + ?Sized> Runtime for Arc<R> {
     #[cfg(feature = "storage-file")]
     fn directory(&self, path: &Path) -> io::Result<Arc<dyn Files>> {
         (**self).directory(path)
+    }
+
+    fn is_simulated(&self) -> bool {
+        (**self).is_simulated()
     }
 }
 

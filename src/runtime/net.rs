@@ -66,6 +66,18 @@ pub trait Net: Debug + Send + Sync + 'static {
     fn connects_to_kernel(&self) -> bool {
         false
     }
+
+    /// Returns whether only the servers of the cluster can connect. Not part of the API.
+    #[doc(hidden)]
+    fn authenticates_peers(&self) -> bool {
+        false
+    }
+
+    /// Returns whether every address must have the form `host:port`. Not part of the API.
+    #[doc(hidden)]
+    fn needs_host_and_port(&self) -> bool {
+        false
+    }
 }
 
 /// Passes every call to the shared sockets.
@@ -94,6 +106,14 @@ impl<N: Net + ?Sized> Net for Arc<N> {
     fn connects_to_kernel(&self) -> bool {
         (**self).connects_to_kernel()
     }
+
+    fn authenticates_peers(&self) -> bool {
+        (**self).authenticates_peers()
+    }
+
+    fn needs_host_and_port(&self) -> bool {
+        (**self).needs_host_and_port()
+    }
 }
 
 /// Accepts connections. Dropping the listener frees the address.
@@ -119,6 +139,13 @@ pub trait Listener: Send {
 
     /// Returns the address to which others can connect, with the actual port.
     fn local_address(&self) -> io::Result<String>;
+
+    /// Returns a future that completes when the address is free, if dropping the listener does not
+    /// free it at once. Not part of the API.
+    #[doc(hidden)]
+    fn closed(&self) -> BoxFuture<'static> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// A connection that transfers bytes in order. `poll_close` closes the writing direction. Dropping

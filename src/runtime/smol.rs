@@ -86,6 +86,10 @@ impl Net for Smol {
     fn connects_to_kernel(&self) -> bool {
         true
     }
+
+    fn needs_host_and_port(&self) -> bool {
+        true
+    }
 }
 
 impl Stream for TcpStream {

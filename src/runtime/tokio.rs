@@ -92,6 +92,10 @@ impl Net for Tokio {
     fn connects_to_kernel(&self) -> bool {
         true
     }
+
+    fn needs_host_and_port(&self) -> bool {
+        true
+    }
 }
 
 impl Tokio {

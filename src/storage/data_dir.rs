@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::StorageError;
+use super::{PERMIT, StorageError};
 use crate::runtime::{FileOp, FileSystem, Files, OpenMode};
 
 pub(crate) struct DataDir {
@@ -37,7 +37,7 @@ impl DataDir {
     /// directory `path`.
     pub(crate) fn may_be_marker(path: &Path, marker: &Path) -> bool {
         let marker_path = path.join(marker);
-        let is_reserved = [KEEP_FILE, LOG, REPLACED, SNAPSHOTS]
+        let is_reserved = [KEEP_FILE, LOG, PERMIT, REPLACED, SNAPSHOTS]
             .iter()
             .any(|name| marker_path.starts_with(path.join(name)));
         marker.file_name().is_some() && !is_reserved

@@ -24,6 +24,7 @@ mod file;
 #[cfg_attr(not(feature = "storage-file"), allow(dead_code, reason = "only files have it"))]
 mod maintenance;
 mod memory;
+mod permit;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) mod shared;
 
@@ -41,6 +42,7 @@ pub(crate) use self::file::{lock_directory, open_for_tool};
 pub use self::maintenance::Maintenance;
 pub(crate) use self::maintenance::{Claim, Maintain, Pace, Room};
 pub use self::memory::{MemoryLogStore, MemorySnapshotStore};
+pub(crate) use self::permit::{PERMIT, PermitFile};
 
 /// The log of one group on one server, together with the hard state and the server's identity.
 ///

@@ -44,6 +44,7 @@ use futures_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 mod load;
 mod names;
 mod net;
+mod secret;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -52,6 +53,8 @@ mod verify;
 use self::load::{FileVersions, HTTPS_VERSIONS, Loaded, usable_roots};
 use self::names::DnsNames;
 use self::net::{RemoteEnds, TlsNet};
+#[doc(hidden)]
+pub use self::secret::Secret;
 use self::verify::node_name;
 use crate::common::lock::lock;
 use crate::runtime::Net;

@@ -13,7 +13,7 @@ use futures_rustls::rustls::ClientConfig;
 use futures_rustls::{TlsAcceptor, TlsConnector};
 
 use super::Tls;
-use super::stream::TlsStream;
+use super::stream::{Socket, TlsStream};
 use crate::runtime::{BoxFuture, BoxStream, FailedStream, Listener, Net, yield_now};
 
 pub(super) struct TlsNet {
@@ -47,7 +47,7 @@ impl TlsNet {
         };
 
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let stream = TlsConnector::from(config).connect(name, stream).await?;
+        let stream = TlsConnector::from(config).connect(name, Socket::new(stream)).await?;
         TlsStream::boxed(stream.into(), tls)
     }
 }
@@ -90,6 +90,14 @@ impl Net for TlsNet {
 
     fn connects_to_kernel(&self) -> bool {
         self.net.connects_to_kernel()
+    }
+
+    fn authenticates_peers(&self) -> bool {
+        matches!(self.peers, RemoteEnds::Servers(_))
+    }
+
+    fn needs_host_and_port(&self) -> bool {
+        self.net.needs_host_and_port()
     }
 }
 
@@ -137,7 +145,7 @@ impl TlsListener {
         let inner_handshake = self.listener.handshake(stream);
         let tls_handshake = async move {
             let stream = inner_handshake.await?;
-            TlsAcceptor::from(config).accept(stream).await
+            TlsAcceptor::from(config).accept(Socket::new(stream)).await
         };
 
         let is_full = self.handshakes.len() >= MAX_HANDSHAKES;

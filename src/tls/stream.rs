@@ -10,7 +10,7 @@ use futures::io::{AsyncRead, AsyncWrite};
 use super::Tls;
 use crate::runtime::{Adapted, BoxStream, StreamAdapter};
 
-pub(super) type Open = futures_rustls::TlsStream<BoxStream>;
+pub(super) type Open = futures_rustls::TlsStream<Adapted<Socket>>;
 
 /// A connection after its handshake.
 pub(super) struct TlsStream {
@@ -22,7 +22,10 @@ pub(super) struct TlsStream {
 impl TlsStream {
     /// Wraps a connection after its handshake. With `tls`, the peer must be a server of that
     /// cluster. HTTPS connections pass `None`.
-    pub(super) fn boxed(stream: Open, tls: Option<&Tls>) -> io::Result<BoxStream> {
+    pub(super) fn boxed(mut stream: Open, tls: Option<&Tls>) -> io::Result<BoxStream> {
+        let (Adapted(socket), _) = stream.get_mut();
+        socket.is_in_handshake = false;
+
         let Some(tls) = tls else {
             return Ok(Box::new(Adapted(Self { stream, peer: None })));
         };
@@ -49,7 +52,8 @@ impl StreamAdapter for TlsStream {
     }
 
     fn set_max_unacknowledged(&self, limit: Duration) {
-        self.stream.get_ref().0.set_max_unacknowledged(limit);
+        let (Adapted(socket), _) = self.stream.get_ref();
+        socket.stream.set_max_unacknowledged(limit);
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
@@ -59,5 +63,32 @@ impl StreamAdapter for TlsStream {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Poll::Ready(Ok(0)),
             read => Poll::Ready(read),
         }
+    }
+}
+
+/// The connection below TLS.
+pub(super) struct Socket {
+    stream: BoxStream,
+    is_in_handshake: bool,
+}
+
+impl Socket {
+    pub(super) fn new(stream: BoxStream) -> Adapted<Self> {
+        Adapted(Self { stream, is_in_handshake: true })
+    }
+}
+
+impl StreamAdapter for Socket {
+    fn connection(&mut self) -> Pin<&mut (impl AsyncRead + AsyncWrite)> {
+        Pin::new(&mut self.stream)
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        // The handshake of futures-rustls polls each flush only once, and then waits for the
+        // response. If a flush takes longer, as with a message broker, both sides would wait.
+        if self.is_in_handshake {
+            ready!(self.connection().poll_flush(cx))?;
+        }
+        self.connection().poll_read(cx, into)
     }
 }

@@ -9,13 +9,14 @@ use async_trait::async_trait;
 
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::error::Removed;
-use crate::runtime::{ByteReader, Net, Runtime};
+use crate::runtime::{BoxFuture, ByteReader, Net, Runtime};
 
 mod codec;
 #[cfg(feature = "transport-stream")]
 pub mod frame;
 pub(crate) mod health;
 mod layouts;
+mod loopback;
 mod message;
 pub(crate) mod probe;
 mod request;
@@ -24,6 +25,8 @@ mod stats;
 mod tests;
 
 pub(crate) use self::layouts::Proof;
+#[doc(hidden)]
+pub use self::loopback::is_loopback;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::message::HostMessage;
 pub use self::message::{Frame, Message, MessageSummary, RaftKind};
@@ -53,7 +56,8 @@ pub use crate::error::DecodeError;
 pub trait Transport: Send + Sync + 'static {
     /// Checks, before a node starts, that the node can use this transport: other servers must be
     /// able to reach `address`, the advertised address (possibly empty), and messages of
-    /// `message_bytes` must be supported.
+    /// `message_bytes` must be supported. The node also checks the addresses of other servers with
+    /// it, before it uses its list or adds a member.
     ///
     /// Otherwise the log could contain a command that can never be sent to a follower. This command
     /// would block all later entries.
@@ -65,6 +69,16 @@ pub trait Transport: Send + Sync + 'static {
     fn check(&self, address: &str, message_bytes: u64) -> Result<u64, TransportError> {
         let _ = (address, message_bytes);
         Ok(u64::MAX)
+    }
+
+    /// Returns whether the server at `address` runs on this machine, and only this machine can
+    /// reach this transport. Such servers form a cluster without a
+    /// [permit](crate::guide::clusters#the-permit).
+    ///
+    /// The default implementation returns whether `address` is a loopback address. A transport
+    /// within one process returns `true`. A wrapper should forward the call.
+    fn is_local(&self, address: &str) -> bool {
+        is_loopback(address)
     }
 
     /// Registers the inbox that receives the messages of the group `inbox.local().group`. Called
@@ -124,6 +138,22 @@ pub trait Transport: Send + Sync + 'static {
     /// When this method returns, no task of the group is running, the inbox has been dropped, and
     /// no more messages are delivered.
     async fn detach(&self, group: GroupId);
+
+    /// Returns a future that completes when this transport has been dropped, and its port is free.
+    /// [`Raft::shutdown`](crate::Raft::shutdown) waits for it, unless the application still has a
+    /// reference to the transport.
+    ///
+    /// The default implementation is for transports that free their port when they are dropped. A
+    /// wrapper should forward the call.
+    fn closed(&self) -> BoxFuture<'static> {
+        Box::pin(std::future::ready(()))
+    }
+}
+
+/// Returns a future that completes when the caller has dropped `transport`, and its port is free.
+pub(crate) fn closed_after_drop(transport: &Arc<dyn Transport>) -> BoxFuture<'static> {
+    let is_shared = Arc::strong_count(transport) > 1;
+    if is_shared { Box::pin(std::future::ready(())) } else { transport.closed() }
 }
 
 /// The result of [`Transport::test_machine`].
@@ -355,6 +385,15 @@ pub enum TransportError {
         bytes: u64,
         /// The limit in bytes.
         max_bytes: u64,
+    },
+    /// An address is beyond loopback, and nothing protects the connections between the servers.
+    #[error(
+        "{address:?} is not a loopback address, so the peer port needs a decision: a shared \
+         `secret`, certificates (`tls`), or `trust_network` if no other host can reach the port"
+    )]
+    Unprotected {
+        /// The address.
+        address: String,
     },
     /// The peer cannot be reached.
     #[error("the peer cannot be reached: {reason}")]

@@ -61,6 +61,9 @@ pub struct PeerStats {
     pub round_trip: Option<Duration>,
     /// The version of the protocol that both servers use. `None` before the first connection.
     pub version: Option<u8>,
+    /// Why the last handshake has failed, for example because the secrets differ. `None` if it has
+    /// succeeded, if the peer has not responded, or if another server is at its address.
+    pub refusal: Option<String>,
 }
 
 /// The number of connections from one host that were rejected for the same reason.

@@ -47,7 +47,7 @@ use crate::state::time::LogTime;
 /// async fn main() -> Result<(), kontiki::Error> {
 ///     let node = Node::builder(Tokio::current(), Counter::default())
 ///         .data_dir("data")
-///         .transport(Tcp::listen("10.0.0.1:4647"))
+///         .transport(Tcp::listen("10.0.0.1:4647").secret(kontiki::read_text("secret")?))
 ///         .cluster(["10.0.0.1:4647", "10.0.0.2:4647", "10.0.0.3:4647"])
 ///         .exactly_once()
 ///         .start()

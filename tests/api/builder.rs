@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki::runtime::sim::Sim;
 use kontiki::storage::{LogStore as _, MemoryLogStore, MemorySnapshotStore, SnapshotStore as _};
 use kontiki::transport::Bound;
-use kontiki::{Builder, Node, Role, StartError, Status, StopReason};
+use kontiki::{Builder, Node, Role, StartError, StopReason};
 use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
@@ -30,27 +30,6 @@ fn builder(sim: &Sim, network: &Network, n: u64) -> Builder<Node<Journal>> {
 
 async fn write(node: &Node<Journal>) -> usize {
     node.propose(&"x".to_owned()).await.unwrap()
-}
-
-#[test]
-fn single_server_accepts_others() {
-    run(|sim, network| async move {
-        let first = || builder(&sim, &network, 1).data_dir("data").single_server().start();
-        let killed = first().await.unwrap();
-        assert_eq!(write(&killed).await, 1);
-        let cluster = killed.raft().status().cluster;
-        let second = builder(&sim, &network, 2).in_memory().cluster([address(1)]);
-        let second = second.start().await.unwrap();
-        second.ready(LIMIT).await.unwrap();
-        let are_both_voters = |status: &Status| status.membership.voters().count() == 2;
-        second.raft().wait_until(LIMIT, are_both_voters).await.unwrap();
-
-        sim.kill(1);
-        let restarted = first().await.unwrap();
-        assert_eq!(restarted.raft().status().cluster, cluster);
-        restarted.ready(LIMIT).await.unwrap();
-        assert_eq!(write(&restarted).await, 2);
-    });
 }
 
 /// A fixed id usually needs a new token for each cluster.

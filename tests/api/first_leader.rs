@@ -49,7 +49,7 @@ fn server_with_its_data_in_memory_leads_at_once() {
 #[test]
 fn only_voter_leads_early_after_it_has_read_its_changes() {
     run(|machines| async move {
-        let first = machines.single(Journal::default()).await;
+        let first = machines.growing(Journal::default()).await;
         let second = start(machines.builder(2, Journal::default()).cluster([address(1)])).await;
         let both_vote = |status: &Status| status.membership.voters().count() == 2;
         first.raft().wait_until(LIMIT, both_vote).await.unwrap();
@@ -57,7 +57,7 @@ fn only_voter_leads_early_after_it_has_read_its_changes() {
         first.raft().change_membership(Change::Demote(second.raft().id())).await.unwrap();
         machines.sim.kill(1);
         let began = machines.sim.elapsed();
-        machines.single(Journal::default()).await;
+        machines.growing(Journal::default()).await;
         assert!(machines.sim.elapsed() - began < 10 * TICK);
     });
 }

@@ -8,7 +8,7 @@ use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::Sim;
 use kontiki::storage::FileStoreConfig;
 use kontiki::transport::Bound;
-use kontiki::{Builder, Node, State};
+use kontiki::{Builder, Member, Node, Raft, State};
 use kontiki_transport_memory::Network;
 
 use crate::harness::address;
@@ -80,6 +80,13 @@ impl Machines {
         start(self.builder(1, state).single_server()).await
     }
 
+    /// Starts a cluster of one server that accepts more members.
+    pub(crate) async fn growing<S: State>(&self, state: S) -> Node<S> {
+        let node = self.builder(1, state).start().await.unwrap();
+        bootstrap_alone(node.raft()).await;
+        node
+    }
+
     pub(crate) async fn three<S: State + Default>(&self) -> Vec<Node<S>> {
         join_all((1..=3).map(|n| start(self.member(n, S::default())))).await
     }
@@ -124,6 +131,14 @@ pub(crate) async fn start<S: State>(builder: Builder<Node<S>>) -> Node<S> {
     let node = builder.start().await.unwrap();
     node.ready(LIMIT).await.unwrap();
     node
+}
+
+/// Forms a cluster of one server, unless the server has a cluster, and waits until it is ready.
+pub(crate) async fn bootstrap_alone(raft: &Raft) {
+    if raft.status().cluster.is_nil() {
+        raft.bootstrap(vec![Member::voter(raft.id(), raft.address())], "").await.unwrap();
+    }
+    raft.ready(LIMIT).await.unwrap();
 }
 
 /// Returns the number of the server that leads.

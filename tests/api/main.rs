@@ -8,6 +8,9 @@
 
 #[path = "../../examples/custom_transport/local_network.rs"]
 mod local_network;
+#[cfg(unix)]
+#[path = "../../examples/custom_transport/unix_sockets.rs"]
+mod unix_sockets;
 
 #[cfg(feature = "slow-tests")]
 mod application_errors;
@@ -60,6 +63,7 @@ mod old_images;
 mod operations;
 mod options;
 mod overload;
+mod peer_port;
 mod proposals;
 mod reads;
 mod recovered_server;
@@ -69,6 +73,7 @@ mod restorations;
 mod run_until;
 #[cfg(feature = "slow-tests")]
 mod scenarios;
+mod secrets;
 mod server_options;
 mod sessions;
 mod settings;

@@ -28,7 +28,7 @@ async fn time_to_lead(machines: &Machines, listed: &[u64]) -> Duration {
 #[test]
 fn old_image_of_a_single_server_does_not_elect_itself() {
     run(|machines| async move {
-        let first = machines.single(Journal::default()).await;
+        let first = machines.growing(Journal::default()).await;
         write(&first).await;
         machines.take_image(1).await;
         let others = join_all([2, 3].map(|n| start(machines.member(n, Journal::default())))).await;
@@ -69,7 +69,7 @@ fn silence_delays_the_only_voter_and_other_clusters_do_not() {
 #[test]
 fn learner_does_not_hold_back_its_only_voter() {
     run(|machines| async move {
-        let mut first = machines.single(Journal::default()).await;
+        let mut first = machines.growing(Journal::default()).await;
         let learner = machines.builder(2, Journal::default()).cluster([address(1)]);
         let learner = start(learner.configure(|config| config.role = kontiki::Role::Learner)).await;
         for round in 0..10 {

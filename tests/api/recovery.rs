@@ -204,7 +204,7 @@ async fn find_leader(cluster: &Cluster, data: &StoppedServer, n: u64) -> Option<
     let transport = Bound::new(cluster.network.endpoint(address(n)), address(n));
     let timeout = Duration::from_secs(5);
     let found = data.find_leader(&*cluster.runtime, transport, timeout).await;
-    found.map(|member| member.id)
+    found.unwrap().map(|member| member.id)
 }
 
 /// The first requests of the recovery tool arrive during an election.
@@ -219,5 +219,5 @@ pub(crate) async fn leader_elected_later_prevents_a_recovery(mut cluster: Cluste
     let bound = Bound::new(cluster.network.endpoint(address(stopped)), address(stopped));
     let found = data.find_leader(&*cluster.runtime, bound, Duration::from_secs(5)).await;
     let new = cluster.leader().await;
-    assert_eq!(found.map(|member| member.id), Some(id(new)));
+    assert_eq!(found.unwrap().map(|member| member.id), Some(id(new)));
 }

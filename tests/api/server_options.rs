@@ -136,19 +136,50 @@ fn invalid_witness_prevents_the_start() {
 }
 
 #[test]
-fn never_form_cluster_is_an_option() {
-    run(|machines| async move {
-        let settings = |on: bool| single(json!({ "never_form_cluster": on }));
-        let error = start(&machines.sim, 1, settings(true)).await.err().unwrap();
-        let text = Chain(&error).to_string();
-        assert!(text.contains("must never form a cluster"), "{text}");
-
-        for is_guarded in [false, true] {
-            let node = start(&machines.sim, 2, settings(is_guarded)).await.unwrap();
-            node.ready(LIMIT).await.unwrap();
-            node.shutdown().await.unwrap();
-        }
+fn secret_file_and_name_are_options() {
+    let files = [SECRET.to_owned(), format!("\u{feff}\r\n{SECRET}\r\n\r\n"), SECRET.repeat(2)];
+    let files = files.map(|text| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        file
     });
+
+    run(|machines| async move {
+        let mut nodes = Vec::new();
+        for (n, file) in (1..).zip(&files) {
+            let mut settings = member(n, 2);
+            settings["name"] = format!("n{n}").into();
+            settings["secret_file"] = file.path().to_str().into();
+            nodes.push(start(&machines.sim, n, settings).await.unwrap());
+        }
+
+        nodes[0].ready(LIMIT).await.unwrap();
+        nodes[2].ready(LIMIT).await.unwrap_err();
+        let membership = nodes[0].status().membership;
+        let mut names = Vec::from_iter(membership.members().map(|member| &member.name));
+        names.sort();
+        assert_eq!(names, ["n1", "n2"]);
+    });
+}
+
+#[test]
+fn invalid_protection_prevents_the_start() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, SECRET).unwrap();
+
+    for (settings, reason) in [
+        (json!({ "secret_file": "missing" }), "missing: "),
+        (json!({ "tls": "certs" }), "must be set together"),
+        (json!({ "tls_cluster": "flags" }), "must be set together"),
+        (json!({ "tls": "missing", "tls_cluster": "flags" }), "missing"),
+        (json!({ "tls": "c", "tls_cluster": "flags", "secret_file": secret.path() }), "either"),
+    ] {
+        run(|machines| async move {
+            let error = start(&machines.sim, 1, single(settings)).await.err().unwrap();
+            let text = Chain(&error).to_string();
+            assert!(text.contains(reason), "{text}");
+        });
+    }
 }
 
 #[test]
@@ -194,3 +225,5 @@ fn rolling_restart_logs_no_warning() {
         assert!(lines.contains("no node is running") && !lines.contains("WARN"), "{lines}");
     });
 }
+
+const SECRET: &str = "the secret of the servers";

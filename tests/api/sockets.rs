@@ -64,7 +64,7 @@ impl Sockets {
 }
 
 /// Returns the certificate of the server at this address: `server-1` has the name `n1`.
-fn certificate(address: &str) -> Tls {
+pub(crate) fn certificate(address: &str) -> Tls {
     static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("api");
         let authority = Authority::new("a test").unwrap();
@@ -93,8 +93,8 @@ impl Mapped {
 
 #[async_trait]
 impl Transport for Mapped {
-    fn check(&self, address: &str, message_bytes: u64) -> Result<u64, TransportError> {
-        self.inner.check(address, message_bytes)
+    fn check(&self, _: &str, message_bytes: u64) -> Result<u64, TransportError> {
+        self.inner.check("", message_bytes)
     }
 
     fn attach(&self, inbox: Arc<dyn Inbox>) {

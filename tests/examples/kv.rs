@@ -239,7 +239,7 @@ fn tls_protects_both_ports() {
         let arguments = ["--name", "n3", "--peer", "127.0.0.1:0", "--http", "127.0.0.1:0"];
         let arguments = [&arguments[..], &["--data", text(&data), "--join", &join]].concat();
         let ended = Program::start("kv", &arguments).wait().await;
-        assert!(ended.errors.contains("no server responded"), "{}", ended.errors);
+        assert!(ended.errors.contains("their secret or certificates"), "{}", ended.errors);
     });
 }
 

@@ -68,7 +68,8 @@ async fn serve(process: Arc<SimProcess>, runtime: Arc<dyn Runtime>) {
     segments.segment_bytes = 8_192;
     let log = FileLogStore::open(process.files("log"), segments).await.unwrap();
     let snapshots = FileSnapshotStore::open(process.files("snapshots")).await.unwrap();
-    let bound = TcpTransport::bind(runtime.clone(), process.clone(), &peer, TcpConfig::default());
+    let tcp = TcpConfig { trust_network: true, ..TcpConfig::default() };
+    let bound = TcpTransport::bind(runtime.clone(), process.clone(), &peer, tcp);
     let mut config = Config::default();
     config.id = Some(NodeId::from(n));
     config.address = peer.clone();

@@ -45,9 +45,7 @@ spec:
         env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: FLAGS_OPERATOR_TOKEN, valueFrom: {secretKeyRef: {name: flags, key: operator-token}}}
-        - {name: FLAGS_JOIN_SECRET, valueFrom: {secretKeyRef: {name: flags, key: join-secret}}}
-        # Uncomment this once the cluster has formed. Pods with empty volumes then form no new one.
-        # - {name: FLAGS_NEVER_FORM_CLUSTER, value: "true"}
+        - {name: FLAGS_SECRET, valueFrom: {secretKeyRef: {name: flags, key: secret}}}
         # For the tool `kontiki` in the container.
         - {name: NOMAD_ADDR, value: "http://127.0.0.1:8080"}
         - {name: NOMAD_TOKEN, valueFrom: {secretKeyRef: {name: flags, key: operator-token}}}

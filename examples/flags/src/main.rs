@@ -94,8 +94,14 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
     if let Some(address) = &settings.advertise {
         transport = transport.advertise(address);
     }
+    if let Some(secret) = &settings.secret {
+        transport = transport.secret(secret);
+    }
     if let Some(directory) = &settings.tls {
         transport = transport.tls(Tls::new("flags", directory));
+    }
+    if settings.trust_network {
+        transport = transport.trust_network();
     }
 
     let mut builder = Node::builder(Tokio::current(), Flags::default())
@@ -109,8 +115,8 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
     if let Some(path) = &settings.require_marker_file {
         builder = builder.require_marker_file(path);
     }
-    if settings.never_form_cluster {
-        builder = builder.never_form_cluster();
+    if let Some(name) = &settings.name {
+        builder = builder.name(name);
     }
     if settings.single_server {
         builder = builder.single_server();

@@ -14,7 +14,7 @@ pub(crate) struct Settings {
     pub(crate) data: PathBuf,
     pub(crate) require_mount: bool,
     pub(crate) require_marker_file: Option<PathBuf>,
-    pub(crate) never_form_cluster: bool,
+    pub(crate) name: Option<String>,
     pub(crate) http: String,
     /// Whether other machines can reach `http`. Writes then need the operator token.
     pub(crate) is_public: bool,
@@ -22,7 +22,9 @@ pub(crate) struct Settings {
     pub(crate) advertise: Option<String>,
     pub(crate) cluster: Vec<String>,
     pub(crate) single_server: bool,
+    pub(crate) secret: Option<String>,
     pub(crate) tls: Option<PathBuf>,
+    pub(crate) trust_network: bool,
     pub(crate) operator_token: Option<String>,
     pub(crate) join_secret: Option<String>,
     pub(crate) witness: Option<String>,
@@ -58,8 +60,7 @@ impl Settings {
             "FLAGS_REQUIRE_MARKER_FILE",
             file.require_marker_file,
         )?;
-        let never_form_cluster =
-            pick(options.never_form_cluster, "FLAGS_NEVER_FORM_CLUSTER", file.never_form_cluster)?;
+        let trust_network = pick(options.trust_network, "FLAGS_TRUST_NETWORK", file.trust_network)?;
 
         let http = pick(options.http, "FLAGS_HTTP", file.http)?;
         let http = http.unwrap_or_else(|| "127.0.0.1:8080".to_owned());
@@ -81,13 +82,15 @@ impl Settings {
             data: not_empty("data", data)?.ok_or(SettingsError::NoData)?,
             require_mount: require_mount.unwrap_or(false),
             require_marker_file: not_empty("require_marker_file", marker_file)?,
-            never_form_cluster: never_form_cluster.unwrap_or(false),
+            name: pick(options.name, "FLAGS_NAME", file.name)?,
             http,
             is_public,
             listen: listen.unwrap_or_else(|| "127.0.0.1:4647".to_owned()),
             advertise: pick(options.advertise, "FLAGS_ADVERTISE", file.advertise)?,
             cluster,
             single_server,
+            secret: secret(options.secret_file, "FLAGS_SECRET", file.secret_file)?,
+            trust_network: trust_network.unwrap_or(false),
             tls: not_empty("tls", pick(options.tls, "FLAGS_TLS", file.tls)?)?,
             operator_token,
             join_secret: secret(
@@ -132,7 +135,7 @@ pub(crate) enum SettingsError {
 /// is FLAGS_DRAIN_SECONDS and drain_seconds. Options override variables, which override the file.
 ///
 /// Secrets are not options, because other users can see the arguments of a process. Name their
-/// files, or set FLAGS_OPERATOR_TOKEN, FLAGS_JOIN_SECRET and FLAGS_WITNESS_TOKEN.
+/// files, or set FLAGS_SECRET, FLAGS_OPERATOR_TOKEN, FLAGS_JOIN_SECRET and FLAGS_WITNESS_TOKEN.
 #[derive(Default, Deserialize, Parser)]
 #[serde(deny_unknown_fields)]
 struct Options {
@@ -149,9 +152,9 @@ struct Options {
     /// Do not start unless this file exists. A relative path begins at the data directory
     #[arg(long, value_name = "FILE")]
     require_marker_file: Option<PathBuf>,
-    /// Without data, only join an existing cluster. Set this once the cluster has formed
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    never_form_cluster: Option<bool>,
+    /// The name of this server in logs and in the operator API [default: its address]
+    #[arg(long)]
+    name: Option<String>,
     /// The address for clients, probes and operators [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDRESS")]
     http: Option<String>,
@@ -167,6 +170,13 @@ struct Options {
     /// Form a cluster of this server alone, for development
     #[arg(long, num_args = 0, default_missing_value = "true")]
     single_server: Option<bool>,
+    /// The file with the secret of the cluster, which encrypts the connections between its servers.
+    /// Beyond loopback, a server needs this, --tls or --trust-network
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Use neither a secret nor certificates, because no other host can reach the peer port
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    trust_network: Option<bool>,
     /// Encrypt the connections between servers with ca.crt, tls.crt and tls.key in this directory
     #[arg(long, value_name = "DIRECTORY")]
     tls: Option<PathBuf>,

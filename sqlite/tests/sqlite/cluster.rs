@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::io::Cursor;
-use kontiki::{BootstrapError, Builder, Raft, StartError};
+use kontiki::{BootstrapError, Builder, Member, Raft, StartError};
 use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::Database;
 use kontiki_transport_tcp::Tcp;
@@ -27,6 +27,12 @@ async fn start_alone(runtime: &TestRuntime, directory: &Path, database: &Databas
     raft
 }
 
+/// Forms a cluster of one server that accepts more members.
+async fn bootstrap_alone(raft: &Raft) {
+    raft.bootstrap(vec![Member::voter(raft.id(), raft.address())], "").await.unwrap();
+    raft.ready(LIMIT).await.unwrap();
+}
+
 async fn execute(raft: &Raft, sql: &'static str) {
     kontiki_sqlite::response(raft.propose(sql).await.unwrap().response).unwrap();
 }
@@ -36,7 +42,8 @@ fn new_server_and_backup_get_the_database() {
     run(async |runtime| {
         let [one, two] = [(); 2].map(|()| tempdir().unwrap());
         let databases = [open(one.path()), open(two.path())];
-        let first = start_alone(runtime, one.path(), &databases[0]).await;
+        let first = builder(runtime, one.path(), &databases[0]).start().await.unwrap();
+        bootstrap_alone(&first).await;
         execute(&first, "CREATE TABLE t (n) | INSERT INTO t VALUES (zeroblob(3000000))").await;
         let second = builder(runtime, two.path(), &databases[1]).start().await.unwrap();
         let address = first.status().member().unwrap().address.clone();

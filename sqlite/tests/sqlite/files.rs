@@ -23,6 +23,8 @@ fn single_server_begins_with_its_file_and_a_joining_server_keeps_its_own() {
         plain::execute(&servers.path(1), OWN);
         servers.launch(0, servers.unlisted(0, |it| it).unwrap().single_server()).await;
         servers.execute("INSERT INTO t DEFAULT VALUES").await;
+        servers.stop(0).await;
+        servers.start(0).await;
         servers.launch(1, servers.unlisted(1, |it| it).unwrap()).await;
         servers[1].raft().join([address(0)]).await.unwrap();
         assert_eq!(servers.content().await["t"].len(), 1);
@@ -56,6 +58,8 @@ fn server_with_a_file_joins_through_a_list() {
         plain::execute(&servers.path(1), OWN);
         servers.launch(0, servers.unlisted(0, |it| it).unwrap().single_server()).await;
         servers.execute("CREATE TABLE t (n)").await;
+        servers.stop(0).await;
+        servers.start(0).await;
         servers.start(1).await;
         assert!(servers.content().await.contains_key("t"));
         assert_eq!(plain::number(&servers.file("1.db.kept-1"), COUNT), 1);

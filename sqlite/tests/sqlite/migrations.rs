@@ -81,6 +81,8 @@ fn new_server_with_a_reordered_list_stops() {
         let mut servers = Servers::new(runtime, 2);
         servers.launch(0, servers.unlisted(0, release([ITEMS])).unwrap().single_server()).await;
         servers.content().await;
+        servers.stop(0).await;
+        servers.start_with(0, release([ITEMS])).await;
         servers.start_with(1, release([CENTS, ITEMS])).await;
         assert!(servers.stop_reason(1).await.contains("migration 1 of this release differs"));
         servers.stop_all().await;

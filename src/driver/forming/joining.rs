@@ -39,6 +39,16 @@ impl Forming {
             return;
         }
 
+        // The search passes stored addresses, of which one that works is enough.
+        let transport = node.network.transport();
+        let error = addresses.iter().find_map(|address| transport.check(address, 0).err());
+        if let Some(error) = error
+            && !matches!(responder, Responder::None)
+        {
+            responder.fail(JoinError::Address { reason: error.to_string() });
+            return;
+        }
+
         self.state = Phase::Joining(Joining {
             addresses,
             requests: 0,

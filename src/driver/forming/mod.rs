@@ -31,6 +31,7 @@ pub(super) mod first_members;
 mod fixed_id;
 mod joining;
 mod only_voter;
+pub(super) mod permit;
 pub(super) mod state;
 
 use self::discovery::{NO_ROUND, redact_membership, request_introduction};
@@ -74,6 +75,8 @@ impl Forming {
             self.report_replacement(node, None);
         }
 
+        self.permit.tick(node);
+
         // A restarted single voter checks that its data is no old copy before it elects itself.
         if let Some(check) = &mut self.only_voter {
             let is_still_needed = check.tick(node);
@@ -103,6 +106,7 @@ impl Forming {
         let decision = search.next_step(node.now)?;
         // A server that must not form a cluster gets `Wait` instead of `Create`.
         let decision = restrict_founding(node, decision, self.state_without_log);
+        let decision = self.permit.restrict(decision);
 
         let config = &node.env.config;
         let request_deadline = node.now + config.request_timeout;
@@ -243,11 +247,6 @@ impl Forming {
         }
 
         // The server must not be set up to enter a cluster in another way.
-        if node.env.server.joins_only {
-            return Err(BootstrapError::Membership(
-                "this server has no data, and must never form a cluster",
-            ));
-        }
         if self.search.is_some() {
             // The other listed servers may be forming a cluster with this one.
             return Err(BootstrapError::Membership(
@@ -257,6 +256,11 @@ impl Forming {
 
         // The arguments must be valid for this server.
         check_first_members(members, node.env.id).map_err(BootstrapError::Membership)?;
+        for member in members {
+            if let Err(error) = node.network.transport().check(&member.address, 0) {
+                return Err(BootstrapError::Address { reason: error.to_string() });
+            }
+        }
         if !node.env.existing_data.may_found(members.len()) {
             return Err(BootstrapError::Membership(
                 "only a single server can begin with a non-empty database",
@@ -358,7 +362,7 @@ impl Forming {
             Phase::Founding(_) => return self.finish_founding(node),
             Phase::CatchingUp(CatchingUp { cluster, .. }) => {
                 node.shared.set_cluster(cluster);
-                warn_if_anyone_may_join(node);
+                self.permit.tick(node);
             }
             Phase::Searching | Phase::Checking(_) | Phase::Joining(_) | Phase::Member => {}
         }
@@ -407,7 +411,7 @@ impl Forming {
         // Publish the cluster before the caller of `bootstrap` receives its id.
         node.shared.set_cluster(id);
         node.publish();
-        warn_if_anyone_may_join(node);
+        self.permit.tick(node);
         self.become_member(node);
         responder.respond_locally(Ok(id));
         Some(first)
@@ -573,9 +577,9 @@ fn restrict_founding(
     decision
 }
 
-/// Returns whether this server must not form a cluster with the listed servers.
+/// Returns whether this server has data from before kontiki, which the other founders would lack.
 fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
-    env.server.joins_only || !env.existing_data.may_found(env.config.cluster.len())
+    !env.existing_data.may_found(env.config.cluster.len())
 }
 
 /// Returns how a founder may skip its first election timeout: as the leader that a multi-group
@@ -583,14 +587,6 @@ fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
 fn founder_head_start(node: &NodeContext) -> HeadStart {
     let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
     if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce }
-}
-
-/// Logs a warning if every host may join. In a [`Host`](crate::Host), the catalog determines
-/// who joins a group.
-fn warn_if_anyone_may_join(node: &NodeContext) {
-    if node.env.host.is_none() {
-        node.shared.warn_if_open(&node.env.config);
-    }
 }
 
 /// Remembers the address of a member that has responded to a request of this member. The response

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::only_voter::OnlyVoter;
+use super::permit::Permit;
 use crate::common::id::{ClusterId, LogId};
 use crate::config::Config;
 use crate::core::Core;
@@ -29,6 +30,7 @@ pub(crate) struct Forming {
     /// When the leader last said that this server must wait to replace its old id.
     pub(super) replacement_pending_at: Option<Instant>,
     pub(super) only_voter: Option<OnlyVoter>,
+    pub(super) permit: Permit,
 }
 
 /// The transitions are listed in `mod.rs`.
@@ -129,6 +131,7 @@ impl Forming {
     pub(crate) fn new(
         cluster: ClusterId,
         state_without_log: Option<LogId>,
+        permit: Permit,
         core: &Core,
         env: &Env,
         now: Instant,
@@ -162,6 +165,7 @@ impl Forming {
             state_without_log,
             replacement_pending_at: None,
             only_voter,
+            permit,
         }
     }
 
@@ -208,7 +212,8 @@ impl Joining {
         if let Some(error) = self.last_error.take() {
             return error;
         }
-        unreachable_error(&self.addresses, own_address, transport)
+        refused_error(&self.addresses, transport)
+            .or_else(|| unreachable_error(&self.addresses, own_address, transport))
             .unwrap_or_else(|| JoinError::NoResponse { addresses: self.addresses.clone() })
     }
 }
@@ -312,6 +317,10 @@ impl Search {
             return FormationProblem::OtherSpelling { address, listed: addresses.clone() }.into();
         }
 
+        if let Some(error) = refused_error(addresses, transport) {
+            return error;
+        }
+
         // If no server has ever responded, the others may be unable to connect to this one.
         if !self.has_response
             && let Some(error) = unreachable_error(addresses, own_address, transport)
@@ -320,6 +329,14 @@ impl Search {
         }
         problem.into()
     }
+}
+
+/// Returns the error if the handshake with one of the `addresses` has failed.
+fn refused_error(addresses: &[String], transport: &dyn Transport) -> Option<JoinError> {
+    let peers = transport.stats().peers.into_iter();
+    let mut listed = peers.filter(|peer| addresses.contains(&peer.address));
+    listed
+        .find_map(|peer| Some(JoinError::Refused { reason: peer.refusal?, address: peer.address }))
 }
 
 /// Returns the error if servers have received requests, but no response has arrived: they cannot

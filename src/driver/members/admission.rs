@@ -147,7 +147,8 @@ impl JoinAdmission {
         rejection
     }
 
-    fn report(&mut self, node: &NodeContext, member: &Member, reason: JoinRejection) {
+    /// Reports a rejected server, unless one was reported a moment ago.
+    pub(crate) fn report(&mut self, node: &NodeContext, member: &Member, reason: JoinRejection) {
         if node.now >= self.next_join_report {
             self.next_join_report = node.now + WARNING_INTERVAL;
             node.shared.record(EventKind::JoinRejected {

@@ -13,7 +13,7 @@ use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
 use crate::membership::{
     Change, ChangeOptions, Intent, LostDiskStep, Member, MembershipError, Role,
 };
-use crate::results::event::EventKind;
+use crate::results::event::{EventKind, JoinRejection};
 use crate::results::wire::ReplacementPending;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
@@ -29,6 +29,13 @@ impl Members {
         save_error: Option<&str>,
     ) -> Next {
         if let Err(rejection) = self.admission.check_approval(node, &member) {
+            node.network.respond_to_joiner(request_id, member.address, Err(rejection));
+            return Next::Nothing;
+        }
+
+        if node.env.server.is_single {
+            self.admission.report(node, &member, JoinRejection::SingleServer);
+            let rejection = MembershipError::SingleServer.into_rejection();
             node.network.respond_to_joiner(request_id, member.address, Err(rejection));
             return Next::Nothing;
         }

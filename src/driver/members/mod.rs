@@ -329,12 +329,31 @@ fn plan_with_health_check(node: &mut NodeContext, request: &ChangeRequest) -> Pl
         return Ok(None);
     };
 
+    check_new_members(node, &record.after)?;
+
     // A leader exchanges its witness by separate rules.
     let is_exempt = request.options.is_forced || matches!(request.intent, Intent::Witness(_));
     if !is_exempt {
         node.core.check_evidence(&record.after)?;
     }
     Ok(Some(record))
+}
+
+/// Returns an error if this server cannot work with the members or addresses that `after` adds.
+/// Stored ones are not checked, so that a cluster can always remove or correct them.
+fn check_new_members(node: &NodeContext, after: &Membership) -> Result<(), MembershipError> {
+    let before = node.core.membership();
+    for member in after.all_members() {
+        if node.env.server.is_single && member.id != node.env.id {
+            return Err(MembershipError::SingleServer);
+        }
+
+        let is_stored = before.all_members().any(|old| old.address == member.address);
+        if !is_stored && let Err(error) = node.network.transport().check(&member.address, 0) {
+            return Err(MembershipError::BadAddress { reason: error.to_string() });
+        }
+    }
+    Ok(())
 }
 
 /// Responds with the membership that a change would produce, without making the change.

@@ -389,18 +389,6 @@ impl SharedNode {
         }
     }
 
-    /// Logs a warning if every host may join. Call this when a node starts as a member, forms a
-    /// cluster or joins one.
-    pub(super) fn warn_if_open(&self, config: &Config) {
-        if config.is_open_to_other_hosts() {
-            tracing::warn!(
-                parent: &self.span,
-                "every host that reaches the peer port can join the cluster; \
-                 set Config::join_policy to restrict this"
-            );
-        }
-    }
-
     /// Logs the warnings about settings that have no effect.
     pub(crate) fn warn_of_ignored(&self, settings: &[String]) {
         for setting in settings {

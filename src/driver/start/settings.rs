@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use crate::config::Ticks;
+use crate::driver::forming::permit::PermitSettings;
 use crate::driver::{HostShare, ServerEnv};
 use crate::parts::Parts;
 use crate::results::operations::StartError;
 use crate::state::companion::Companion;
+use crate::storage::StorageError;
 
 /// The settings of a node in addition to those in its [`Parts`].
 pub(super) struct Settings {
     pub(super) ticks: Ticks,
     pub(super) companion: Option<Arc<dyn Companion>>,
     pub(super) server: ServerEnv,
+    pub(super) permit: PermitSettings,
     /// `None` if this node does not run in a [`Host`](crate::Host).
     pub(super) host: Option<Arc<HostShare>>,
     /// The value of `max_inflight_appends` before it was limited to the queue of the transport.
@@ -43,7 +46,7 @@ impl Settings {
 pub(super) fn check_settings(
     parts: &mut Parts,
     host: Option<Arc<HostShare>>,
-    server: ServerEnv,
+    mut server: ServerEnv,
 ) -> Result<Settings, StartError> {
     let ticks = parts.config.ticks()?;
 
@@ -58,7 +61,16 @@ pub(super) fn check_settings(
     let requested_inflight_appends = parts.config.max_inflight_appends;
     fit_to_transport(parts)?;
 
-    Ok(Settings { ticks, companion, server, host, requested_inflight_appends })
+    // The catalog of a `Host` creates its groups, which therefore need no permit.
+    let permit = match host {
+        Some(_) => PermitSettings::default(),
+        None => PermitSettings::new(parts, &server)
+            .map_err(StorageError::io("looking for the permit"))?,
+    };
+    // A node in memory is for tests, and no restart of it could keep its cluster.
+    server.is_single &= !parts.log.is_in_memory();
+
+    Ok(Settings { ticks, companion, server, host, permit, requested_inflight_appends })
 }
 
 /// Checks that the transport supports the configuration, and limits the appends to its queue.

@@ -7,8 +7,8 @@ use tracing::Instrument as _;
 use super::settings::Settings;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::version::UnsupportedVersion;
-use crate::config::Config;
-use crate::core::{DataLoss, committed_membership};
+use crate::config::{Config, ConfigError};
+use crate::core::{DataLoss, committed_membership, membership_at};
 use crate::driver::SharedNode;
 use crate::driver::snapshots::restore::{Restored, usable_snapshots};
 use crate::driver::snapshots::save::prune;
@@ -67,9 +67,42 @@ pub(super) async fn recover_stores(
     let snapshots = usable_snapshots(&*parts.snapshots, &recovered, identity.node).await?;
     let membership = supported_membership(&parts.config, &recovered, snapshots.first())?;
 
+    if settings.server.is_single {
+        check_alone(settings, &recovered, identity, &membership)?;
+    }
+
     let stored =
         StoredData { recovered, identity, snapshots, membership, log_directory, is_in_memory };
     Ok((parts, stored))
+}
+
+/// Returns an error if a single server belongs to a cluster with other members.
+fn check_alone(
+    settings: &Settings,
+    recovered: &Recovered,
+    identity: Identity,
+    committed: &Membership,
+) -> Result<(), StartError> {
+    let is_alone = if identity.cluster.is_nil() {
+        // A server with old data would join the cluster of that data again.
+        let old_cluster = settings.server.old_cluster.as_ref();
+        old_cluster.is_none_or(|old| old.membership.all_members().count() == 1)
+    } else {
+        let newest = membership_at(recovered, recovered.last.index);
+        let newest = newest.map_err(StartError::Inconsistent)?;
+        let mut members = newest.all_members().chain(committed.all_members());
+        // A server that is still joining knows no members.
+        newest.member(identity.node).is_some() && members.all(|member| member.id == identity.node)
+    };
+
+    if !is_alone {
+        let error = ConfigError {
+            field: "single_server",
+            rule: "cannot start a member of a larger cluster; pass the list of servers instead",
+        };
+        return Err(error.into());
+    }
+    Ok(())
 }
 
 /// Returns the identity of this server. The first start creates it, and each later start checks

@@ -11,6 +11,7 @@ use crate::core::witness::WitnessVote;
 use crate::core::{ApplyJob, Core};
 use crate::driver::context::Shutdown;
 use crate::driver::env::Env;
+use crate::driver::forming::permit::Permit;
 use crate::driver::machine::applier::Applier;
 use crate::driver::machine::queue::ApplyQueue;
 use crate::driver::messages::{Call, Cost, SnapshotKind};
@@ -81,7 +82,8 @@ pub(super) async fn spawn_tasks(
 
     // Prepare the event loop. From here on, other servers can reach this node.
     let context = connect(parts.transport, core, env, &shared, now);
-    let mut driver = new_driver(context, log, log_directory, apply_queue, witness, summary);
+    let permit = Permit::new(settings.permit);
+    let mut driver = new_driver(context, log, log_directory, apply_queue, witness, permit, summary);
     // A backup is restored by uploading it in several log entries. Tell the event loop if the
     // replay has ended amid such an upload, because a snapshot would compact its first entries.
     driver.machine.replacement.set_applied(applier.current_upload(), now);
@@ -183,6 +185,7 @@ fn new_driver(
     log_directory: Option<Arc<dyn Files>>,
     apply_queue: ApplyQueue,
     witness: Witnessing,
+    permit: Permit,
     summary: RestoreSummary,
 ) -> Box<Driver> {
     log.start_maintenance(&node);
@@ -201,6 +204,7 @@ fn new_driver(
         forming: Forming::new(
             shared.local().cluster,
             summary.database_without_log,
+            permit,
             core,
             env,
             *now,

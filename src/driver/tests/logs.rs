@@ -12,14 +12,14 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use super::admission::send_request;
 use super::fake_transport::FakeTransport;
 use super::server::TestServer;
-use crate::common::id::{ClusterId, GroupId, LogId};
+use crate::common::id::{GroupId, LogId};
 use crate::config::join_policy::JoinPolicy;
 use crate::error::Removed;
 use crate::host::{Host, Kind};
 use crate::membership::{Change, Member};
 use crate::runtime::sim::Sim;
-use crate::storage::{FileStoreConfig, MemorySnapshotStore};
-use crate::transport::{Bound, MessageBody, Reply, RequestBody, Response};
+use crate::storage::FileStoreConfig;
+use crate::transport::{Bound, RequestBody};
 use crate::typed::{Node, State};
 
 thread_local! {
@@ -91,45 +91,6 @@ pub(super) fn take_lines() -> Vec<String> {
 pub(super) fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| tracing::subscriber::set_global_default(Logs).unwrap());
-}
-
-#[test]
-fn open_join_policy_is_logged_once() {
-    install();
-    let secret = JoinPolicy::new().with_secret([7; 16]);
-    TestServer::new(|parts| parts.config.join_policy = secret);
-    expect(&[STARTED, "the membership has changed"]);
-    let snapshots = Arc::new(MemorySnapshotStore::new());
-    let open = TestServer::new(|parts| parts.snapshots = snapshots.clone());
-    let warning = "every host that reaches the peer port can join the cluster";
-    expect(&[STARTED, "the membership has changed", warning]);
-    TestServer::new(|parts| {
-        parts.log = Box::new(open.log.clone());
-        parts.snapshots = snapshots.clone();
-    });
-    expect(&[STARTED, warning]);
-}
-
-/// Developers would learn to ignore the warning.
-#[test]
-fn open_join_policy_is_not_logged_on_loopback() {
-    install();
-    TestServer::new(|parts| parts.config.address = "127.0.0.1:4647".to_owned());
-    expect(&[STARTED, "the membership has changed"]);
-}
-
-#[test]
-fn open_join_policy_is_logged_after_joining() {
-    install();
-    let server = TestServer::uninitialized(|parts| parts.config.name = "n1".to_owned());
-    let _joined = server.call(|raft| async move { raft.join(["a2"]).await });
-    server.turn();
-    expect(&[STARTED]);
-    let id = server.requests()[0].id;
-    let result = Ok(Reply::Joined { cluster: ClusterId::from_random(1, 2) });
-    server.deliver(2, MessageBody::Response(Response { id, result }));
-    server.turn();
-    expect(&["every host that reaches the peer port can join the cluster"]);
 }
 
 #[test]

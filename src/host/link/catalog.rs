@@ -26,6 +26,10 @@ impl Transport for CatalogTransport {
         self.link.transport.check(address, message_bytes)
     }
 
+    fn is_local(&self, address: &str) -> bool {
+        self.link.transport.is_local(address)
+    }
+
     fn attach(&self, inbox: Arc<dyn Inbox>) {
         *lock(&self.link.catalog) = Some(Arc::downgrade(&inbox));
         let link = Arc::downgrade(&self.link);

@@ -22,9 +22,9 @@ use crate::common::id::{ClusterId, NodeId};
 use crate::common::lock::lock;
 use crate::driver::HostShare;
 use crate::membership::Member;
-use crate::runtime::Runtime;
+use crate::runtime::{BoxFuture, Runtime};
 use crate::transport::{
-    HostMessage, Inbox, Local, Message, MessageBody, Transport, TransportError,
+    HostMessage, Inbox, Local, Message, MessageBody, Transport, TransportError, closed_after_drop,
 };
 
 mod catalog;
@@ -99,6 +99,11 @@ impl HostLink {
     /// [`Peer`](crate::transport::Peer) is the id of its server as text.
     pub(crate) fn for_group(self: &Arc<Self>) -> Arc<dyn Transport> {
         Arc::new(GroupTransport::new(Arc::clone(self)))
+    }
+
+    /// Returns a future that completes when this link has been dropped, and its port is free.
+    pub(crate) fn closed(&self) -> BoxFuture<'static> {
+        closed_after_drop(&self.transport)
     }
 
     /// Replaces the other servers, from the membership of the catalog. This server may be among the

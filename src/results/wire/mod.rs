@@ -103,6 +103,8 @@ errors! { MembershipError {
     [14, Unavailable, ByCaller] StateNotSaved { reason: text },
     [15, Unknown, ByCaller] Unconfirmed,
     [16, Conflict, ByCaller] WitnessNeedsPair,
+    [17, Conflict, AfterFix] SingleServer,
+    [18, Invalid, AfterFix] BadAddress { reason: text },
 }}
 
 errors! { TransferError {

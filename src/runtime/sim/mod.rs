@@ -542,6 +542,10 @@ impl Runtime for SimProcess {
         let process = Arc::new(Self { sim: sim.clone(), id: *id, generation: *generation });
         Ok(process.files(&path.to_string_lossy()))
     }
+
+    fn is_simulated(&self) -> bool {
+        true
+    }
 }
 
 #[async_trait]

@@ -21,7 +21,7 @@ use kontiki::{
 
 use self::disk::Database;
 use crate::harness::address;
-use crate::machines::{LIMIT, Machines, SECOND, run};
+use crate::machines::{LIMIT, Machines, SECOND, bootstrap_alone, run};
 
 mod disk;
 #[cfg(feature = "slow-tests")]
@@ -50,8 +50,10 @@ impl Machines {
     }
 
     async fn alone(&self, database: &Database) -> Raft {
-        let raft = self.with(1, database).single_server().start().await.unwrap();
-        raft.ready(LIMIT).await.unwrap();
+        let raft = self.with(1, database).start().await.unwrap();
+        bootstrap_alone(&raft).await;
+        // Checkpoints need the newest version, which the leader activates at one of its ticks.
+        self.pause(SECOND).await;
         raft
     }
 
@@ -281,8 +283,8 @@ fn transfer_that_the_log_cannot_cover_ends_early() {
         let slow = |config: &mut Config| {
             (config.max_snapshot_rate, config.max_log_bytes) = (64 << 10, 100_000);
         };
-        let leader =
-            machines.with(1, &first).configure(slow).single_server().start().await.unwrap();
+        let leader = machines.with(1, &first).configure(slow).start().await.unwrap();
+        bootstrap_alone(&leader).await;
         leader.propose(vec![0; 1_000_000]).await.unwrap();
         let follower = machines.with(2, &second).cluster([address(1)]).start().await.unwrap();
         machines.pause(5 * SECOND).await;

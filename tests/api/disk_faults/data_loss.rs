@@ -107,7 +107,8 @@ fn server_with_the_only_copy_is_recovered_and_not_reset() {
 #[test]
 fn split_brain_is_noticed_after_a_restart() {
     run(|machines| async move {
-        let a = start(machines.notes(1).single_server()).await;
+        let a = machines.notes(1).start().await.unwrap();
+        crate::machines::bootstrap_alone(a.raft()).await;
         machines.take_image(1).await;
         let b = start(machines.notes_of_three(2)).await;
         let _c = start(machines.notes_of_three(3)).await;

@@ -41,7 +41,11 @@ fn server_finds_its_cluster_without_a_list() {
     run(|machines| async move {
         let nodes = machines.led_by_first(3, |_| {}).await;
         machines.join_again(3).await.unwrap();
-        let new = machines.builder(3, Journal::default()).single_server().start().await.unwrap();
+        let single = machines.builder(3, Journal::default()).single_server().start().await;
+        assert!(matches!(single, Err(StartError::Config(_))));
+        machines.sim.exit(3);
+
+        let new = machines.builder(3, Journal::default()).start().await.unwrap();
         assert_eq!(steps(new.raft()), [LostDiskStep::KeepsOldData]);
         let own = vec![Member::voter(new.raft().id(), address(3))];
         assert_eq!(new.raft().bootstrap(own, "").await, Err(BootstrapError::AlreadyInitialized));
@@ -59,7 +63,7 @@ fn old_data_outlasts_another_cluster() {
         let cluster = machines.led_by_first(3, |_| {}).await[0].status().cluster;
         machines.join_again(3).await.unwrap();
         [1, 2].into_iter().for_each(|n| machines.erase(n));
-        let _other = machines.single(Journal::default()).await;
+        let _other = machines.growing(Journal::default()).await;
         let last = machines.one_of(3, 3).start().await.unwrap();
         machines.pause(WAIT).await;
         assert_eq!(last.status().join_error, Some(FormationProblem::OldData { cluster }.into()));

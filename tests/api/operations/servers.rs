@@ -85,7 +85,6 @@ pub(super) struct Servers {
     pub(super) notes: String,
     /// The last process on each machine.
     processes: BTreeMap<u64, Server>,
-    has_formed: bool,
 }
 
 impl Servers {
@@ -98,7 +97,7 @@ impl Servers {
     ) -> Self {
         let processes = BTreeMap::new();
         let notes = String::new();
-        let mut servers = Self { machines, shape, metrics, notes, processes, has_formed: false };
+        let mut servers = Self { machines, shape, metrics, notes, processes };
         servers.form().await;
 
         servers.write(1).await;
@@ -128,8 +127,8 @@ impl Servers {
         for n in 1..=3 {
             self.mount_volume(n).await;
         }
+        self.machines.write_files(1, "data", vec![(PERMIT.to_owned(), Vec::new())]).await;
         self.start_all().await;
-        self.has_formed = true;
 
         if let Server::Host(host) = self.server(1) {
             for group in GROUPS {
@@ -160,10 +159,7 @@ impl Servers {
         // The two builders have the same methods, but no common trait.
         macro_rules! start {
             ($builder:expr) => {{
-                let mut builder = $builder.name(format!("n{n}")).configure(configure);
-                if self.has_formed {
-                    builder = builder.never_form_cluster();
-                }
+                let builder = $builder.name(format!("n{n}")).configure(configure);
                 builder.require_mount().require_marker_file(MARKER).start().await?
             }};
         }
@@ -252,9 +248,12 @@ impl Servers {
 }
 
 fn configure(config: &mut Config) {
+    // Simulated servers need a permit only if its path is set.
+    config.permit_file = Some(format!("data/{PERMIT}").into());
     config.exactly_once = true;
     config.scrub_every = 10 * SECOND;
 }
 
 pub(super) const MARKER: &str = "mounted";
+const PERMIT: &str = "new-cluster";
 pub(super) const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];

@@ -18,7 +18,7 @@ use tonic::transport::Endpoint;
 
 use crate::codec::{BytesValue, MAX_MESSAGE_BYTES, METHOD};
 use crate::socket::Connected;
-use crate::{Grpc, call, secret};
+use crate::{Grpc, call, greeting};
 
 /// Sockets whose connections are gRPC calls over the sockets of the runtime.
 #[derive(Debug)]
@@ -59,11 +59,14 @@ impl Net for GrpcNet {
         let socket = self.net.handshake(address, socket).await?;
         self.call(address, socket).await
     }
+
+    fn needs_host_and_port(&self) -> bool {
+        self.net.needs_host_and_port()
+    }
 }
 
 impl GrpcNet {
-    /// Starts a bidirectional gRPC call on a new socket, and returns it as a byte stream. If a
-    /// shared secret is configured, both ends first prove that they know it.
+    /// Starts a bidirectional gRPC call on a new socket, and returns it as a byte stream.
     async fn call(&self, address: &str, socket: BoxStream) -> io::Result<BoxStream> {
         socket.set_max_unacknowledged(self.settings.config.stall_timeout);
 
@@ -89,7 +92,7 @@ impl GrpcNet {
         });
 
         let connection = call::connection(incoming, outgoing);
-        secret::connect(self.settings.secret.as_ref(), &*self.runtime, connection).await
+        greeting::receive(self.settings.secret.is_some(), connection).await
     }
 }
 

@@ -34,7 +34,7 @@ struct Readme;
 mod call;
 mod client;
 mod codec;
-mod secret;
+mod greeting;
 mod server;
 mod shutdown;
 mod socket;
@@ -45,6 +45,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use kontiki::runtime::{Net, Runtime};
+use kontiki::tls::Secret;
 use kontiki::transport::{Bind, BindError, Bound};
 use kontiki_transport_tcp::TcpTransport;
 pub use kontiki_transport_tcp::TransportConfig;
@@ -52,7 +53,6 @@ use tonic::transport::{Endpoint, Error};
 use tonic::{Request, Status};
 
 use self::client::GrpcNet;
-use self::secret::Secret;
 pub use self::server::GrpcService;
 pub use self::shutdown::serve_until;
 pub use self::status::status;
@@ -63,6 +63,7 @@ pub use self::status::status;
 pub struct Grpc {
     address: String,
     secret: Option<Secret>,
+    trusts_network: bool,
     endpoint: Arc<NewEndpoint>,
     interceptor: Arc<Interceptor>,
     config: TransportConfig,
@@ -73,32 +74,39 @@ type NewEndpoint = dyn Fn(&str) -> Result<Endpoint, Error> + Send + Sync;
 type Interceptor = dyn Fn(Request<()>) -> Result<Request<()>, Status> + Send + Sync;
 
 impl Grpc {
-    /// Creates a transport whose servers authenticate each other with a shared secret of at least
-    /// 16 random bytes.
+    /// Creates a transport whose servers have a shared
+    /// [secret](kontiki::guide::security#a-shared-secret) of at least 16 random bytes, as text.
     ///
-    /// Both ends prove at the start of each call that they know the secret, which is never sent.
-    /// This does not encrypt or sign the data. Use [TLS](Self::endpoint) if others can read or
-    /// change the traffic, or can listen on the address of a stopped server and relay the proofs.
+    /// The servers use TLS 1.3 inside each call, so a proxy can neither read nor change their data.
     #[must_use]
     pub fn new(secret: impl AsRef<[u8]>) -> Self {
-        Self { secret: Some(Secret::new(secret.as_ref())), ..Self::without_secret() }
+        Self { secret: Some(Secret::new(secret)), ..Self::without_secret() }
     }
 
-    /// Creates a transport that leaves authentication to your tonic server.
-    ///
-    /// **Every client that reaches the service can act as a member of the cluster**, and can read
-    /// and change the state. An interceptor, or mutual TLS with an authority that signs only
-    /// servers, must reject all other clients.
+    /// Creates a transport that leaves authentication to your tonic server. It also needs
+    /// [`trust_network`](Self::trust_network), because kontiki cannot see where that server
+    /// listens.
     #[must_use]
     pub fn without_secret() -> Self {
         Self {
             address: String::new(),
             secret: None,
+            trusts_network: false,
             endpoint: Arc::new(|address| Endpoint::from_shared(format!("http://{address}"))),
             interceptor: Arc::new(Ok),
             config: TransportConfig::default(),
             service: GrpcService::new(),
         }
+    }
+
+    /// Permits a start without a secret.
+    ///
+    /// **Every client that reaches the service can then read and change the state.** An
+    /// interceptor, or mutual TLS with an authority that signs only servers, must reject all other
+    /// clients.
+    #[must_use]
+    pub fn trust_network(self) -> Self {
+        Self { trusts_network: true, ..self }
     }
 
     /// Sets the host name or IP address with the port at which other servers reach the tonic server
@@ -159,9 +167,6 @@ impl Grpc {
 
     async fn open(&self, runtime: Arc<dyn Runtime>, net: Arc<dyn Net>) -> io::Result<Bound> {
         let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
-        if self.secret.as_ref().is_some_and(Secret::is_too_short) {
-            return Err(invalid("the secret must have at least 16 bytes".to_owned()));
-        }
         if self.address.is_empty() || self.address.contains("://") {
             return Err(invalid("pass `host:port` of this server to `Grpc::advertise`".to_owned()));
         }
@@ -171,8 +176,22 @@ impl Grpc {
         // first connection.
         net.endpoint(&self.address)?;
 
-        let config = self.config.clone();
-        let transport = TcpTransport::bind(runtime, Arc::new(net), &self.address, config).await?;
+        let net = match &self.secret {
+            Some(secret) => secret.wrap(Arc::new(net))?,
+            None => Arc::new(net),
+        };
+
+        // The tonic server may listen on all interfaces, whatever the advertised address is.
+        let mut config = self.config.clone();
+        config.trust_network |= self.trusts_network;
+        if self.secret.is_none() && !config.trust_network && !runtime.is_simulated() {
+            let reason = "the peer service needs a decision: a shared secret (`Grpc::new`), or \
+                          `trust_network` if your certificates or interceptors keep other \
+                          clients out";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        }
+
+        let transport = TcpTransport::bind(runtime, net, &self.address, config).await?;
         Ok(Bound::new(transport, &self.address))
     }
 }

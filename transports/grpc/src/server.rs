@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower_service::Service;
 
 use crate::codec::{BytesValue, MAX_MESSAGE_BYTES, METHOD, SERVICE};
-use crate::{Grpc, call, secret};
+use crate::{Grpc, call, greeting};
 
 /// The gRPC service that receives the calls of other servers. [`Grpc::service`] returns it.
 ///
@@ -49,8 +49,8 @@ impl GrpcService {
         let (sender, calls) = mpsc::channel(MAX_PENDING_CALLS);
         // The other server closes an idle call after half of this time.
         let max_silence = settings.config.idle_timeout.saturating_mul(2).min(LONGEST);
-        *self.lock() = Some(Node { runtime: Arc::clone(&runtime), max_silence, calls: sender });
-        GrpcListener { runtime, settings, calls }
+        *self.lock() = Some(Node { runtime, max_silence, calls: sender });
+        GrpcListener { settings, calls }
     }
 
     /// Passes a call to the transport as a new connection. Returns the messages for the caller.
@@ -159,7 +159,6 @@ fn until_silent(
 }
 
 pub(crate) struct GrpcListener {
-    runtime: Arc<dyn Runtime>,
     settings: Grpc,
     calls: mpsc::Receiver<(BoxStream, String)>,
 }
@@ -175,7 +174,7 @@ impl Listener for GrpcListener {
     }
 
     fn handshake(&self, stream: BoxStream) -> BoxFuture<'static, io::Result<BoxStream>> {
-        Box::pin(secret::accept(self.settings.secret.clone(), Arc::clone(&self.runtime), stream))
+        Box::pin(greeting::send(self.settings.secret.is_some(), stream))
     }
 
     fn local_address(&self) -> io::Result<String> {

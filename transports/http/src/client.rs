@@ -95,6 +95,14 @@ impl Net for HttpNet {
         let stream = self.net.handshake(address, stream).await?;
         self.open(address, stream).await
     }
+
+    fn authenticates_peers(&self) -> bool {
+        true
+    }
+
+    fn needs_host_and_port(&self) -> bool {
+        self.net.needs_host_and_port()
+    }
 }
 
 /// The handler of another server.

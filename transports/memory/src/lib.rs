@@ -284,6 +284,10 @@ pub struct MemoryTransport {
 
 #[async_trait]
 impl Transport for MemoryTransport {
+    fn is_local(&self, _: &str) -> bool {
+        true
+    }
+
     fn attach(&self, inbox: Arc<dyn Inbox>) {
         let key = (self.address.clone(), inbox.local().group);
         self.network.lock().inboxes.insert(key, inbox);

@@ -6,7 +6,7 @@
 //!
 //! The page `guide::write_transport` in the documentation of `kontiki` has an example.
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "tls"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
 
@@ -21,6 +21,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use kontiki::runtime::{Net, Runtime};
+#[cfg(feature = "tls")]
+use kontiki::tls::Secret;
 use kontiki::transport::{Bind, BindError, Bound};
 pub use kontiki_transport_tcp::TcpConfig;
 use kontiki_transport_tcp::TcpTransport;
@@ -36,8 +38,9 @@ use self::net::MessageNet;
 /// - Messages may be duplicated, and each may be overtaken by up to four others.
 /// - Both methods are called concurrently. A message that waits in `send` delays only other
 ///   messages of the same connection.
-/// - The carrier must not damage messages or send them to others. **Every sender that it accepts is
-///   trusted**, so protect it, for example with the accounts of the broker.
+/// - The carrier must not corrupt messages or send them to others.
+/// - The carrier must receive only at the address of its server. With a loopback address, kontiki
+///   assumes that no other machine can reach it.
 #[async_trait]
 pub trait Carrier: Send + Sync + 'static {
     /// Sends a message to the server at `address`. It may wait, for example until the broker has
@@ -63,6 +66,9 @@ pub trait Carrier: Send + Sync + 'static {
 }
 
 /// The settings of the transport. Pass them to `kontiki::Builder::transport`.
+///
+/// Unless all addresses are loopback or Unix sockets, the node starts only with a
+/// [`secret`](Self::secret), or with [`trust_network`](Self::trust_network).
 #[derive(Clone)]
 pub struct Messages {
     carrier: Arc<dyn Carrier>,
@@ -70,6 +76,9 @@ pub struct Messages {
     max_bytes: usize,
     window_bytes: usize,
     config: TcpConfig,
+    trusts_network: bool,
+    #[cfg(feature = "tls")]
+    secret: Option<Secret>,
 }
 
 impl Messages {
@@ -82,7 +91,28 @@ impl Messages {
             max_bytes: 60_000,
             window_bytes: 256 << 10,
             config: TcpConfig::default(),
+            trusts_network: false,
+            #[cfg(feature = "tls")]
+            secret: None,
         }
+    }
+
+    /// Encrypts the messages with TLS 1.3, and accepts only servers with the same
+    /// [secret](kontiki::guide::security#a-shared-secret). The carrier can then neither read nor
+    /// forge them. Requires the feature `tls`.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn secret(self, secret: impl AsRef<str>) -> Self {
+        Self { secret: Some(Secret::new(secret.as_ref())), ..self }
+    }
+
+    /// Permits addresses beyond loopback without a secret.
+    ///
+    /// **Every sender that the carrier accepts can then read and change the state.** Protect it,
+    /// for example with the accounts of the broker.
+    #[must_use]
+    pub fn trust_network(self) -> Self {
+        Self { trusts_network: true, ..self }
     }
 
     /// Sets the maximum length of a message in bytes. Defaults to 60,000, which fits in a datagram.
@@ -107,6 +137,20 @@ impl Messages {
     pub fn config(self, config: TcpConfig) -> Self {
         Self { config, ..self }
     }
+
+    async fn open(self, runtime: Arc<dyn Runtime>) -> io::Result<Bound> {
+        let net: Arc<dyn Net> = Arc::new(MessageNet::new(Arc::clone(&runtime), self.clone()));
+        #[cfg(feature = "tls")]
+        let net = match &self.secret {
+            Some(secret) => secret.wrap(net)?,
+            None => net,
+        };
+
+        let Self { address, mut config, trusts_network, .. } = self;
+        config.trust_network |= trusts_network;
+        let transport = TcpTransport::bind(runtime, net, &address, config).await?;
+        Ok(Bound::new(transport, address))
+    }
 }
 
 impl fmt::Debug for Messages {
@@ -123,13 +167,6 @@ impl Bind for Messages {
         _: Arc<dyn Net>,
     ) -> Result<Bound, BindError> {
         let address = self.address.clone();
-        let config = self.config.clone();
-        let net = MessageNet::new(Arc::clone(&runtime), *self);
-
-        let bound = TcpTransport::bind(runtime, Arc::new(net), &address, config).await;
-        match bound {
-            Ok(transport) => Ok(Bound::new(transport, address)),
-            Err(error) => Err(BindError { address, source: Arc::new(error) }),
-        }
+        self.open(runtime).await.map_err(|error| BindError { address, source: Arc::new(error) })
     }
 }

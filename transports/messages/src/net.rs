@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::channel::mpsc;
-use futures::future::RemoteHandle;
+use futures::channel::{mpsc, oneshot};
+use futures::future::{self, RemoteHandle};
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime};
 
@@ -19,11 +19,12 @@ use crate::{Carrier, Messages};
 
 pub(crate) struct MessageNet {
     shared: Arc<Shared>,
+    carrier_dropped: CarrierDropped,
 }
 
 pub(crate) struct Shared {
     pub(crate) runtime: Arc<dyn Runtime>,
-    carrier: Arc<dyn Carrier>,
+    carrier: Arc<OwnedCarrier>,
     /// The address of this server.
     address: String,
     /// The maximum length of the data in one message.
@@ -34,6 +35,16 @@ pub(crate) struct Shared {
     connections: Mutex<BTreeMap<Key, Arc<Connection>>>,
 }
 
+/// The carrier, which may own a socket.
+struct OwnedCarrier {
+    inner: Arc<dyn Carrier>,
+    /// Is dropped after the carrier.
+    _in_use: oneshot::Sender<()>,
+}
+
+/// Completes when the transport has dropped its carrier.
+type CarrierDropped = future::Shared<oneshot::Receiver<()>>;
+
 impl MessageNet {
     pub(crate) fn new(runtime: Arc<dyn Runtime>, settings: Messages) -> Self {
         let Messages { carrier, address, max_bytes, window_bytes, config, .. } = settings;
@@ -42,12 +53,15 @@ impl MessageNet {
         let longest = config.idle_timeout.max(config.stall_timeout).min(LONGEST);
         let max_silence = longest + MARGIN;
 
+        let (_in_use, carrier_dropped) = oneshot::channel();
+        let carrier = Arc::new(OwnedCarrier { inner: carrier, _in_use });
+
         let max_data = max_bytes.saturating_sub(HEAD_LEN + address.len()).max(1);
         let connections = Mutex::default();
         let window_bytes = window_bytes as u64;
         let shared =
             Shared { runtime, carrier, address, max_data, window_bytes, max_silence, connections };
-        Self { shared: Arc::new(shared) }
+        Self { shared: Arc::new(shared), carrier_dropped: carrier_dropped.shared() }
     }
 }
 
@@ -75,7 +89,13 @@ impl Net for MessageNet {
         self.shared.runtime.spawn(Box::pin(task));
 
         let address = self.shared.address.clone();
-        Ok(Box::new(MessageListener { connections, address, _receiving: receiving }))
+        let carrier_dropped = self.carrier_dropped.clone();
+        Ok(Box::new(MessageListener {
+            connections,
+            address,
+            carrier_dropped,
+            _receiving: receiving,
+        }))
     }
 }
 
@@ -84,6 +104,7 @@ type Accepted = (BoxStream, String);
 struct MessageListener {
     connections: mpsc::Receiver<Accepted>,
     address: String,
+    carrier_dropped: CarrierDropped,
     /// The task that receives messages ends when this is dropped.
     _receiving: RemoteHandle<()>,
 }
@@ -97,12 +118,16 @@ impl Listener for MessageListener {
     fn local_address(&self) -> io::Result<String> {
         Ok(self.address.clone())
     }
+
+    fn closed(&self) -> BoxFuture<'static> {
+        Box::pin(self.carrier_dropped.clone().map(drop))
+    }
 }
 
 /// Passes each received message to its connection.
 async fn receive(shared: Arc<Shared>, mut accepted: mpsc::Sender<Accepted>) {
     loop {
-        let message = match shared.carrier.receive().await {
+        let message = match shared.carrier.inner.receive().await {
             Ok(message) => message,
             Err(error) => {
                 tracing::debug!(%error, "receiving a message failed");
@@ -181,7 +206,7 @@ impl Shared {
         let to = to.to_owned();
         let from = self.address.clone();
         let packet = Packet { kind, key, number, from, data: data.unwrap_or_default() };
-        Box::pin(async move { carrier.send(&to, packet.encode()).await })
+        Box::pin(async move { carrier.inner.send(&to, packet.encode()).await })
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Connection>>> {

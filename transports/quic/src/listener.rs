@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::FutureExt as _;
-use futures::future::{Either, select};
+use futures::channel::oneshot;
+use futures::future::{Either, Shared, select};
 use futures::stream::{self, BoxStream as Streams, SelectAll, StreamExt as _};
-use kontiki::runtime::{BoxStream, FailedStream, Listener, Runtime};
+use kontiki::runtime::{BoxFuture, BoxStream, FailedStream, Listener, Runtime};
 use kontiki::tls::Tls;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
@@ -27,12 +28,21 @@ pub(crate) struct QuicListener {
     streams: SelectAll<Streams<'static, (BoxStream, String)>>,
     /// A token for each host. Each of its pending handshakes holds a reference.
     handshakes: BTreeMap<IpAddr, Weak<()>>,
+    /// Is closed when quinn has dropped the socket.
+    unused: Shared<oneshot::Receiver<()>>,
+}
+
+impl Drop for QuicListener {
+    fn drop(&mut self) {
+        // The socket stays open as long as any of its connections.
+        self.endpoint.close(0_u8.into(), b"");
+    }
 }
 
 impl QuicListener {
-    pub(crate) fn new(endpoint: Endpoint, tls: Tls) -> Self {
+    pub(crate) fn new(endpoint: Endpoint, tls: Tls, unused: oneshot::Receiver<()>) -> Self {
         let handshakes = BTreeMap::new();
-        Self { endpoint, tls, streams: SelectAll::new(), handshakes }
+        Self { endpoint, tls, streams: SelectAll::new(), handshakes, unused: unused.shared() }
     }
 
     /// Begins the handshake of a new connection. Returns an error if its host has too many.
@@ -118,6 +128,10 @@ impl Listener for QuicListener {
 
     fn local_address(&self) -> io::Result<String> {
         self.endpoint.local_addr().map(|address: SocketAddr| address.to_string())
+    }
+
+    fn closed(&self) -> BoxFuture<'static> {
+        Box::pin(self.unused.clone().map(drop))
     }
 }
 

@@ -58,7 +58,7 @@ impl QuicNet {
             SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
             SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
         };
-        let runtime = Arc::new(QuinnRuntime::new(Arc::clone(&self.runtime))?);
+        let (runtime, _) = QuinnRuntime::new(Arc::clone(&self.runtime))?;
         let config = EndpointConfig::default();
         let endpoint = Endpoint::new(config, None, UdpSocket::bind(any)?, runtime)?;
         dialing.endpoints.insert(peer.is_ipv4(), endpoint.clone());
@@ -118,15 +118,23 @@ impl Net for QuicNet {
         // Uses the first address that belongs to this machine.
         let socket = UdpSocket::bind(&*addresses)?;
 
-        let runtime = Arc::new(QuinnRuntime::new(Arc::clone(&self.runtime))?);
+        let (runtime, unused) = QuinnRuntime::new(Arc::clone(&self.runtime))?;
         let config = listener::endpoint_config(&self.tls, Arc::clone(&self.runtime))?;
         let server = listener::server_config(&self.tls)?;
         let endpoint = Endpoint::new(config, Some(server), socket, runtime)?;
-        Ok(Box::new(QuicListener::new(endpoint, self.tls.clone())))
+        Ok(Box::new(QuicListener::new(endpoint, self.tls.clone(), unused)))
     }
 
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {
         lookup_host(&*self.runtime, address).await
+    }
+
+    fn authenticates_peers(&self) -> bool {
+        true
+    }
+
+    fn needs_host_and_port(&self) -> bool {
+        true
     }
 }
 

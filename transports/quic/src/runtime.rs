@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use futures::channel::oneshot;
 use kontiki::runtime::{BoxFuture, Runtime, Timer};
 use quinn::{AsyncTimer, AsyncUdpSocket};
 
@@ -16,13 +17,19 @@ pub(crate) struct QuinnRuntime {
     runtime: Arc<dyn Runtime>,
     /// Provides the sockets.
     system: Arc<dyn quinn::Runtime>,
+    /// An endpoint and each of its connections keep this runtime as long as their socket.
+    _in_use: oneshot::Sender<()>,
 }
 
 impl QuinnRuntime {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>) -> io::Result<Self> {
+    /// Also returns a channel that is closed when quinn no longer uses the runtime.
+    pub(crate) fn new(runtime: Arc<dyn Runtime>) -> io::Result<(Arc<Self>, oneshot::Receiver<()>)> {
         let system = quinn::default_runtime();
         let missing = || io::Error::other("enable the feature runtime-smol, or start within tokio");
-        Ok(Self { runtime, system: system.ok_or_else(missing)? })
+        let system = system.ok_or_else(missing)?;
+
+        let (_in_use, unused) = oneshot::channel();
+        Ok((Arc::new(Self { runtime, system, _in_use }), unused))
     }
 }
 

@@ -125,10 +125,18 @@ async fn receive_hello(
     from: &str,
 ) -> Option<(Result<Hello, HelloResponse>, BufReader<Reporting>)> {
     let reading = async {
-        let socket = handshake.await?;
+        let socket = match handshake.await {
+            // The peer may only have tested that this server accepts connections.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            socket => socket?,
+        };
         let mut stream = BufReader::with_capacity(READ_BYTES, Reporting::new(socket));
         if ends_without_data(&mut stream).await? {
             return Ok(None);
+        }
+        if stream.buffer().starts_with(TLS_HANDSHAKE) {
+            let reason = "the peer uses a secret or certificates, but this server does not";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into());
         }
         let hello = Hello::read(&mut stream).await?;
         Ok::<_, FrameError>(Some((hello, stream)))
@@ -136,6 +144,13 @@ async fn receive_hello(
 
     match timeout(&shared.runtime, shared.config.handshake_timeout, reading).await {
         Some(Ok(received)) => received,
+        Some(Err(FrameError::Io(error))) if error.kind() == io::ErrorKind::PermissionDenied => {
+            shared.reject(from, Rejection::BadHandshake);
+            if shared.may_warn("wrong secret") {
+                tracing::warn!(%from, "rejected a connection: {error}");
+            }
+            None
+        }
         Some(Err(error)) => {
             shared.reject(from, Rejection::BadHandshake);
             tracing::debug!(%from, %error, "rejected a connection: invalid handshake");
@@ -591,6 +606,8 @@ fn body(
 const READ_BYTES: usize = 64 << 10;
 /// The maximum size of a message from a peer that does not name a cluster.
 const MAX_UNIDENTIFIED_BYTES: u64 = 128 << 10;
+/// The first bytes of TLS. A hello begins with a much smaller length.
+const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 /// The pause after a failure to accept a connection. The next attempt would often fail too, for
 /// example if there are no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

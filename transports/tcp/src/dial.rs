@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::{Either, OptionFuture, select};
 use futures::io::{AsyncRead as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::{BoxStream, ByteReader, ConnectError, Timer};
-use kontiki::transport::frame::{frame, frame_head, read_frame};
+use kontiki::transport::frame::{FrameError, frame, frame_head, read_frame};
 use kontiki::transport::{Inbox, Message, Peer, Traffic, TransportError};
 use kontiki::{Chain, GroupId};
 
@@ -86,6 +86,9 @@ impl Dialer<'_> {
                 .then(|| report_refusal(self.shared, self.inbox, self.peer));
             let connecting = beside(connecting, OptionFuture::from(checking));
             let Some(attempt) = self.source.outbox.while_open(connecting).await else { return };
+
+            let refusal = attempt.as_ref().err().and_then(refusal);
+            self.source.outbox.update_link(|link| link.refusal = refusal);
 
             // Use the connection for as long as it works. The kind of failure determines the
             // backoff.
@@ -370,6 +373,18 @@ fn is_misconfigured(error: &ConnectError) -> bool {
     matches!(source.kind(), InvalidInput | PermissionDenied | Unsupported)
 }
 
+/// Returns the reason if a peer has accepted a connection, but does not talk to this server.
+fn refusal(error: &ConnectError) -> Option<String> {
+    use io::ErrorKind::{ConnectionAborted, ConnectionReset, NotFound, TimedOut, UnexpectedEof};
+    let ConnectError::Handshake { source, .. } = error else { return None };
+    match source.kind() {
+        // A frozen process does not respond, and another server says nothing about this peer.
+        NotFound | TimedOut => None,
+        ConnectionAborted | ConnectionReset | UnexpectedEof => Some(CLOSED_IN_HANDSHAKE.to_owned()),
+        _ => Some(Chain(source).to_string()),
+    }
+}
+
 /// Performs the handshake of a new connection. Returns the connection with the version of the
 /// protocol.
 async fn shake_hands(
@@ -383,7 +398,11 @@ async fn shake_hands(
 
     let hello = Hello::new(&inbox.local(), peer, purpose);
     hello.write(&mut stream).await?;
-    let response = HelloResponse::read(&mut stream).await.map_err(io::Error::other)?;
+    let response = HelloResponse::read(&mut stream).await.map_err(|error| match error {
+        FrameError::Closed => io::ErrorKind::UnexpectedEof.into(),
+        FrameError::Io(error) => error,
+        error => io::Error::other(error),
+    })?;
 
     check_certificate(shared, inbox, peer, &stream)?;
     let version = handle_hello_response(shared, inbox, peer, response)?;
@@ -438,7 +457,12 @@ fn handle_hello_response(
                 let address = &peer.address;
                 tracing::warn!(peer = %address, ?reason, "the peer rejected the handshake");
             }
-            Err(io::Error::other(format!("the peer rejected it: {reason:?}")))
+            use HelloResponse::{WrongCluster, WrongGroup, WrongNode};
+            let kind = match reason {
+                WrongCluster | WrongGroup | WrongNode => io::ErrorKind::NotFound,
+                _ => io::ErrorKind::Other,
+            };
+            Err(io::Error::new(kind, format!("the peer rejected it: {reason:?}")))
         }
     }
 }
@@ -565,6 +589,8 @@ fn unreachable(reason: String) -> TransportError {
     TransportError::Unreachable { reason }
 }
 
+const CLOSED_IN_HANDSHAKE: &str = "the peer has closed the connection; unless it is starting, \
+    the two servers differ in their secret or certificates";
 /// The time after which the check of a closed connection bypasses the lookup.
 const MAX_CHECK_DELAY: Duration = Duration::from_millis(10);
 /// The maximum number of buffers in one write.

@@ -48,6 +48,12 @@ impl ConnectionEnd {
                     tracing::warn!(%from, reason, "closed a connection");
                 }
             }
+            Self::Lost(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                shared.reject(from, Rejection::Forged);
+                if shared.may_warn("forged") {
+                    tracing::warn!(%from, "closed a connection: {error}");
+                }
+            }
             Self::Lost(error) => tracing::debug!(%from, %error, "connection lost"),
             Self::Stalled => {
                 shared.reject(from, Rejection::Stalled);

@@ -8,19 +8,18 @@
 //!
 //! # Security
 //!
-//! With the feature `tls`, [`Tcp::tls`] encrypts all connections and authenticates both sides.
-//!
-//! **Without TLS, untrusted hosts must not reach the port**: a host that can read the messages can
-//! also send messages in the name of a member. Use a private network or a firewall, and set
-//! [`Config::join_policy`](kontiki::Config::join_policy) to restrict which servers can join.
+//! A host that reaches the peer port can read and change the state. Beyond loopback, a server
+//! therefore starts only with [`Tcp::secret`] or [`Tcp::tls`], which need the feature `tls`, or
+//! with [`Tcp::trust_network`].
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "tls"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
 
 mod accept;
+mod addresses;
 mod dial;
 mod frames;
 mod handshake;
@@ -45,18 +44,18 @@ use std::error::Error;
 use std::fmt;
 use std::io;
 use std::iter::successors;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use kontiki::runtime::{ByteReader, Connector, Net, Runtime};
+use kontiki::runtime::{BoxFuture, ByteReader, Connector, Net, Runtime};
 use kontiki::transport::{
     ConnectionCounters, Inbox, MachineState, Message, Peer, Transport, TransportError,
     TransportStats,
 };
 use kontiki::{Chain, GroupId, NodeId};
 
+use self::addresses::AddressRules;
 use self::incoming::Incoming;
 use self::machines::Machines;
 pub use self::message_stream::message_stream;
@@ -129,6 +128,9 @@ pub struct TcpConfig {
     /// The maximum duration of a connection from an unidentified peer. Defaults to 10 seconds. The
     /// first message must arrive within [`handshake_timeout`](Self::handshake_timeout).
     pub unidentified_timeout: Duration,
+    /// Permits addresses beyond loopback without a secret or certificates; see
+    /// [`Tcp::trust_network`]. Defaults to `false`.
+    pub trust_network: bool,
 }
 
 /// Another name for [`TcpConfig`], which also configures the transports over
@@ -150,6 +152,7 @@ impl Default for TcpConfig {
             max_unidentified_connections: 64,
             max_unidentified_per_address: 32,
             unidentified_timeout: Duration::from_secs(10),
+            trust_network: false,
         }
     }
 }
@@ -184,6 +187,7 @@ struct Shared {
     connector: Connector,
     config: TcpConfig,
     address: String,
+    address_rules: AddressRules,
     state: Mutex<State>,
     closed: Signal,
     incoming: Incoming,
@@ -275,7 +279,8 @@ impl TcpTransport {
     /// # Errors
     ///
     /// Returns an error if the system cannot listen on the address, for example because the port is
-    /// in use.
+    /// in use. Also returns one if the address is beyond loopback, unless `net` has
+    /// [TLS](kontiki::guide::security), or [`trust_network`](TcpConfig::trust_network) is set.
     pub async fn bind(
         runtime: Arc<dyn Runtime>,
         net: Arc<dyn Net>,
@@ -286,9 +291,15 @@ impl TcpTransport {
         let config = config.limit_durations();
         let listener = net.listen(address).await?;
 
+        // Only the listener knows for which address a name stands. It has accepted nothing yet.
+        let address = listener.local_address()?;
+        let address_rules = AddressRules::new(&*runtime, &*net, &address, &config)
+            .map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;
+
         let rng = fastrand::Rng::with_seed(runtime.random());
         let shared = Arc::new(Shared {
-            address: listener.local_address()?,
+            address,
+            address_rules,
             connector: Connector::new(Arc::clone(&runtime), Arc::clone(&net)),
             net,
             runtime,
@@ -302,9 +313,13 @@ impl TcpTransport {
 
         // Accept connections in the background until the transport is dropped.
         let closed = shared.closed.clone();
+        let listening = closed.enter();
+        let port_freed = listener.closed();
         let accepting = accept::run(Arc::downgrade(&shared), listener);
         shared.runtime.spawn(Box::pin(async move {
             closed.until(accepting).await;
+            port_freed.await;
+            drop(listening);
         }));
 
         Ok(Arc::new(Self { shared }))
@@ -314,17 +329,6 @@ impl TcpTransport {
     #[must_use]
     pub fn local_address(&self) -> &str {
         &self.shared.address
-    }
-}
-
-/// Returns whether other servers cannot connect to an address, although a server can listen on it.
-fn is_not_dialable(address: &str) -> bool {
-    match address.parse::<SocketAddr>() {
-        Ok(socket) => socket.ip().is_unspecified() || socket.port() == 0,
-        // Other sockets may have any addresses, for example paths.
-        Err(_) => {
-            address.ends_with(":0") || address.contains([',', ' ']) || address.contains("://")
-        }
     }
 }
 
@@ -353,10 +357,12 @@ impl Transport for TcpTransport {
         if message_bytes > max_bytes {
             return Err(TransportError::TooLarge { bytes: message_bytes, max_bytes });
         }
-        if is_not_dialable(address) {
-            return Err(TransportError::BadAddress { address: address.to_owned() });
-        }
+        self.shared.address_rules.check(address)?;
         Ok(self.shared.config.max_queue_bytes as u64)
+    }
+
+    fn is_local(&self, address: &str) -> bool {
+        self.shared.address_rules.is_local(address)
     }
 
     fn attach(&self, inbox: Arc<dyn Inbox>) {
@@ -456,6 +462,11 @@ impl Transport for TcpTransport {
             removed.ended.set();
             removed.ended.all_ended().await;
         }
+    }
+
+    fn closed(&self) -> BoxFuture<'static> {
+        let closed = self.shared.closed.clone();
+        Box::pin(async move { closed.all_ended().await })
     }
 }
 

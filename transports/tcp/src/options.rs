@@ -10,6 +10,7 @@ use kontiki::Builder;
 use kontiki::http::{Client, HttpWitness};
 #[cfg(feature = "http-witness")]
 use kontiki::runtime::{Net, Runtime};
+use kontiki::tls::Tls;
 use kontiki::witness::SharedFolder;
 
 use crate::Tcp;
@@ -18,7 +19,8 @@ use crate::Tcp;
 ///
 /// `data_dir` is required, and so is either `cluster` or `single_server`. A forgotten setting
 /// therefore never leaves a server without a disk, or in a cluster of its own. Tests use
-/// [`in_memory`](Self::in_memory).
+/// [`in_memory`](Self::in_memory). Beyond loopback, a server also needs `secret_file`, `tls` or
+/// `trust_network`; see [`Tcp`].
 ///
 /// The options do not depend on the type of the state, so `main` can read them and pass them on.
 /// They implement `serde::Deserialize`, and with the feature `clap` also `clap::Args`. Each flag
@@ -56,6 +58,21 @@ pub struct ServerOptions {
     /// Form a cluster of this server alone.
     #[cfg_attr(feature = "clap", arg(long))]
     pub single_server: bool,
+    /// The name of this server in logs and in the operator API. The default is its address.
+    #[cfg_attr(feature = "clap", arg(long))]
+    pub name: Option<String>,
+    /// A file with the secret of the cluster, which encrypts the connections between its servers.
+    #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
+    pub secret_file: Option<PathBuf>,
+    /// Instead of a secret, a directory with the certificates of this server.
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DIR"))]
+    pub tls: Option<PathBuf>,
+    /// The name of the cluster in the certificates.
+    #[cfg_attr(feature = "clap", arg(long, value_name = "NAME"))]
+    pub tls_cluster: Option<String>,
+    /// Use neither a secret nor certificates, because no other host can reach the peer port.
+    #[cfg_attr(feature = "clap", arg(long))]
+    pub trust_network: bool,
     /// The tiebreaker of a cluster with two servers: a shared directory, or an HTTP URL.
     #[cfg_attr(feature = "clap", arg(long, value_name = "DIR|URL"))]
     pub witness: Option<String>,
@@ -65,9 +82,6 @@ pub struct ServerOptions {
     /// Apply every command exactly once, also if the leader fails.
     #[cfg_attr(feature = "clap", arg(long))]
     pub exactly_once: bool,
-    /// Without data, only join an existing cluster. Set this once the cluster has formed.
-    #[cfg_attr(feature = "clap", arg(long))]
-    pub never_form_cluster: bool,
     /// Do not start unless this file exists. A relative path begins at the data directory.
     #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
     pub require_marker_file: Option<PathBuf>,
@@ -90,21 +104,40 @@ impl ServerOptions {
     pub fn apply<H>(&self, builder: Builder<H>) -> Builder<H> {
         let builder = self.add_cluster(builder);
         let builder = self.add_stores(builder);
-        let builder = self.add_volume_guards(builder);
-        let builder = self.add_witness(builder);
-        let builder = if self.exactly_once { builder.exactly_once() } else { builder };
+        let mut builder = self.add_witness(builder);
+
+        if let Some(name) = &self.name {
+            builder = builder.name(name);
+        }
+        if let Some(path) = &self.require_marker_file {
+            builder = builder.require_marker_file(path);
+        }
+        if self.exactly_once {
+            builder = builder.exactly_once();
+        }
+        if self.tls.is_some() != self.tls_cluster.is_some() {
+            builder = builder.invalid_option("tls", "and tls_cluster must be set together");
+        }
         builder.transport(self.tcp())
     }
 
-    /// Returns the transport. To add TLS, pass a changed one to the builder after
+    /// Returns the transport. To change it, pass the result to the builder after
     /// [`apply`](Self::apply).
     #[must_use]
     pub fn tcp(&self) -> Tcp {
-        let tcp = Tcp::listen(self.peer_listen.as_deref().unwrap_or("127.0.0.1:0"));
-        match &self.peer_advertise {
-            Some(address) => tcp.advertise(address),
-            None => tcp,
+        let mut tcp = Tcp::listen(self.peer_listen.as_deref().unwrap_or("127.0.0.1:0"));
+        if let Some(address) = &self.peer_advertise {
+            tcp = tcp.advertise(address);
         }
+
+        tcp.secret_file.clone_from(&self.secret_file);
+        if let (Some(directory), Some(cluster)) = (&self.tls, &self.tls_cluster) {
+            tcp = tcp.tls(Tls::new(cluster, directory));
+        }
+        if self.trust_network {
+            tcp = tcp.trust_network();
+        }
+        tcp
     }
 
     fn add_cluster<H>(&self, builder: Builder<H>) -> Builder<H> {
@@ -127,17 +160,6 @@ impl ServerOptions {
             None if self.is_in_memory => builder.in_memory(),
             None => builder.invalid_option("data_dir", "must be set (--data-dir)"),
         }
-    }
-
-    /// Sets the guards that keep servers without their volumes from forming an empty cluster.
-    fn add_volume_guards<H>(&self, mut builder: Builder<H>) -> Builder<H> {
-        if self.never_form_cluster {
-            builder = builder.never_form_cluster();
-        }
-        if let Some(path) = &self.require_marker_file {
-            builder = builder.require_marker_file(path);
-        }
-        builder
     }
 
     /// Sets the witness, if there is one. Invalid settings make the start of the node fail.
@@ -202,7 +224,8 @@ mod tests {
     fn each_flag_sets_its_field() {
         let line = "program --cluster a:1,b:1 --data-dir d --peer-listen l --peer-advertise a \
                     --single-server --witness w --witness-token-file t --exactly-once \
-                    --never-form-cluster --require-marker-file m";
+                    --require-marker-file m --name n --secret-file s --tls c --tls-cluster f \
+                    --trust-network";
         let expected = ServerOptions {
             data_dir: Some("d".into()),
             peer_listen: Some("l".into()),
@@ -212,7 +235,11 @@ mod tests {
             witness: Some("w".into()),
             witness_token_file: Some("t".into()),
             exactly_once: true,
-            never_form_cluster: true,
+            name: Some("n".into()),
+            secret_file: Some("s".into()),
+            tls: Some("c".into()),
+            tls_cluster: Some("f".into()),
+            trust_network: true,
             require_marker_file: Some("m".into()),
             is_in_memory: false,
         };

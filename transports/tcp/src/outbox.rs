@@ -225,7 +225,7 @@ impl Outbox {
             id: peer.id,
             address: peer.address.clone(),
             queued: state.queued(),
-            ..state.link
+            ..state.link.clone()
         }
     }
 

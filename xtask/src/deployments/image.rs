@@ -51,6 +51,9 @@ fn test() -> Result<(), String> {
         run(&mut command(&format!("mount --mkdir -t tmpfs -o uid=10001,mode=700 volume {n}"))?)?;
     }
     let mut servers = (0..3).map(|n| start(n, program)).collect::<Result<Vec<_>, _>>()?;
+    let volume = format!("--volume={}/0:/data", directory()?.display());
+    output(buildah("run")?.arg(volume).args("flags-0 -- kontiki data init /data".split(' ')))?;
+
     let curl = |options: String| {
         until(|| output(&mut command(&format!("curl -fsS --noproxy * {options}"))?))
     };
@@ -97,7 +100,8 @@ fn start(n: usize, program: &str) -> Result<Child, String> {
         "echo $$ > /data/pid; exec {program} --http=127.0.0.1{n}:8080 --listen=127.0.0.1{n}:4647 \
          --advertise=flags-{n}:4647 --cluster=flags-0:4647,flags-1:4647,flags-2:4647"
     );
-    let mut container = buildah("run --env=FLAGS_OPERATOR_TOKEN=dummy")?;
+    let mut container =
+        buildah("run --env=FLAGS_OPERATOR_TOKEN=dummy --env=FLAGS_SECRET=a-dummy-of-the-test")?;
     container.arg(format!("--volume={}/{n}:/data", directory()?.display()));
     spawn(&format!("{n}.log"), container.args([&format!("flags-{n}"), "--", "sh", "-c", &script]))
 }

@@ -6,7 +6,8 @@ use super::programs::list;
 use crate::project::{read, write};
 
 /// Each step is an old text and its replacement. `CHANGELOG.md` must have an entry for it.
-const STEPS: [(&str, &str); 5] = [
+const STEPS: [(&str, &str); 6] = [
+    (".never_form_cluster()", ""),
     (".with_exact_paths()", ""),
     (".reject_cross_site()", ""),
     ("ServerOptions::default()", "ServerOptions::in_memory()"),

@@ -4,15 +4,18 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use kontiki::LogId;
 use kontiki::http::{Server, ServerConfig, WitnessHandler};
 use kontiki::runtime::Smol;
 use kontiki::witness::SharedFolder;
+use kontiki::{LogId, Node};
+use kontiki_transport_tcp::Tcp;
 use tempfile::TempDir;
 
 use super::{first_lines, run};
 use crate::data::{RELEASED, copy};
+use crate::ports;
 
 /// Returns a directory whose subdirectory `data` contains a server of an earlier commit.
 fn server_of(commit: &str) -> TempDir {
@@ -127,6 +130,56 @@ fn leader_check_needs_a_free_address_and_a_certificate_of_the_cluster() {
     assert!(!begins_check("--listen=127.0.0.1:0 --tls=missing --cluster=flags"));
     assert!(!begins_check("--listen=127.0.0.1:0 --tls=certs/n1 --cluster=other"));
     assert!(begins_check("--listen=127.0.0.1:0 --tls=certs/n1 --cluster=flags"));
+}
+
+#[test]
+fn leader_check_fails_if_a_member_refuses_the_handshake() {
+    const SECRET: &str = "the secret of the servers";
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    fs::write(root.join("right"), format!("\u{feff}{SECRET}\r\n")).unwrap();
+    fs::write(root.join("wrong"), "the secret of another cluster").unwrap();
+
+    let addresses = [(); 3].map(|()| ports::reserve_address().unwrap());
+    let _others = smol::block_on(async {
+        let mut nodes = Vec::new();
+        for (n, address) in addresses.iter().enumerate() {
+            let builder = Node::builder(Smol::new(), ()).data_dir(root.join(n.to_string()));
+            let builder = builder.transport(Tcp::listen(address).secret(SECRET));
+            nodes.push(builder.cluster(&addresses).start().await.unwrap());
+        }
+        for node in &nodes {
+            node.ready(Duration::from_secs(60)).await.unwrap();
+        }
+        nodes.remove(0).shutdown().await.unwrap();
+        nodes
+    });
+
+    for (option, reason) in [
+        ("--secret-file=missing", "missing: "),
+        ("--secret-file=wrong", "the peer has another secret"),
+        ("--secret-file=right", "the cluster has a leader"),
+    ] {
+        let error = run(root, &format!("data recover 0 --yes {option}")).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn init_creates_the_permit_only_for_a_server_without_a_cluster() {
+    let root = server_of("3420978");
+    let root = root.path();
+    assert!(run(root, "data init missing").unwrap_err().contains("start the server first"));
+    assert!(run(root, "data init data").unwrap_err().contains("has the data of a cluster"));
+
+    // A reset deletes a forgotten permit.
+    let permit = root.join("data/new-cluster");
+    fs::write(&permit, "").unwrap();
+    run(root, "data reset data").unwrap();
+    assert!(!permit.exists());
+
+    run(root, "data init data").unwrap();
+    assert!(permit.exists());
 }
 
 #[test]

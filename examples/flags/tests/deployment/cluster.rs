@@ -47,7 +47,7 @@ pub(crate) async fn check(servers: &[Server]) {
     flag(&servers[0]).put("true").succeed().await;
     assert_eq!(flag(&servers[1]).succeed().await, "true");
     check_operator_api(servers).await;
-    check_join_secret(&servers[0]).await;
+    check_secret(&servers[0]).await;
 
     for process in processes {
         process.terminate().await;
@@ -83,14 +83,14 @@ async fn check_operator_api(servers: &[Server]) {
 }
 
 /// Checks that a new server needs the secret.
-async fn check_join_secret(member: &Server) {
+async fn check_secret(member: &Server) {
     let machine = Machine::single();
     let arguments = ["--data=/data", "--http=0.0.0.0:8080", "--listen=0.0.0.0:4647"];
-    let mut launch = machine.launch(&arguments, &[("FLAGS_JOIN_SECRET", "not-the-right-secret")]);
+    let mut launch = machine.launch(&arguments, &[("FLAGS_SECRET", "not-the-right-secret")]);
     launch.arguments.push(format!("--cluster={}", member.peer));
     let mut stranger = launch.start().serving().await;
     let ready = Request::new(&machine.address(8080), "/ready");
-    stranger.logs("rejected the join secret").await;
+    stranger.logs("the peer has another secret").await;
     let (status, reason) = ready.send().await;
     assert_eq!(status, 503, "{reason}");
     stranger.terminate().await;

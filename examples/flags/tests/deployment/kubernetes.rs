@@ -5,7 +5,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 use crate::cluster::{self, Server};
 use crate::docker::Image;
 use crate::machine::Machine;
-use crate::process::{JOIN_SECRET, Request, TOKEN};
+use crate::process::{Request, SECRET, TOKEN};
 use crate::{deployed, with_timeout};
 
 #[test]
@@ -119,7 +119,7 @@ fn variable(entry: &Yaml, pod: &str) -> (String, String) {
         (Some("metadata.name"), ..) => pod,
         // The guide creates this secret.
         (_, Some("flags"), Some("operator-token")) => TOKEN,
-        (_, Some("flags"), Some("join-secret")) => JOIN_SECRET,
+        (_, Some("flags"), Some("secret")) => SECRET,
         _ => text(&entry["value"]),
     };
     (text(&entry["name"]).to_owned(), value.to_owned())

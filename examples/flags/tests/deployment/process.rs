@@ -9,7 +9,7 @@ use smol::net::TcpStream;
 use smol::process::{Child, Command, Stdio};
 
 pub(crate) const TOKEN: &str = "token-of-the-operator";
-pub(crate) const JOIN_SECRET: &str = "secret-of-the-servers";
+pub(crate) const SECRET: &str = "secret-of-the-servers";
 
 /// Everything that a process receives.
 #[derive(Clone)]

@@ -2,7 +2,7 @@
 
 use crate::cluster::{self, Server};
 use crate::machine::Machine;
-use crate::process::{JOIN_SECRET, Request, TOKEN};
+use crate::process::{Request, SECRET, TOKEN};
 use crate::{deployed, with_timeout};
 
 #[test]
@@ -25,7 +25,7 @@ fn unit_raises_the_limit_on_descriptors() {
 fn install(machine: &Machine) -> Server {
     machine.write_settings("/etc/flags/flags.toml", &deployed("flags.toml"));
     machine.write("/etc/flags/operator-token", format!("{TOKEN}\n"));
-    machine.write("/etc/flags/join-secret", format!("{JOIN_SECRET}\n"));
+    machine.write("/etc/flags/secret", format!("{SECRET}\n"));
 
     for credential in values("LoadCredential") {
         let (name, path) = credential.split_once(':').unwrap();

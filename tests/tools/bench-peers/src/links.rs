@@ -22,6 +22,7 @@ pub(crate) enum Link {
     Grpc,
     Http,
     Quic,
+    Secret,
     Tcp,
     Tls,
 }
@@ -52,7 +53,7 @@ impl Link {
         let settings: Box<dyn Bind> = match self {
             Self::Grpc => Box::new(serve_grpc(&**runtime, address)),
             Self::Http => {
-                let http = Http::new("the secret of the benchmark");
+                let http = Http::new(SECRET);
                 let (net, config) = (runtime.clone(), ServerConfig::default());
                 let bound =
                     Server::bind(runtime.clone(), net, address, http.handler(), config).await;
@@ -60,6 +61,7 @@ impl Link {
                 Box::new(http.advertise(bound.local_address()))
             }
             Self::Quic => Box::new(Quic::listen(address, tls)),
+            Self::Secret => Box::new(Tcp::listen(address).secret(SECRET)),
             Self::Tcp => Box::new(Tcp::listen(address)),
             Self::Tls => Box::new(Tcp::listen(address).tls(tls)),
         };
@@ -78,7 +80,7 @@ fn serve_grpc(tokio: &dyn Runtime, address: &str) -> Grpc {
     let listener = std::net::TcpListener::bind(address).expect("a port is free");
     listener.set_nonblocking(true).expect("the socket is open");
     let address = listener.local_addr().expect("the socket is open");
-    let grpc = Grpc::new("the secret of the benchmark").advertise(address.to_string());
+    let grpc = Grpc::new(SECRET).advertise(address.to_string());
     let server = tonic::transport::Server::builder().add_service(grpc.service());
     tokio.spawn(Box::pin(async {
         let listener = tokio::net::TcpListener::from_std(listener).expect("the socket is open");
@@ -89,3 +91,4 @@ fn serve_grpc(tokio: &dyn Runtime, address: &str) -> Grpc {
 }
 
 const ANY: &str = "127.0.0.1:0";
+const SECRET: &str = "the secret of the benchmark";

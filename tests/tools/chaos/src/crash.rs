@@ -107,7 +107,8 @@ fn parse(words: &[&str]) -> Result<Options, String> {
     let (seed, transport) = (wall::new_seed(), Transport::Tcp);
     let mut options = Options { cycles: 20, groups: 0, seed, transport };
     let usage = || {
-        "crash [--cycles N] [--seed N] [--groups N | --transport grpc|http|quic|tcp|tls]".to_owned()
+        "crash [--cycles N] [--seed N] [--groups N | --transport grpc|http|quic|secret|tcp|tls]"
+            .to_owned()
     };
     for pair in words.chunks(2) {
         let value = *pair.get(1).ok_or_else(usage)?;

@@ -41,7 +41,7 @@ async fn serve(words: &[&str]) -> Result<(), Error> {
     let required = |name: &str| value(name).ok_or_else(|| format!("{name} is required"));
     let builder = Host::builder(Smol::new())
         .data_dir(required("--data")?)
-        .transport(Tcp::listen(required("--peer")?))
+        .transport(Tcp::listen(required("--peer")?).trust_network())
         .name(required("--name")?)
         .kind(Kind::new(KIND, |_| Store::new()).replicas(MAX_SERVERS))
         .store_config(FileStoreConfig { segment_bytes: 64 << 10 })

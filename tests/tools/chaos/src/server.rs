@@ -53,15 +53,17 @@ pub(crate) enum Transport {
     Grpc,
     Http,
     Quic,
+    Secret,
     Tcp,
     Tls,
 }
 
 impl Transport {
-    pub(crate) const ALL: [(&str, Self); 5] = [
+    pub(crate) const ALL: [(&str, Self); 6] = [
         ("grpc", Self::Grpc),
         ("http", Self::Http),
         ("quic", Self::Quic),
+        ("secret", Self::Secret),
         ("tcp", Self::Tcp),
         ("tls", Self::Tls),
     ];
@@ -81,14 +83,15 @@ impl Transport {
             issued.map_err(|error| error.to_string())?;
             let (files, secret) = (files.display().to_string(), secret.display().to_string());
             let options = match self {
-                Self::Grpc => vec!["--transport", "grpc", "--join-secret-file", &secret],
+                Self::Grpc => vec!["--transport", "grpc", "--secret-file", &secret],
                 Self::Http => {
                     // One port serves clients and other servers.
                     server.http.clone_from(&server.peer);
-                    vec!["--transport", "http", "--join-secret-file", &secret]
+                    vec!["--transport", "http", "--secret-file", &secret]
                 }
                 Self::Quic => vec!["--transport", "quic", "--tls", &files],
-                Self::Tcp => vec![],
+                Self::Secret => vec!["--secret-file", &secret],
+                Self::Tcp => vec!["--trust-network"],
                 Self::Tls => vec!["--tls", &files],
             };
             server.options.extend(options.into_iter().map(str::to_owned));

@@ -121,6 +121,8 @@ impl TransportFixture for Sockets {
             handshake_timeout: Duration::from_millis(500),
             stall_timeout: Duration::from_millis(500),
             snapshot_ack_timeout: Duration::from_secs(5),
+            // The sockets under test may have any addresses.
+            trust_network: true,
             ..TcpConfig::default()
         };
         let runtime = Arc::new(self.runtime.clone());

@@ -36,6 +36,7 @@ mod half_broken;
 mod images;
 mod leaks;
 mod lost_response;
+mod lost_volumes;
 mod minority;
 mod offline_restore;
 mod old_images;

@@ -217,7 +217,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 173] = [
+const SOMETIMES: [Sometimes; 174] = [
     entry("a command without an envelope followed an envelope", Companions),
     entry("a query got a response", Companions),
     entry("a state machine waited for a query", Companions),
@@ -252,6 +252,7 @@ const SOMETIMES: [Sometimes; 173] = [
     entry("a cluster had an even number of voters", Number),
     entry("a cluster had one voter", Number),
     entry("a cluster was formed again", Others),
+    entry("all servers lost their volumes", Others),
     entry("a command failed on a server", Kinds(&[Application])),
     entry("a command needed a newer version", Kinds(&[Upgrade])),
     entry("a command was applied in a later term", AnyFault),

@@ -17,6 +17,8 @@ pub enum Trial {
     DeadSuccessor,
     /// A founder that has lost its disk forms the cluster again, with its old id.
     LostDisk,
+    /// All servers start without their volumes.
+    LostVolumes,
     /// A minority has a lasting fault after the members have changed, and just after a removal.
     MinorityAfterChanges,
     /// All servers return to disk images of different times.
@@ -33,6 +35,7 @@ impl Trial {
             (Self::LostDisk, 50),
             (Self::MinorityAfterChanges, 75),
             (Self::OldImages, 10),
+            (Self::LostVolumes, 20),
         ];
         let drawn = percentages.into_iter().filter(|(_, percent)| rng.u8(..100) < *percent);
         drawn.map(|(trial, _)| trial).collect()

@@ -1,49 +1,42 @@
 //! Secrets and settings.
 
-use kontiki::runtime::sim::Sim;
+use kontiki::runtime::BoxFuture;
+use kontiki::transport::Bind;
 use kontiki::{Chain, Node};
 use kontiki_transport_grpc::Grpc;
 
-use crate::simulated::{MINUTE, in_sim, serve};
-use crate::{SECRET, logs};
+use crate::SECRET;
+use crate::secrets::{Settings, secret_tests};
+use crate::simulated::{in_sim, serve};
 
-/// Starts two servers. Returns whether they form a cluster.
-async fn form(sim: &Sim, settings: [Grpc; 2]) -> bool {
-    let mut nodes = Vec::new();
-    for (n, grpc) in (1..).zip(settings) {
-        let (process, address) = (sim.process(n), format!("host-{n}:1"));
-        serve(&process, &address, grpc.service()).await;
-        let builder = Node::builder(process, ()).in_memory().transport(grpc.advertise(address));
-        nodes.push(builder.cluster(["host-1:1", "host-2:1"]).start().await.unwrap());
-    }
-    let is_formed = nodes[0].ready(MINUTE).await.is_ok();
-    let stats = nodes.iter().map(|node| node.raft().transport_stats());
-    assert_eq!(stats.map(|stats| stats.received.messages).sum::<u64>() > 0, is_formed);
-    is_formed
+secret_tests!(open);
+
+fn open(settings: Settings) -> BoxFuture<'static, Box<dyn Bind>> {
+    Box::pin(async move {
+        let grpc = settings.secret.map_or_else(Grpc::without_secret, Grpc::new);
+        serve(&settings.process, &settings.listen, grpc.service()).await;
+        Box::new(grpc.advertise(settings.advertise)) as _
+    })
 }
 
-#[test]
-fn servers_need_the_same_secret_or_none() {
-    let (new, other) = (|| Grpc::new(SECRET), Grpc::new("the secret of other servers"));
-    for (settings, warning) in [
-        ([new(), new()], None),
-        ([Grpc::without_secret(), Grpc::without_secret()], None),
-        ([new(), other], Some("the two servers have different secrets")),
-        ([new(), Grpc::without_secret()], Some("only one of the two servers has a secret")),
-    ] {
-        in_sim(async move |sim| {
-            assert_eq!(form(&sim, settings).await, warning.is_none(), "{warning:?}");
-            let warnings = logs::take_warnings();
-            assert!(warning.is_none_or(|text| warnings.contains(text)), "{warnings}");
-            assert!(!warnings.contains(SECRET));
-        });
-    }
+/// No tonic server runs, so nothing is reachable.
+#[tokio::test]
+async fn start_needs_a_secret_or_trust_even_on_loopback() {
+    let start = |grpc: Grpc| {
+        let builder = Node::builder(kontiki::runtime::Tokio::current(), ()).in_memory();
+        builder.transport(grpc.advertise("127.0.0.1:1")).single_server().start()
+    };
+
+    let error = Chain(&start(Grpc::without_secret()).await.unwrap_err()).to_string();
+    assert!(error.contains("`trust_network`"), "{error}");
+    start(Grpc::without_secret().trust_network()).await.unwrap();
+    start(Grpc::new(SECRET)).await.unwrap();
 }
 
 #[test]
 fn invalid_settings_prevent_the_start() {
     for (grpc, reason) in [
-        (Grpc::new("short").advertise("a:1"), "at least 16 bytes"),
+        (Grpc::new("short").advertise("a:1"), "at least 16 random bytes"),
         (Grpc::new(SECRET), "`Grpc::advertise`"),
         (Grpc::new(SECRET).advertise("http://a:1"), "`Grpc::advertise`"),
         (Grpc::new(SECRET).advertise("0.0.0.0:1"), "servers cannot connect to"),

@@ -12,6 +12,8 @@ mod logs;
 #[path = "../../../../tests/conformance/transports/proxied.rs"]
 mod proxied;
 mod scenario;
+#[path = "../../../../tests/api/secrets.rs"]
+mod secrets;
 mod simulated;
 mod tonic_server;
 

@@ -108,7 +108,8 @@ async fn cluster_uses_tls_and_interceptors_and_shuts_down_with_its_servers() {
     let addresses = listeners.each_ref().map(|(_, address)| address.clone());
     let mut servers = Vec::new();
     for (incoming, address) in listeners {
-        let grpc = with_tls(Grpc::without_secret(), client_tls.clone()).interceptor(add_token);
+        let grpc = with_tls(Grpc::without_secret().trust_network(), client_tls.clone())
+            .interceptor(add_token);
         let builder = match servers.is_empty() {
             true => Node::builder(Smol::new(), Lines::default()),
             false => Node::builder(Tokio::current(), Lines::default()),
@@ -171,9 +172,11 @@ async fn port_in_use_stops_the_node() {
 async fn mistakes_in_the_settings_cause_warnings_that_name_them() {
     logs::install();
     let (server_tls, client_tls) = mutual_tls();
-    let trusted = || with_tls(Grpc::without_secret(), client_tls.clone());
-    let (untrusted, other) =
-        (with_tls(Grpc::without_secret(), mutual_tls().1), Grpc::without_secret());
+    let trusted = || with_tls(Grpc::without_secret().trust_network(), client_tls.clone());
+    let (untrusted, other) = (
+        with_tls(Grpc::without_secret().trust_network(), mutual_tls().1),
+        Grpc::without_secret().trust_network(),
+    );
     let mut plain = tonic::transport::Server::builder().tls_config(server_tls.clone()).unwrap();
     for (grpc, server, warning) in [
         (trusted(), secure_server(&other, server_tls.clone()), "`Grpc::interceptor`"),

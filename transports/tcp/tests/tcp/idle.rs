@@ -111,7 +111,8 @@ fn connections_may_stay_open_forever() {
 fn message_that_arrives_at_the_idle_timeout_is_sent() {
     in_sim(|sim| async move {
         let runtime = Arc::new(RacingRuntime { inner: sim.process(1), sender: OnceLock::new() });
-        let config = TcpConfig { idle_timeout: Duration::ZERO, ..TcpConfig::default() };
+        let config =
+            TcpConfig { idle_timeout: Duration::ZERO, trust_network: true, ..TcpConfig::default() };
         let one = TcpTransport::bind(runtime.clone(), sim.process(1), "host-1:1", config);
         let one = one.await.unwrap();
         one.attach(FakeInbox::new(1));

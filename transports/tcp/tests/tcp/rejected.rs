@@ -198,19 +198,6 @@ fn newer_version_is_accepted() {
     });
 }
 
-/// Without TLS, the transport trusts every host that reaches the port.
-#[test]
-fn unencrypted_port_is_logged() {
-    let logs = logged(|| {
-        in_sim(|sim| async move {
-            let process = sim.process(1);
-            let tcp = Box::new(Tcp::listen("host-1:1"));
-            assert!(tcp.bind(process.clone(), process).await.is_ok());
-        });
-    });
-    assert!(logs.contains("untrusted hosts must not reach this port"), "{logs}");
-}
-
 /// A host that tries again and again must not fill the log.
 #[test]
 fn repeated_rejections_are_logged_every_ten_seconds() {

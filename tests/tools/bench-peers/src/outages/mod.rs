@@ -160,7 +160,7 @@ const VANISH: Situation =
     Situation { name: "machine vanishes", fault: Fault::Vanish, age: 65, ..CRASH };
 const CONTAINER: Situation =
     Situation { name: "container vanishes", fault: Fault::ContainerEnds, ..VANISH };
-const SITUATIONS: [Situation; 20] = [
+const SITUATIONS: [Situation; 22] = [
     CRASH,
     VANISH,
     CONTAINER,
@@ -176,6 +176,8 @@ const SITUATIONS: [Situation; 20] = [
     Situation { name: "crash with five servers", servers: 5, ..CRASH },
     Situation { name: "crash under full load", busy_clients: 64, ..CRASH },
     Situation { name: "crash with 100 groups", groups: 100, ..CRASH },
+    Situation { name: "crash with a secret", link: Link::Secret, ..CRASH },
+    Situation { name: "machine vanishes, with a secret", link: Link::Secret, ..VANISH },
     Situation { name: "crash with TLS", link: Link::Tls, ..CRASH },
     Situation { name: "crash after a minute, with TLS", link: Link::Tls, age: 65, ..CRASH },
     Situation { name: "crash with gRPC", link: Link::Grpc, ..CRASH },

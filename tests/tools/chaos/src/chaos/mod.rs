@@ -148,7 +148,7 @@ fn kinds(list: &str) -> Result<Vec<&'static str>, String> {
 
 fn usage() -> String {
     "chaos [--seed N] [--servers 3|5] [--each N] [--kills N] [--power-cuts N] [--only KIND,KIND] \
-     [--seconds N] [--skip-missing] [--groups N | --transport grpc|http|quic|tcp|tls]"
+     [--seconds N] [--skip-missing] [--groups N | --transport grpc|http|quic|secret|tcp|tls]"
         .to_owned()
 }
 

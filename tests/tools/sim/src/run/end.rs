@@ -103,6 +103,9 @@ impl Run {
         if self.has_trial(Trial::OldImages) {
             self.restore_old_images();
         }
+        if self.has_trial(Trial::LostVolumes) {
+            self.lose_all_volumes();
+        }
     }
 
     /// Ends all faults, and waits until all servers have applied all commands.

@@ -57,7 +57,7 @@ impl Run {
                 let process = cluster.sim.process(n);
                 let transport = cluster.transport(n, &process).await.ok()?;
                 let bound = Bound::new(transport, cluster.address(n));
-                Some(data.find_leader(&*process, bound, timeout).await?.id)
+                Some(data.find_leader(&*process, bound, timeout).await.ok()??.id)
             }
         };
         // This is `None` if the search has not finished, has failed, or has found no leader.

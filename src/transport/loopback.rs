@@ -2,18 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::Config;
-
-impl Config {
-    /// Returns whether a server on any other machine may join the cluster through this one.
-    pub(crate) fn is_open_to_other_hosts(&self) -> bool {
-        self.join_policy.is_open() && !is_loopback(&self.address)
-    }
-}
-
 /// Returns whether an address with a port, or a URL, names this machine. The transport defines the
-/// format, so all other texts may be reachable.
-pub(crate) fn is_loopback(address: &str) -> bool {
+/// format, so all other texts may be reachable. Not part of the API.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split('/').next().unwrap_or_default();
     let host = match authority.rsplit_once(':') {
