@@ -1,8 +1,6 @@
 //! Checks the project's rules for source code and documentation. Most tests also check that an
 //! example of a violation is detected.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

@@ -18,7 +18,7 @@ env:
   CARGO_PROFILE_SIM_DEBUG: "false"
   RUST_BACKTRACE: "1"
   # The version is fixed, because each release of Rust adds lints.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   test:
@@ -36,19 +36,6 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install ${{ env.RUSTUP_TOOLCHAIN }} --profile minimal
       - run: cargo test --profile optimized --workspace --all-features
-
-  msrv:
-    name: Rust 1.88
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    env:
-      RUSTUP_TOOLCHAIN: "1.88"
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo xtask systems msrv
 
   check:
     name: cargo xtask check

@@ -12,7 +12,7 @@ concurrency:
 env:
   CARGO_INCREMENTAL: "0"
   RUST_BACKTRACE: "1"
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   nightly:
@@ -62,7 +62,6 @@ jobs:
           - package
           - protoc
           - minimal-versions
-          - msrv
           - macos
           - windows
           - deny
@@ -92,10 +91,8 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - if: contains(fromJSON('["arm64", "macos", "msrv", "windows"]'), matrix.part)
-        run: |
-          rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu x86_64-pc-windows-gnu
-          rustup toolchain install 1.88 --profile minimal
+      - if: contains(fromJSON('["arm64", "macos", "windows"]'), matrix.part)
+        run: rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu x86_64-pc-windows-gnu
       - if: matrix.go
         uses: actions/setup-go@v6
         with:

@@ -57,7 +57,7 @@ impl SeedPool {
             return Ok(seed);
         }
         let mut seeds = [[0; 32]; 64];
-        getrandom::getrandom(seeds.as_flattened_mut())?;
+        getrandom::fill(seeds.as_flattened_mut())?;
         self.0.extend(&seeds[1..]);
         Ok(seeds[0])
     }

@@ -24,7 +24,7 @@ impl Gate {
     #[inline]
     pub(crate) fn enter(&self) -> Option<Pass<'_>> {
         let add = |state| (state & CLOSED == 0).then_some(state + 1);
-        self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+        self.state.try_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         Some(Pass(self))
     }
 

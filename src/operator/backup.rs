@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use digest_io::IoWrapper;
 use futures::io::{AllowStdIo, AsyncRead};
 use sha2::{Digest as _, Sha256};
 
@@ -57,12 +58,12 @@ impl OperatorApi {
         let now = self.raft.runtime().wall_clock();
 
         // First pass: compute the hash of the archive.
-        let mut hash = AllowStdIo::new(Sha256::new());
+        let mut hash = AllowStdIo::new(IoWrapper(Sha256::new()));
         let written = archive::write(&meta, reader_for_hash, now, &mut hash).await;
         written.map_err(|error| {
             ApiError::internal(format!("reading the snapshot: {}", Chain(&error)))
         })?;
-        let digest = format!("sha-256={}", STANDARD.encode(hash.into_inner().finalize()));
+        let digest = format!("sha-256={}", STANDARD.encode(hash.into_inner().0.finalize()));
 
         // Second pass: `writing` produces the archive into a buffer. The body of the response polls
         // it whenever the client has emptied that buffer.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{DirEntry, File, OpenOptions};
+use std::fs::{DirEntry, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 #[cfg(unix)]
@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fs4::fs_std::FileExt as _;
 use futures::channel::oneshot;
 
 use super::files::{FileId, FileOp, FileSystem, Files, OpenMode};
@@ -62,7 +61,7 @@ impl Drop for Table {
         // descriptor, and so the lock.
         if let Some(file) = &self.lock {
             // After an error, the lock still ends with the last descriptor.
-            let _ = fs4::fs_std::FileExt::unlock(file);
+            let _ = file.unlock();
         }
     }
 }
@@ -175,10 +174,10 @@ impl Files for OsFiles {
             options.create(true).truncate(false).write(true);
             let file = open_private(&mut options, &path).map_err(failed("opening", &path))?;
             owner.give(&path)?;
-            let is_locked = file.try_lock_exclusive().map_err(failed("locking", &path))?;
-            if !is_locked {
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
+            file.try_lock().map_err(|error| match error {
+                TryLockError::WouldBlock => io::ErrorKind::WouldBlock.into(),
+                TryLockError::Error(error) => failed("locking", &path)(error),
+            })?;
 
             // Keep the directory open, to notice later if its path leads to another directory.
             let opened = os_directory::open(directory)?;

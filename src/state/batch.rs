@@ -103,9 +103,10 @@ impl Batch {
 
         // The commands must fill the rest exactly. The length `DROPPED` marks a command that a
         // disaster recovery has removed, and that has no bytes.
-        let command_bytes: u64 = lengths
-            .chunks_exact(LENGTH_BYTES)
-            .map(|mut length| length.get_u32_le())
+        let (encoded_lengths, _) = lengths.as_chunks::<LENGTH_BYTES>();
+        let command_bytes: u64 = encoded_lengths
+            .iter()
+            .map(|length| u32::from_le_bytes(*length))
             .filter(|length| *length != DROPPED)
             .map(u64::from)
             .sum();

@@ -119,7 +119,7 @@ impl World {
     /// Waits for one command after the other on server `n`.
     async fn wait(&self, n: u64) {
         let mut known = 0;
-        for wait in 0.. {
+        for wait in 0..u64::MAX {
             let node = self.node(n);
             self.waits.lock().unwrap().insert(n, (wait, node.clone(), known));
             let newer = |links: &Links| (links.at > known).then_some(links.at);

@@ -2,7 +2,6 @@
 //! clock of `TestRuntime`, and in the simulator, where it also runs over the transport of the
 //! example `custom_transport`. Some tests also run over HTTP and QUIC.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 // Some helpers have users only in the second tier.
 #![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 

@@ -1,8 +1,6 @@
 //! Attacks on real servers over real sockets. Each attack must end in a rejection that is counted
 //! for the address of the attacker and logged, while clients write and no election starts.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;
 mod cluster;

@@ -1,7 +1,6 @@
 //! Runs the conformance suites on the implementations of this repository, and on defective ones,
 //! which must fail. The example `custom_log_store` and `kontiki-sqlite` have their own tests.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 // Some helpers have users only in the second tier.
 #![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 

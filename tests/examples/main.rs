@@ -1,7 +1,6 @@
 //! Runs the examples as separate processes. Cargo builds them with the tests.
 
 #![cfg(unix)]
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 // Some helpers have users only in the second tier.
 #![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 

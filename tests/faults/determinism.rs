@@ -123,7 +123,7 @@ fn run(seed: u64, unseeded: bool) -> u64 {
     let client = sim.process(9);
     let recorder = sim.clone();
     client.clone().spawn(Box::pin(async move {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             let n = 1 + number % 3;
             let response = match number % 5 {
                 0 => request(&client, n, "GET /v1/operator/raft/configuration").await,

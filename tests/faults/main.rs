@@ -2,8 +2,6 @@
 //!
 //! These tests are not part of `tests/api`, because the long test suite builds them optimized.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod crashes;
 #[cfg(feature = "slow-tests")]
 mod determinism;

@@ -1,7 +1,5 @@
 //! Tests of everything that speaks HTTP: the server, the client and the operator API.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 #[path = "../../cli/src/certificates.rs"]
 mod certificates;
 mod error_responses;

@@ -1,7 +1,6 @@
 //! Tests the `/kv` endpoints of `examples/kv` and `examples/three_nodes` on a simulated cluster of
 //! three servers.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 // Some helpers have users only in the second tier.
 #![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
 

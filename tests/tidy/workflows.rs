@@ -4,10 +4,11 @@ const CI: &str = include_str!("../../.github/workflows/ci.yml");
 const NIGHTLY: &str = include_str!("../../.github/workflows/nightly.yml");
 
 #[test]
-fn workflows_use_the_test_command_and_the_oldest_rust_of_the_project() {
+fn workflows_use_the_test_command_and_the_rust_of_the_project() {
     let command = "cargo test --profile optimized --workspace --all-features";
     assert!(CI.contains(&format!("run: {command}\n")));
     let version = env!("CARGO_PKG_RUST_VERSION");
-    assert!(CI.contains(&format!("RUSTUP_TOOLCHAIN: \"{version}\"")));
-    assert!(NIGHTLY.contains(&format!("rustup toolchain install {version} ")));
+    for workflow in [CI, NIGHTLY] {
+        assert!(workflow.contains(&format!("RUSTUP_TOOLCHAIN: {version}.")));
+    }
 }

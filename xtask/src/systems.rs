@@ -1,5 +1,5 @@
-//! Checks the workspace for Windows, for Apple silicon, and with the oldest supported Rust, and
-//! runs the demo and tests under Wine and qemu-user. All files are below `target/systems`.
+//! Checks the workspace for Windows and for Apple silicon, and runs the demo and tests under Wine
+//! and qemu-user. All files are below `target/systems`.
 
 mod skipped;
 mod toolchain;
@@ -17,8 +17,7 @@ use crate::steps::OPTIMIZED;
 
 type Part = fn() -> Result<(), String>;
 
-const PARTS: [(&str, Part); 4] =
-    [("arm64", arm64), ("windows", windows), ("macos", macos), ("msrv", msrv)];
+const PARTS: [(&str, Part); 3] = [("arm64", arm64), ("windows", windows), ("macos", macos)];
 
 /// Runs all parts, or the named ones, even if some fail. A part that lacks a tool fails.
 pub(crate) fn check(names: &[&str]) -> Result<(), String> {
@@ -85,12 +84,6 @@ fn macos() -> Result<(), String> {
         check.env("CC_aarch64_apple_darwin", "true").env("AR_aarch64_apple_darwin", "true");
     }
     Build::run(check)?.deny_warnings()
-}
-
-/// Checks the workspace with the `rust-version` of its manifest.
-fn msrv() -> Result<(), String> {
-    let toolchain = Toolchain::with_version(env!("CARGO_PKG_RUST_VERSION"))?;
-    Build::run(toolchain.cargo(&format!("check --all-targets {EVERYTHING}"))?)?.deny_warnings()
 }
 
 /// What Cargo has reported about a build without errors.

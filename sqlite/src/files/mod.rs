@@ -1,11 +1,10 @@
 //! The open database: its lock, its writer and its readers.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
-use fs4::fs_std::FileExt;
 use kontiki::BoxError;
 
 pub(crate) mod copy;
@@ -59,7 +58,7 @@ struct LockFile(File);
 
 impl Drop for LockFile {
     fn drop(&mut self) {
-        let _ = FileExt::unlock(&self.0);
+        let _ = self.0.unlock();
     }
 }
 
@@ -76,10 +75,10 @@ impl DatabaseFiles {
 
         // Two servers with the same path would apply each command twice. The lock has its own file,
         // because a restore replaces the database file.
-        let has_lock =
-            FileExt::try_lock_exclusive(&lock_file).map_err(|error| open_error(error.into()))?;
-        if !has_lock {
-            return Err(Error::InUse { path });
+        match lock_file.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(Error::InUse { path }),
+            Err(TryLockError::Error(error)) => return Err(open_error(error.into())),
         }
 
         let files = Self {

@@ -203,7 +203,7 @@ impl LiveSource {
 
         // The prefix may come from another snapshot, whose bytes can differ even at the same log
         // position. Without the digest, the receiver would join parts of two database files.
-        rest == 0 && hash.finalize() == part.digest.into()
+        rest == 0 && hash.finalize() == part.digest
     }
 
     /// Marks the snapshot as unusable, because the receiver needs bytes that are no longer

@@ -409,7 +409,7 @@ async fn begins_with(
     let mut chunk = vec![0; READ_BYTES];
     while !transfer.is_cancelled.load(Ordering::Relaxed) {
         match prefix.read(&mut chunk).await {
-            Ok(0) => return hash.finalize() == part.digest.into(),
+            Ok(0) => return hash.finalize() == part.digest,
             Ok(len) => {
                 // Count hashed bytes as progress. The transfer would otherwise seem stalled, and a
                 // newer snapshot could replace this one.

@@ -299,6 +299,7 @@ fn start_fails_if_transport_limit_is_too_small() {
 
 struct NoopWake;
 
+#[expect(clippy::manual_noop_waker, reason = "the test counts the references to the waker")]
 impl Wake for NoopWake {
     fn wake(self: Arc<Self>) {}
 }

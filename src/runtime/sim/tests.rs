@@ -101,8 +101,7 @@ fn kill_keeps_synced_data_and_may_lose_the_rest() {
     let mut lost = 0;
     for seed in 0..40 {
         let sim = Sim::new(seed);
-        let files = sim.process(1).files("log");
-        let kept = files.clone();
+        let kept = sim.process(1).files("log");
         sim.run_until(MINUTE, async move {
             write(&kept, "synced", b"12345", true).await;
             write(&kept, "not", b"67890", false).await;

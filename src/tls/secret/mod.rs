@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use futures_rustls::pki_types::PrivatePkcs8KeyDer;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::CryptoProvider;
 use rustls::server::AlwaysResolvesServerRawPublicKeys;

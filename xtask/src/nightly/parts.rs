@@ -257,12 +257,6 @@ pub(super) const PARTS: &[Part] = &[
         needs: &[],
     },
     Part {
-        name: "msrv",
-        command: "systems msrv",
-        summary: "the workspace compiles with the oldest supported Rust",
-        needs: &[],
-    },
-    Part {
         name: "macos",
         command: "systems macos",
         summary: "the workspace is type-checked for Apple silicon",

@@ -66,8 +66,7 @@ fn resume(
 const HEAD: &str = "| `cargo xtask` | result | seconds |\n|---|---|---|\n";
 /// What fits into three hours on two cores, with all builds. The parts that CI lacks fail more
 /// often, so the short ones come first.
-const COMMANDS: [&str; 21] = [
-    "systems msrv",
+const COMMANDS: [&str; 20] = [
     "book",
     "console",
     "monitoring",

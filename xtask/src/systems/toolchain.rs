@@ -14,24 +14,11 @@ use crate::steps::{output, run};
 pub(super) struct Toolchain {
     /// The directory that contains `bin` and `lib`.
     root: PathBuf,
-    /// For example `1.88.0`.
+    /// For example `1.100.1`.
     version: String,
 }
 
 impl Toolchain {
-    /// Returns a toolchain with a version such as `1.88`.
-    pub(super) fn with_version(version: &str) -> Result<Self, String> {
-        let is_wanted = |found: &Self| minor(&found.version) == minor(version);
-        let found = match installed().into_iter().find(is_wanted) {
-            Some(found) => Ok(found),
-            None => Self::from_conda(&format!("1.{}.0", minor(version)), None),
-        };
-        found.map_err(|reason| {
-            let advice = format!("rustup toolchain install {version} --profile minimal");
-            format!("not run: Rust {version} is missing, and {reason}; run `{advice}`")
-        })
-    }
-
     /// Returns a toolchain that has the standard library for `target`.
     pub(super) fn for_target(target: &str) -> Result<Self, String> {
         let is_wanted = |found: &Self| found.has(target) && minor(&found.version) >= MIN_MINOR;
@@ -151,13 +138,13 @@ fn has_package(root: &Path, name: &str, version: &str) -> bool {
     records.any(|record| record.file_name().to_string_lossy().starts_with(&prefix))
 }
 
-/// Returns 88 for `1.88` and `1.88.0`.
+/// Returns 100 for `1.100.1`.
 fn minor(version: &str) -> u32 {
     version.split('.').nth(1).and_then(|minor| minor.parse().ok()).unwrap_or_default()
 }
 
-/// Older versions of Cargo silently skip the doctests for another target.
-const MIN_MINOR: u32 = 89;
+/// The `rust-version` of the workspace.
+const MIN_MINOR: u32 = 100;
 /// The version that is installed from conda-forge for other targets.
-const CONDA_VERSION: &str = "1.90.0";
+const CONDA_VERSION: &str = "1.100.1";
 const NO_DOWNLOADS: &str = "RUSTUP_AUTO_INSTALL";

@@ -18,9 +18,9 @@ pub struct Step {
 pub fn blocks(page: &'static str) -> Vec<Block> {
     let parts: Vec<&str> = page.split("```").collect();
     let mut blocks = Vec::new();
-    for pair in parts.chunks_exact(2) {
-        let file = pair[0].rsplit('`').find(|word| word.starts_with("src/")).unwrap_or_default();
-        let (language, text) = pair[1].split_once('\n').unwrap();
+    for [prose, code] in parts.as_chunks().0 {
+        let file = prose.rsplit('`').find(|word| word.starts_with("src/")).unwrap_or_default();
+        let (language, text) = code.split_once('\n').unwrap();
         blocks.push(Block { language, file, text });
     }
     blocks

@@ -1,6 +1,6 @@
 module nomad-clients
 
-go 1.26.8
+go 1.27
 
 require github.com/hashicorp/nomad/api v0.0.0-20261016150620-df630b26e78a
 

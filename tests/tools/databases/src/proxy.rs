@@ -44,7 +44,7 @@ impl Proxy {
             let len = from.read(&mut buffer)?;
             total += len as u64;
             let is_cut = total > self.cut_after.load(order)
-                && self.cuts_left.fetch_update(order, order, |left| left.checked_sub(1)).is_ok();
+                && self.cuts_left.try_update(order, order, |left| left.checked_sub(1)).is_ok();
             if len == 0 || is_cut {
                 return Ok(());
             }

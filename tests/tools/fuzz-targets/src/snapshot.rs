@@ -260,7 +260,7 @@ fn install(input: &mut Input<'_>) {
                 if let Err(StreamRejected::Partial(part)) = first {
                     // An earlier stream was interrupted. It may have had another content.
                     let at = usize::try_from(part.bytes).expect("a part of the content");
-                    let is_same = Sha256::digest(&content[..at]) == part.digest.into();
+                    let is_same = Sha256::digest(&content[..at]) == part.digest;
                     let at = if is_same { at } else { 0 };
                     let rest = InterruptedBody { content, at, step: 99_000, breaks: None };
                     let _ =

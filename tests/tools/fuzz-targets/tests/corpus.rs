@@ -1,7 +1,5 @@
 //! Runs the committed corpora and a few mutations of each.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::sync::{Mutex, PoisonError};
 
 use kontiki_fuzz_targets::{Mutator, corpus, target};

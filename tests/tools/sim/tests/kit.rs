@@ -1,7 +1,5 @@
 //! The kit calls the optional methods of a user's state machine, with the user's own bytes.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Simulations of typed states, with and without defects.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 #[path = "../../faulty_seats.rs"]
 mod faulty_seats;
 

@@ -5,9 +5,9 @@ use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::runtime::sim::Sim;
 use kontiki::runtime::{BoxStream, Net as _};
 use kontiki::transport::frame::{FRAME_HEAD_LEN, frame};
-use kontiki::transport::{Bind as _, ConnectionCounters, Message, RejectionStats, Transport as _};
+use kontiki::transport::{ConnectionCounters, Message, RejectionStats, Transport as _};
 use kontiki::{ClusterId, GroupId, NodeId};
-use kontiki_transport_tcp::{Tcp, TcpConfig};
+use kontiki_transport_tcp::TcpConfig;
 
 use crate::logs::logged;
 use crate::{FakeInbox, bind, cluster, in_sim, pause, peer, probe, two};

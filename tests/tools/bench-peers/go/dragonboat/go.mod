@@ -1,6 +1,6 @@
 module bench-dragonboat
 
-go 1.22
+go 1.27
 
 require github.com/lni/dragonboat/v4 v4.0.0-20240618143154-6a1623140f27
 

@@ -1,6 +1,6 @@
 module bench-hashicorp
 
-go 1.23
+go 1.27
 
 require (
 	github.com/hashicorp/go-hclog v1.6.2
