@@ -34,6 +34,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![allow(rustdoc::redundant_explicit_links, reason = "the guide is also read without rustdoc")]
 // Some helpers of the unit tests have users only in the second tier.
 #![cfg_attr(all(test, not(feature = "slow-tests")), allow(dead_code, unused_imports))]
 

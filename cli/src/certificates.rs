@@ -41,6 +41,8 @@ impl Authority {
         params.not_after = date_time_ymd(last_year, 12, 31);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        // Strict clients, such as Python, reject a certificate without this extension.
+        params.use_authority_key_identifier_extension = true;
 
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?.pem();

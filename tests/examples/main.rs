@@ -36,10 +36,11 @@ use futures::io::{
 };
 use smol::process::{Child, ChildStdout, Command};
 
-/// Returns the path of an example, which Cargo builds next to the tests.
+/// Returns the path of an example, which Cargo builds with the profile of the tests.
 fn example(name: &str) -> PathBuf {
     let this = std::env::current_exe().unwrap();
-    let path = this.parent().unwrap().parent().unwrap().join("examples").join(name);
+    let builds = this.ancestors().find(|directory| directory.ends_with("build")).unwrap();
+    let path = builds.with_file_name("examples").join(name);
     assert!(path.exists(), "{} is missing: run the tests once without `--test`", path.display());
     path
 }

@@ -1,7 +1,8 @@
 //! Counts how often the library is compiled, which takes much of the time of CI.
 //!
 //! Each profile and each set of features needs its own compilation. The compiler lists its inputs
-//! and outputs in a file `target/PROFILE/deps/kontiki-HASH.d`, which it writes again each time.
+//! and outputs in a file `kontiki-HASH.d` below `target/PROFILE/build/kontiki`, which it writes
+//! again each time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +25,9 @@ impl Compilations {
 
     /// Adds the compilations since the last call.
     pub(super) fn update(&mut self) {
-        let files = entries(&self.target).flat_map(|profile| entries(&profile.join("deps")));
+        let profiles = entries(&self.target);
+        let builds = profiles.flat_map(|profile| entries(&profile.join("build/kontiki")));
+        let files = builds.flat_map(|build| entries(&build.join("out")));
         for file in files.filter(|file| is_list(file)) {
             if let Ok(modified) = file.metadata().and_then(|metadata| metadata.modified())
                 && modified >= self.since

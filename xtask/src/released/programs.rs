@@ -33,6 +33,8 @@ fn check_examples_and_guide(sources: &Path) -> Result<(), String> {
     let project = project::target()?.join("released/programs");
     let guide = project.join("guide.rs");
     let mut manifest: String = libraries_of_programs()?.iter().map(dependency).collect();
+    let common = sources.join("examples/common/lib.rs");
+    let _ = write!(manifest, "\n[lib]\nname = 'kontiki_examples'\npath = '{}'\n", common.display());
     for (number, path) in examples.iter().chain([&guide]).enumerate() {
         let path = path.display();
         let _ = write!(manifest, "\n[[bin]]\nname = 'program-{number}'\npath = '{path}'\n");

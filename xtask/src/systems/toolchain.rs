@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs};
+use std::{env, fs, io};
 
 use super::{WINDOWS, directory};
 use crate::project::write;
@@ -88,7 +88,9 @@ impl Toolchain {
         build.current_dir(&project).env("CARGO_TARGET_DIR", project.join("target"));
         // The variable lets a stable toolchain accept unstable options.
         run(build.env("RUSTC_BOOTSTRAP", "1"))?;
-        let built = project.join("target").join(WINDOWS).join("release/deps");
+        let built = project.join("library");
+        collect_outputs(&project.join("target").join(WINDOWS).join("release/build"), &built)
+            .map_err(|error| format!("collecting the standard library failed ({error})"))?;
         for name in ["rsbegin", "rsend"] {
             let source = format!("lib/rustlib/src/rust/library/rtstartup/{name}.rs");
             let mut rustc = Command::new(self.root.join("bin/rustc"));
@@ -136,6 +138,21 @@ fn has_package(root: &Path, name: &str, version: &str) -> bool {
     let mut records = fs::read_dir(root.join("conda-meta")).into_iter().flatten().flatten();
     let prefix = format!("{name}-{version}-");
     records.any(|record| record.file_name().to_string_lossy().starts_with(&prefix))
+}
+
+/// Copies the files that Cargo has compiled below `builds` to one directory.
+fn collect_outputs(builds: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(builds)? {
+        let entry = entry?;
+        let path = entry.path();
+        if path.is_dir() {
+            collect_outputs(&path, to)?;
+        } else if path.extension().is_some_and(|ending| ending == "rlib" || ending == "rmeta") {
+            fs::copy(path, to.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns 100 for `1.100.1`.

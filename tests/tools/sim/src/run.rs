@@ -259,17 +259,35 @@ impl Run {
         }
     }
 
+    /// Starts the first voters. Returns whether they have elected a leader.
+    fn form_cluster(&mut self) -> bool {
+        let options = self.cluster.options.clone();
+        let within = 50 * options.election_timeout() + options.max_connection_time();
+        let must_grow = self.cluster.is_single(1) && options.servers().count() > 1;
+        for n in 1..=options.voters {
+            self.cluster.start(n);
+        }
+
+        // A single server accepts no other members, so the operator restarts it with the list.
+        if must_grow {
+            let is_formed =
+                |run: &Self| run.cluster.leader().is_some() && !run.cluster.is_single(1);
+            if !self.until(within, is_formed) {
+                return false;
+            }
+            self.cluster.kill(1);
+            self.cluster.start(1);
+        }
+        self.until(within, |run| run.cluster.leader().is_some())
+    }
+
     /// Executes the whole run. Ends early at a violation.
     fn execute_plan(&mut self, plan: &Plan) {
         let options = self.cluster.options.clone();
         self.record_options();
 
         // Form the cluster before any planned fault begins.
-        for n in 1..=options.voters {
-            self.cluster.start(n);
-        }
-        let within = 50 * options.election_timeout() + options.max_connection_time();
-        if !self.until(within, |run| run.cluster.leader().is_some()) {
+        if !self.form_cluster() {
             return self.violated(Invariant::Progress, "no leader was elected");
         }
         if options.groups > 0 {

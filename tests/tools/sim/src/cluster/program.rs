@@ -32,7 +32,6 @@ impl Cluster {
         let started_at = process.now();
         let id = self.own_id(n);
         self.prepare_log(n, &process).await;
-        let was_single = self.is_single(n);
         // Without further groups, the server is a plain node. With them, it is a multi-group host.
         let started = match self.options.groups {
             0 => self.start_node(n, &process, id).await,
@@ -46,13 +45,6 @@ impl Cluster {
             Err(error) => return self.handle_failed_start(n, &error),
         };
         self.record_start(n, &raft);
-
-        // A single server accepts no other members, so the operator restarts it with the list.
-        if was_single && self.options.servers().count() > 1 {
-            self.shutdown_requested(n, &raft.status());
-            drop(self.shut_down(n, &raft).await);
-            return self.request_restart(n);
-        }
 
         let _http_server = self.serve_http(n, &process, &raft).await;
         self.bootstrap_if_founder(n, &raft).await;
