@@ -117,12 +117,12 @@ fn single_service_becomes_three_servers() {
             builder.transport(Tcp::listen(SERVERS[n])).exactly_once()
         };
         builder(0).cluster(SERVERS).start().await.unwrap_err();
-        let first = start(builder(0).single_server()).await;
+        let single = start(builder(0).single_server()).await;
+        single.run_until(async {}).await.unwrap();
+        let first = start(builder(0).cluster(SERVERS)).await;
         let second = start(builder(1).cluster(SERVERS)).await;
         let third = start(builder(2).cluster(SERVERS)).await;
         first.wait_until(LIMIT, |status| status.membership.voters().count() == 3).await.unwrap();
-        first.run_until(async {}).await.unwrap();
-        let first = start(builder(0).cluster(SERVERS)).await;
         let pages = stores.each_ref().map(|store| store.scan("old/", "", usize::MAX).unwrap());
         assert!(pages.iter().all(|page| page.entries.len() == 1_000));
         assert_eq!(stores[1].scan("old/99", "old/997", 9).unwrap().entries.len(), 2);

@@ -74,8 +74,8 @@ type NewEndpoint = dyn Fn(&str) -> Result<Endpoint, Error> + Send + Sync;
 type Interceptor = dyn Fn(Request<()>) -> Result<Request<()>, Status> + Send + Sync;
 
 impl Grpc {
-    /// Creates a transport whose servers have a shared
-    /// [secret](kontiki::guide::security#a-shared-secret) of at least 16 random bytes, as text.
+    /// Creates a transport whose servers have a shared secret: a line of text with at least 16
+    /// random bytes. A second line is for a rotation, as with `Tcp::secret`.
     ///
     /// The servers use TLS 1.3 inside each call, so a proxy can neither read nor change their data.
     #[must_use]

@@ -97,9 +97,9 @@ impl Messages {
         }
     }
 
-    /// Encrypts the messages with TLS 1.3, and accepts only servers with the same
-    /// [secret](kontiki::guide::security#a-shared-secret). The carrier can then neither read nor
-    /// forge them. Requires the feature `tls`.
+    /// Encrypts the messages with TLS 1.3, and accepts only servers with the same secret, as
+    /// `Tcp::secret` does. The carrier can then neither read nor forge them. Requires the feature
+    /// `tls`.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn secret(self, secret: impl AsRef<str>) -> Self {

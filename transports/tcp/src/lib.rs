@@ -280,7 +280,7 @@ impl TcpTransport {
     ///
     /// Returns an error if the system cannot listen on the address, for example because the port is
     /// in use. Also returns one if the address is beyond loopback, unless `net` has
-    /// [TLS](kontiki::guide::security), or [`trust_network`](TcpConfig::trust_network) is set.
+    /// TLS, or [`trust_network`](TcpConfig::trust_network) is set.
     pub async fn bind(
         runtime: Arc<dyn Runtime>,
         net: Arc<dyn Net>,

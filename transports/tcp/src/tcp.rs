@@ -70,9 +70,9 @@ impl Tcp {
     /// Encrypts all connections with TLS 1.3, and accepts only servers with the same secret.
     ///
     /// The secret is one line of at least 16 random bytes, such as the output of
-    /// `openssl rand -hex 32`. Each cluster needs its own. For a
-    /// [rotation](kontiki::guide::security#a-shared-secret), a second line has another secret,
-    /// which this server accepts, too. Blank lines and lines that begin with `#` are ignored.
+    /// `openssl rand -hex 32`. Each cluster needs its own. For a rotation, a second line has
+    /// another secret, which this server accepts, too. Blank lines and lines that begin with `#`
+    /// are ignored.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn secret(self, secret: impl AsRef<str>) -> Self {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki::runtime::{FileOp, Files as _, OpenMode, Runtime as _};
 use kontiki::transport::Bound;
-use kontiki::{BoxError, Raft, StartError};
+use kontiki::{BoxError, Chain, Raft, StartError};
 
 use super::Run;
 use crate::checker::Invariant;
@@ -23,13 +23,15 @@ impl Run {
         }
         for n in cluster.options.servers() {
             cluster.kill(n);
+            // The limit of a run with stores in memory has no room for files.
+            cluster.sim.set_max_descriptors(n, usize::MAX);
         }
 
         cluster.checker.sometimes("all servers lost their volumes");
         let within = 100 * cluster.formation_time();
         let (invariant, what) = match cluster.sim.run_until(within, cluster.clone().form_once()) {
             Ok(Ok(())) => return,
-            Ok(Err(error)) => (Invariant::LossNoticed, error.to_string()),
+            Ok(Err(error)) => (Invariant::LossNoticed, Chain(&*error).to_string()),
             Err(unfinished) => (Invariant::Progress, unfinished.to_string()),
         };
         cluster.checker.violated(invariant, format!("after all volumes were lost: {what}"));
