@@ -142,9 +142,10 @@ pub(crate) const KONTIKI: [&str; 2] = ["durable, kontiki on smol", "durable, kon
 pub(crate) const TYPED: [&str; 2] =
     ["durable, typed state on smol", "durable, typed state on tokio"];
 pub(crate) const READS: [&str; 2] = ["reads, kontiki on smol", "reads, kontiki on tokio"];
+pub(crate) const SECRET: &str = "durable, kontiki on smol with a secret";
 /// The rows with other connections than TCP.
 pub(crate) const LINKS: [(&str, Link); 4] = [
-    ("durable, kontiki on smol with a secret", Link::Secret),
+    (SECRET, Link::Secret),
     ("durable, kontiki on smol with TLS", Link::Tls),
     ("durable, kontiki on smol with QUIC", Link::Quic),
     ("durable, kontiki on smol with HTTP", Link::Http),

@@ -36,7 +36,8 @@ struct Comparison {
 /// Prints the goals for which measurements exist.
 pub(crate) fn print(rows: &Rows, others: Vec<Goal>) {
     let comparisons = COMPARISONS.into_iter().map(|comparison| comparison.goal(rows));
-    let goals = comparisons.chain([connections(rows), grpc(rows), reads(rows)]).chain(others);
+    let goals =
+        comparisons.chain([connections(rows), secret(rows), grpc(rows), reads(rows)]).chain(others);
     let lines: Vec<String> = goals.filter_map(|goal| goal.line()).collect();
     if !lines.is_empty() {
         println!("\n| measurement | goal | smol | tokio |\n|---|---|---|---|");
@@ -48,8 +49,17 @@ fn connections(rows: &Rows) -> Goal {
     let [tcp, _] = durable::KONTIKI;
     let ratio = |system| rows.ratio([system, tcp], 256, durable::COMMAND_BYTES, |run| run.cpu_us);
     Goal {
-        name: "durable, 256 clients: CPU time with TLS / QUIC / HTTP ÷ TCP".to_owned(),
+        name: "durable, 256 clients: CPU time with a secret / TLS / QUIC / HTTP ÷ TCP".to_owned(),
         values: [durable::LINKS.map(|(system, _)| (ratio(system), NoGoal)).to_vec(), Vec::new()],
+    }
+}
+
+fn secret(rows: &Rows) -> Goal {
+    let systems = [durable::SECRET, durable::KONTIKI[0]];
+    let ratio = rows.ratio(systems, 256, durable::COMMAND_BYTES, |run| run.rate);
+    Goal {
+        name: "durable, 256 clients: throughput with a secret ÷ TCP".to_owned(),
+        values: [vec![(ratio, AtLeast(0.9))], Vec::new()],
     }
 }
 
