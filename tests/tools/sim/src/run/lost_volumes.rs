@@ -23,6 +23,8 @@ impl Run {
         }
         for n in cluster.options.servers() {
             cluster.kill(n);
+            // An earlier trial may have started nodes of its own, which the cluster does not know.
+            cluster.sim.kill(n);
             // The limit of a run with stores in memory has no room for files.
             cluster.sim.set_max_descriptors(n, usize::MAX);
         }
