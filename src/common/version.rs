@@ -28,11 +28,10 @@ impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
     /// The newest version of kontiki's data that this release can read.
-    pub(crate) const KONTIKI: u32 = Self::SCHEMA_NEEDS;
+    pub(crate) const KONTIKI: u32 = Self::EXACT_VALUES_AND_ENVELOPES;
     /// The first version of kontiki's data in which an entry can contain several commands.
     pub(crate) const BATCHES: u32 = 2;
-    /// The first version in which the state has a clock and learns of membership changes, and in
-    /// which typed values can be MessagePack.
+    /// The first version in which the state has a clock and learns of membership changes.
     pub(crate) const TIME: u32 = 3;
     /// The first version in which a server with a database stores checkpoints instead of snapshots.
     pub(crate) const CHECKPOINTS: u32 = 4;
@@ -42,12 +41,13 @@ impl Version {
     /// becomes active only before one is added.
     pub(crate) const WITNESS: u32 = 6;
     /// The first version in which commands can be envelopes. Only a server whose state machine has
-    /// a companion supports it, so other clusters can still be downgraded.
+    /// a companion supports it. Versions 8 and 9 change only the envelopes of `kontiki-sqlite`.
     pub(crate) const ENVELOPES: u32 = 7;
-    /// The first version in which a command of `kontiki-sqlite` names the schema that it needs.
-    /// Like version 8, which has added the history of migrations, it changes only the content of
-    /// envelopes. So only a server whose companion asks for it supports it.
-    const SCHEMA_NEEDS: u32 = 9;
+    /// The first version in which typed values are CBOR. It has no envelopes, because every server
+    /// supports it: one without a companion would stop at the first envelope.
+    pub(crate) const EXACT_VALUES: u32 = 10;
+    /// The same version for servers with a companion.
+    pub(crate) const EXACT_VALUES_AND_ENVELOPES: u32 = 11;
 
     /// Returns the version that a cluster needs for the same data, but without a witness.
     pub(crate) fn without_witness(self) -> Self {
@@ -58,10 +58,14 @@ impl Version {
         }
     }
 
-    /// Returns whether both versions are at least those of `other`.
+    /// Returns whether both versions have everything that those of `other` have.
+    ///
+    /// A higher number includes the lower ones, except that data version 10 lacks the envelopes of
+    /// the versions 7 to 9.
     #[must_use]
     pub fn includes(self, other: Self) -> bool {
-        self.kontiki >= other.kontiki && self.application >= other.application
+        let lacks_envelopes = other.has_envelopes() && !self.has_envelopes();
+        self.kontiki >= other.kontiki && self.application >= other.application && !lacks_envelopes
     }
 
     /// Returns whether these are the versions of a server that has announced none yet.
@@ -70,20 +74,34 @@ impl Version {
         self == Self::default()
     }
 
-    /// Returns the lower one of each version.
+    /// Returns the newest versions that both `self` and `other` include.
     pub(crate) fn min(self, other: Self) -> Self {
-        Self {
+        let lower = Self {
             kontiki: self.kontiki.min(other.kontiki),
             application: self.application.min(other.application),
+        };
+        if self.includes(lower) && other.includes(lower) {
+            lower
+        } else {
+            Self { kontiki: Self::WITNESS, ..lower }
         }
     }
 
-    /// Returns the higher one of each version.
+    /// Returns the oldest versions that include both `self` and `other`.
     pub(crate) fn max(self, other: Self) -> Self {
-        Self {
+        let higher = Self {
             kontiki: self.kontiki.max(other.kontiki),
             application: self.application.max(other.application),
+        };
+        if higher.includes(self) && higher.includes(other) {
+            higher
+        } else {
+            Self { kontiki: Self::EXACT_VALUES_AND_ENVELOPES, ..higher }
         }
+    }
+
+    fn has_envelopes(self) -> bool {
+        self.kontiki >= Self::ENVELOPES && self.kontiki != Self::EXACT_VALUES
     }
 }
 
@@ -112,5 +130,27 @@ impl UnsupportedVersion {
     /// Returns an error unless `supported` includes `active`.
     pub(crate) fn check(supported: Version, active: Version) -> Result<(), Self> {
         if supported.includes(active) { Ok(()) } else { Err(Self { active, supported }) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn data(kontiki: u32) -> Version {
+        Version { kontiki, application: 1 }
+    }
+
+    #[test]
+    fn server_without_a_companion_claims_no_envelopes() {
+        let included = |own| (1..=Version::KONTIKI).filter(move |n| data(own).includes(data(*n)));
+        assert!(included(10).eq([1, 2, 3, 4, 5, 6, 10]));
+        assert!(included(11).eq(1..=11));
+
+        assert_eq!(data(9).min(data(10)), data(6));
+        assert_eq!(data(9).min(data(11)), data(9));
+        assert_eq!(data(10).min(data(11)), data(10));
+        assert_eq!(data(7).max(data(10)), data(11));
+        assert_eq!(data(5).max(data(10)), data(10));
     }
 }

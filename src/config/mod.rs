@@ -384,7 +384,7 @@ impl Default for Config {
             limits: Arc::default(),
             // The data format that introduced witnesses. Extensions such as kontiki-sqlite raise
             // it.
-            kontiki_version: Version::WITNESS,
+            kontiki_version: Version::EXACT_VALUES,
         }
     }
 }
@@ -501,10 +501,10 @@ impl Config {
         Ok(())
     }
 
-    /// Lets this server support its companion's `version`, unless it simulates an older release.
-    pub(crate) fn support_envelopes(&mut self, version: u32) {
-        if self.kontiki_version == Version::WITNESS {
-            self.kontiki_version = version.clamp(Version::ENVELOPES, Version::KONTIKI);
+    /// Lets this server support envelopes, unless it simulates an older release.
+    pub(crate) fn support_envelopes(&mut self) {
+        if self.kontiki_version == Version::EXACT_VALUES {
+            self.kontiki_version = Version::EXACT_VALUES_AND_ENVELOPES;
         }
     }
 

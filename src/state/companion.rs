@@ -17,8 +17,8 @@ use crate::state::machine::BoxError;
 /// be mistaken for one. All servers pass envelopes to
 /// [`apply_envelopes`](crate::StateMachine::apply_envelopes).
 ///
-/// Envelopes need version 7 of kontiki's data, which only servers with a companion support. Until
-/// that version is active, and while an operator has [pinned](crate::Change::HoldVersion) an older
+/// Envelopes need a data version that only servers with a companion support (7 to 9, or 11). Until
+/// such a version is active, and while an operator has [pinned](crate::Change::HoldVersion) another
 /// one, commands are proposed as they are. In a new cluster, the first commands wait until the
 /// servers have announced their versions, for at most four election timeouts after the election.
 ///
@@ -52,12 +52,6 @@ pub trait Companion: Debug + Send + Sync {
     /// join a cluster, so `restore` must set this content aside. With a list of several servers,
     /// the start fails unless it finds their cluster within five election timeouts.
     fn has_imported_state(&self) -> bool;
-
-    /// Returns the newest version of kontiki's data whose envelopes the state machine can apply.
-    /// The default is 7. Versions 8 and 9 differ only in the envelopes of `kontiki-sqlite`.
-    fn version(&self) -> u32 {
-        Version::ENVELOPES
-    }
 
     /// Checks this release before the node announces it, while a rollback is still possible.
     ///

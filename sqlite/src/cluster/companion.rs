@@ -10,7 +10,7 @@ use kontiki::{BoxError, Bytes, Companion, Peers, Starting};
 use super::{migrations, outcomes, queries, releases, tables};
 use crate::Error;
 use crate::background::run_blocking;
-use crate::envelope::{MIGRATION_HEAD_BYTES, Operation, VERSION};
+use crate::envelope::{MIGRATION_HEAD_BYTES, Operation};
 use crate::server::Server;
 
 /// The [`Companion`] of the state machine. The reference is weak to avoid a cycle: [`Server`] holds
@@ -51,10 +51,6 @@ impl Companion for ServerCompanion {
 
     fn respond(&self, query: &[u8]) -> Option<Bytes> {
         queries::respond(&*self.0.upgrade()?, query)
-    }
-
-    fn version(&self) -> u32 {
-        VERSION
     }
 
     /// Refuses to start the node if a pending migration is too large to be proposed, or might

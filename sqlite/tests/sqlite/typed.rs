@@ -185,7 +185,7 @@ fn commands_keep_the_old_rules_until_all_servers_are_upgraded_and_the_version_is
         }
         // This server applies commands by both rules when it catches up.
         let members = || servers[0].raft().status().membership;
-        servers.until(async || members().members().all(|it| it.version.kontiki == 9)).await;
+        servers.until(async || members().members().all(|it| it.version.kontiki == 11)).await;
         servers.lead(0).await;
         servers.stop(2).await;
         servers.rejection(ONLY_NEW).await;

@@ -51,8 +51,8 @@ pub(super) fn check_settings(
     let ticks = parts.config.ticks()?;
 
     let companion = parts.state_machine.companion();
-    if let Some(companion) = &companion {
-        parts.config.support_envelopes(companion.version());
+    if companion.is_some() {
+        parts.config.support_envelopes();
     }
     if host.is_some() {
         parts.config.check_for_host()?;

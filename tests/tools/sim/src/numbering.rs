@@ -38,10 +38,6 @@ impl Companion for UserCompanion {
         self.0.has_imported_state()
     }
 
-    fn version(&self) -> u32 {
-        self.0.version()
-    }
-
     fn check(&self, start: &Starting) -> BoxResult<()> {
         self.0.check(start)
     }

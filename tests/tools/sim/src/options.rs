@@ -439,7 +439,7 @@ impl Options {
             return 1;
         }
         if !self.has(Kind::Upgrade) {
-            return witness::VERSION;
+            return NEWEST_DATA_VERSION;
         }
 
         // Release 2 is one version short of a feature of the run, so that an upgrade activates it.
@@ -448,7 +448,9 @@ impl Options {
             2 if self.lease_every > 0 => 2,
             2 if self.database => 3,
             2 if self.witness => 5,
-            _ => witness::VERSION,
+            // With companions, the last upgrade adds only the envelopes.
+            2 if !self.companions => witness::VERSION,
+            _ => NEWEST_DATA_VERSION,
         }
     }
 
@@ -547,3 +549,6 @@ const MAX_COMMAND_BYTES: usize = 100;
 /// The maximum number of open files of a server's stores: ten for the log, the others for snapshots
 /// that are written, received and sent.
 const FILES: usize = 16;
+
+/// The version of kontiki's data that the library supports without a companion.
+const NEWEST_DATA_VERSION: u32 = 10;

@@ -78,11 +78,11 @@ impl Workload for Application {
 impl Companion for Application {
     /// Proposes an envelope of its own, once the cluster uses envelopes.
     fn start(&self, peers: Peers) {
-        let version = self.version();
         let raft = peers.raft().clone();
         raft.spawn(move |raft| async move {
             let mut watch = raft.watch();
-            while peers.version().kontiki < version && !peers.is_stopping() {
+            let envelopes = kontiki::Version { kontiki: 7, application: 1 };
+            while !peers.version().includes(envelopes) && !peers.is_stopping() {
                 watch.changed().await;
             }
 
@@ -93,11 +93,6 @@ impl Companion for Application {
                 watch.changed().await;
             }
         });
-    }
-
-    /// The servers of the simulator's own trials must accept this version, too.
-    fn version(&self) -> u32 {
-        8
     }
 
     fn wrap(&self, command: &[u8]) -> BoxResult<Bytes> {

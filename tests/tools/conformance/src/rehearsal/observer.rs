@@ -197,8 +197,8 @@ impl StateMachine for Observer {
     }
 
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        let companion = self.lock_now().machine().companion()?;
-        Some(Arc::new(IdleCompanion { version: companion.version() }))
+        self.lock_now().machine().companion()?;
+        Some(Arc::new(IdleCompanion))
     }
 
     fn keeps_commands(&self) -> bool {
@@ -266,16 +266,10 @@ impl StateMachine for Observer {
 
 /// Lets the node read a log with envelopes. The real companion would propose its own commands.
 #[derive(Debug)]
-struct IdleCompanion {
-    version: u32,
-}
+struct IdleCompanion;
 
 impl Companion for IdleCompanion {
     fn start(&self, _: Peers) {}
-
-    fn version(&self) -> u32 {
-        self.version
-    }
 
     fn wrap(&self, _: &[u8]) -> Result<Bytes, BoxError> {
         Err("a rehearsal proposes no commands".into())

@@ -7,7 +7,7 @@ use kontiki::{LogId, NodeId};
 
 use super::positions::version_after;
 use super::{Checker, Invariant};
-use crate::features::companions::VERSION;
+use crate::features::companions::VERSIONS;
 
 #[derive(Default)]
 pub(super) struct Envelopes {
@@ -20,7 +20,7 @@ pub(super) struct Envelopes {
 impl Envelopes {
     /// Records an entry that a server writes.
     pub(super) fn follow(&mut self, entry: &Entry) {
-        if entry.is_change() && version_after(entry) >= Some(VERSION) {
+        if entry.is_change() && version_after(entry).is_some_and(|new| VERSIONS.contains(&new)) {
             self.activations.insert((entry.log_id().index, entry.log_id().term));
         }
     }
@@ -58,7 +58,7 @@ impl Checker {
             state.envelopes.activations.range(..(state.entry_index_of(at.index), 0));
         let is_active = earlier_activations.any(is_committed);
         state.check(Invariant::EnvelopesAgree, is_active, || {
-            format!("server {id} applies the envelope {at} before version {VERSION} is active")
+            format!("server {id} applies the envelope {at} before a version with envelopes is active")
         });
     }
 }

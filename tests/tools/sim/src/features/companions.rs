@@ -119,24 +119,9 @@ impl fmt::Debug for WeakCompanion {
 
 /// A companion that only makes envelopes, for the servers that the checker does not watch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PlainCompanion {
-    version: u32,
-}
-
-impl PlainCompanion {
-    /// Returns a companion that accepts the data of the cluster that `checker` has watched. The
-    /// companion of a user may have activated a later version than the default.
-    pub(crate) fn for_cluster(checker: &Checker) -> Self {
-        const DEFAULT_VERSION: u32 = 7;
-        Self { version: checker.membership().version().kontiki.max(DEFAULT_VERSION) }
-    }
-}
+pub(crate) struct PlainCompanion;
 
 impl Companion for PlainCompanion {
-    fn version(&self) -> u32 {
-        self.version
-    }
-
     fn start(&self, _: Peers) {}
 
     fn wrap(&self, command: &[u8]) -> BoxResult<Bytes> {
@@ -153,12 +138,12 @@ impl Companion for PlainCompanion {
 }
 
 /// Like [`Stateless`], but it also accepts every envelope.
-pub(crate) struct StatelessWithCompanion(pub(crate) PlainCompanion);
+pub(crate) struct StatelessWithCompanion;
 
 #[async_trait]
 impl StateMachine for StatelessWithCompanion {
     fn companion(&self) -> Option<Arc<dyn Companion>> {
-        Some(Arc::new(self.0))
+        Some(Arc::new(PlainCompanion))
     }
 
     async fn apply(&mut self, commands: Vec<Command>) -> BoxResult<Vec<Bytes>> {
@@ -198,8 +183,8 @@ fn response_of(server: NodeId, query: &[u8]) -> Bytes {
     [&server.raft_id().to_le_bytes()[..], query].concat().into()
 }
 
-/// The first version of kontiki's data with envelopes.
-pub(crate) const VERSION: u32 = 7;
+/// The versions of kontiki's data with envelopes.
+pub(crate) const VERSIONS: [u32; 4] = [7, 8, 9, 11];
 /// Commands begin with a counter that never gets this high.
 const MAGIC: u32 = u32::MAX;
 /// One in this many calls of `apply_envelopes` sends a query.

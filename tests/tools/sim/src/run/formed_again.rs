@@ -12,7 +12,7 @@ use kontiki::{BootstrapError, GroupId, Parts, Raft, StartError, StateMachine};
 use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::{Cluster, State, Stores};
-use crate::features::companions::{PlainCompanion, StatelessWithCompanion};
+use crate::features::companions::StatelessWithCompanion;
 use crate::machine::Write;
 use crate::options::Kind;
 use crate::stateless::Stateless;
@@ -120,7 +120,7 @@ impl Cluster {
 
     fn stateless_machine(&self, n: u64) -> Box<dyn StateMachine> {
         if self.options.has_companion(self.release(n)) {
-            Box::new(StatelessWithCompanion(PlainCompanion::for_cluster(&self.checker)))
+            Box::new(StatelessWithCompanion)
         } else {
             Box::new(Stateless)
         }

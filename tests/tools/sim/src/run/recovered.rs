@@ -125,7 +125,7 @@ impl Cluster {
         let applied = database.current().log_id;
         let leases = if self.options.lease_every > 0 { Leases::BYTES } else { 0 };
         let has_companion = self.options.has_companion(self.release(n));
-        let companion = has_companion.then(|| PlainCompanion::for_cluster(&self.checker));
+        let companion = has_companion.then_some(PlainCompanion);
         Unwatched { inner, applied, state_bytes: leases + self.options.state_bytes, companion }
     }
 
