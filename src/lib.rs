@@ -128,5 +128,5 @@ pub use self::state::time::LogTime;
 pub use self::state::wrapper;
 #[cfg(feature = "typed")]
 pub use self::typed::{
-    Format, Node, Publish, Published, Publisher, Replicate, Replicated, State, Subscription,
+    Node, Publish, Published, Publisher, Replicate, Replicated, State, Subscription,
 };

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use kontiki::LogId;
 use kontiki::recovery::{SkipError, SkippedCommand, SkippedKind, StoppedServer};
+use kontiki::typed::tools::to_json;
 
 /// The result of [`select`].
 #[derive(Debug, PartialEq)]
@@ -79,20 +80,55 @@ fn describe(command: &SkippedCommand, selected: &BTreeSet<LogId>) -> String {
     text
 }
 
-/// Returns the beginning of a command, with escapes for all bytes that are not printable ASCII.
+/// Returns the beginning of a command. A typed command is printed as JSON.
 fn preview(data: &[u8]) -> String {
-    let beginning = &data[..data.len().min(MAX_PREVIEW_BYTES)];
-    // The text is not in quotes, and JSON is easier to read without this escape.
-    let text = beginning.escape_ascii().to_string().replace("\\\"", "\"");
-    if beginning.len() < data.len() { format!("{text} …") } else { text }
+    let text = match typed_json(data) {
+        Some(json) => escape_json(&json),
+        None => data[..data.len().min(MAX_PREVIEW_BYTES + 1)].escape_ascii().to_string(),
+    };
+    match text.get(..MAX_PREVIEW_BYTES) {
+        Some(beginning) if beginning.len() < text.len() => format!("{beginning} …"),
+        _ => text,
+    }
 }
 
+/// Returns a typed command as JSON. In an envelope of `kontiki-sqlite`, it follows a header.
+fn typed_json(data: &[u8]) -> Option<String> {
+    let after_header = |header_bytes: usize| to_json(data.get(header_bytes..)?);
+    to_json(data).or_else(|| SQLITE_HEADER_BYTES.into_iter().find_map(after_header))
+}
+
+/// Replaces all characters that are not printable ASCII, which could control the terminal.
+fn escape_json(json: &str) -> String {
+    let mut text = String::new();
+    for unit in json.encode_utf16().take(MAX_PREVIEW_BYTES + 1) {
+        match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') => text.push(byte.into()),
+            Ok(b'\t' | b'\n' | b'\r') => text.push(' '),
+            _ => text.push_str(&format!("\\u{unit:04x}")),
+        }
+    }
+    text
+}
+
+/// The lengths of the header of an envelope, with and without the migration that its command needs.
+const SQLITE_HEADER_BYTES: [usize; 2] = [54, 50];
 /// The maximum length of the part of a command that is printed.
 const MAX_PREVIEW_BYTES: usize = 200;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn typed_command_is_printed_as_json() {
+        let mut command = Vec::new();
+        <() as kontiki::State>::encode(&("a\u{9b}\n", Some(f64::NAN), [7_u128]), &mut command)
+            .unwrap();
+        let json = r#"["a\u009b\n","NaN",[7]]"#;
+        assert_eq!(preview(&command), json);
+        assert_eq!(preview(&[&[0; 50], &command[..]].concat()), json);
+    }
 
     #[test]
     fn beginning_of_a_command_is_escaped() {

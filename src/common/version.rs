@@ -27,6 +27,9 @@ pub struct Version {
 impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
+    /// What a cluster needs for typed values in CBOR.
+    #[cfg(feature = "typed")]
+    pub(crate) const WITH_EXACT_VALUES: Self = Self { kontiki: Self::EXACT_VALUES, application: 0 };
     /// The newest version of kontiki's data that this release can read.
     pub(crate) const KONTIKI: u32 = Self::EXACT_VALUES_AND_ENVELOPES;
     /// The first version of kontiki's data in which an entry can contain several commands.

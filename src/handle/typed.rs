@@ -1,6 +1,6 @@
 //! What a typed node needs to wait for changes of its state.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::Raft;
@@ -37,31 +37,6 @@ impl Raft {
 
     pub(crate) fn active_version(&self) -> Version {
         self.with_state(|node| node.membership.version())
-    }
-
-    /// Returns whether a version is active. A new cluster activates it within a few ticks, so the
-    /// first callers wait for the activation. They share the deadline `end`, which the first of
-    /// them sets.
-    pub(crate) async fn becomes_active(
-        &self,
-        needs: Version,
-        end: &OnceLock<Instant>,
-    ) -> Result<bool, ReadError> {
-        let mut watch = self.watch();
-        if end.get().is_none() {
-            // There may be no cluster yet.
-            self.ensure_linearizable().await?;
-        }
-
-        let end = *end.get_or_init(|| self.runtime().now() + ACTIVATION_TICKS * self.handle.tick);
-        let is_active = || self.active_version().includes(needs);
-        while !is_active() {
-            let may_continue = self.wait_for_change(&mut watch, end).await;
-            if !may_continue {
-                break;
-            }
-        }
-        Ok(is_active())
     }
 
     /// Waits until this server applies no further commands, and returns the reason. Unlike a
@@ -108,6 +83,3 @@ impl Raft {
         }
     }
 }
-
-/// Each member announces its version with a change, which may take a tick or two.
-const ACTIVATION_TICKS: u32 = 20;

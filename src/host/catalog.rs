@@ -1,7 +1,7 @@
 //! The replicated list of all groups of a cluster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::Read as _;
+use std::io::{Read as _, Write};
 use std::mem;
 use std::sync::Arc;
 
@@ -119,6 +119,9 @@ impl State for Catalog {
     type Command = CatalogCommand;
     type Response = Result<(), CatalogRejection>;
 
+    // The default formats would be a tenth of the library's code.
+    const OMITS_DEFAULT_FORMATS: bool = true;
+
     /// Applies a command to the catalog, which lists the Raft groups and their planned replicas. A
     /// rejected command changes nothing, not even the revision.
     ///
@@ -163,8 +166,11 @@ impl State for Catalog {
         Ok(())
     }
 
-    /// Every release writes the catalog as JSON. The default would compile five more decoders, a
-    /// tenth of the library's code.
+    /// Every release writes the catalog as JSON.
+    fn encode<T: Serialize>(value: &T, to: impl Write) -> Result<(), BoxError> {
+        Ok(serde_json::to_writer(to, value)?)
+    }
+
     fn decode<T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxError> {
         let mut json = Vec::new();
         from.read_to_end(&mut json)?;

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use super::loss::Loss;
 use super::time::LogTime;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
@@ -29,6 +30,8 @@ pub(crate) struct Applying {
     has_time: AtomicBool,
     /// The state machine applies its commands on other threads than those of the executor.
     pub(crate) is_offloaded: AtomicBool,
+    /// It is here because a typed state must reach it through any wrapper.
+    pub(crate) loss: Loss,
     watch: Mutex<StallWatch>,
 }
 
@@ -69,6 +72,14 @@ impl Applying {
             work.as_mut().poll(cx)
         });
         run.await
+    }
+
+    /// Runs `work`, which replaces the state, and with it what the state has lost.
+    pub(crate) async fn restore<T>(self: &Arc<Self>, work: impl Future<Output = T>) -> T {
+        self.loss.clear();
+        self.set_time(None);
+        // Without a position, the work does not count as a command that hangs.
+        self.run(LogId::default(), work).await
     }
 
     /// Sets the time for the next call of [`run`](Self::run).

@@ -331,7 +331,3 @@ impl Command {
         applying::started(self.log_id);
     }
 }
-
-/// The beginning of a typed value in MessagePack. The first byte says that the value names its
-/// format: it is valid neither in JSON nor in MessagePack.
-pub(crate) const MESSAGE_PACK: [u8; 2] = [0xc1, 1];

@@ -4,6 +4,7 @@ pub(crate) mod applying;
 pub(crate) mod batch;
 pub mod blocking;
 pub(crate) mod companion;
+pub(crate) mod loss;
 pub(crate) mod machine;
 pub(crate) mod offload;
 mod pairs;

@@ -6,9 +6,8 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::{Format, State};
+use super::State;
 use crate::results::operations::ProposeError;
-use crate::state::machine::MESSAGE_PACK;
 
 /// Encodes a value, and fails as soon as it exceeds `max_bytes`.
 ///
@@ -16,13 +15,12 @@ use crate::state::machine::MESSAGE_PACK;
 /// size. A new buffer would be allocated several times while it grows, and keep unused memory until
 /// the value is dropped.
 pub(super) fn encode<S: State>(
-    format: Format,
     value: &impl Serialize,
     max_bytes: usize,
 ) -> Result<Bytes, ProposeError> {
     // Take the thread's buffer. After an error or a panic, the next value gets a new one.
     let mut limited = Limited { buffer: BUFFER.take(), max_bytes, rejected_len: None };
-    let encoded = format.encode::<S>(value, &mut limited);
+    let encoded = S::encode(value, &mut limited);
 
     // Exceeding the limit also fails the encoder, so check for this more specific error first.
     if let Some(len) = limited.rejected_len {
@@ -37,15 +35,7 @@ pub(super) fn encode<S: State>(
     }
 
     // A small value is copied, and the thread gets its buffer back.
-    let bytes = match &buffer[..] {
-        // The most common responses need no allocation: booleans, and `()`, which is `null` in JSON
-        // and `NIL` in MessagePack.
-        b"null" => Bytes::from_static(b"null"),
-        b"true" => Bytes::from_static(b"true"),
-        b"false" => Bytes::from_static(b"false"),
-        NIL => Bytes::from_static(NIL),
-        short => Bytes::copy_from_slice(short),
-    };
+    let bytes = Bytes::copy_from_slice(&buffer);
     buffer.clear();
     BUFFER.set(buffer);
     Ok(bytes)
@@ -84,57 +74,49 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// `()` in MessagePack.
-const NIL: &[u8] = &[MESSAGE_PACK[0], MESSAGE_PACK[1], 0xc0];
 /// The maximum length of values that are copied. It also limits the memory of each thread.
 const MAX_COPIED_BYTES: usize = 4 << 10;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use serde::Deserialize;
+    use serde::ser::{Error as _, SerializeSeq as _};
 
     use super::*;
-    use crate::common::id::LogId;
-
-    #[derive(Clone, Deserialize, Serialize)]
-    struct Empty;
-
-    impl State for Empty {
-        type Command = ();
-        type Response = ();
-        fn apply(&mut self, _: LogId, (): ()) {}
-    }
-
-    fn json(value: &impl Serialize) -> Result<Bytes, ProposeError> {
-        encode::<Empty>(Format::Json, value, usize::MAX)
-    }
+    use crate::typed::Input;
 
     #[test]
     fn encoding_stops_at_the_limit() {
         struct Endless;
         impl Serialize for Endless {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                to.collect_seq(std::iter::repeat(7).filter(|_| true))
+                to.collect_seq(std::iter::repeat(7))
             }
         }
+        let endless = encode::<()>(&Endless, 10);
+        assert!(
+            matches!(endless, Err(ProposeError::TooLarge { max_bytes: 10, .. })),
+            "{endless:?}"
+        );
+        assert_eq!(encode::<()>(&"123", 10).unwrap().len(), 10);
         let too_large = ProposeError::TooLarge { bytes: 11, max_bytes: 10 };
-        assert_eq!(encode::<Empty>(Format::Json, &Endless, 10), Err(too_large));
-        assert_eq!(encode::<Empty>(Format::Json, &"12345678", 10).unwrap().len(), 10);
+        assert_eq!(encode::<()>(&"1234", 10), Err(too_large));
     }
 
     #[test]
     fn values_of_a_thread_do_not_mix() {
+        struct FailsLate;
+        impl Serialize for FailsLate {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                to.serialize_seq(None)?.serialize_element(&1)?;
+                Err(S::Error::custom("the second element is missing"))
+            }
+        }
+
         let long = "x".repeat(MAX_COPIED_BYTES);
-        // In JSON, keys are strings. The encoder has already written the first one.
-        let invalid = BTreeMap::from([("a", BTreeMap::from([((1, 2), 3)]))]);
-        for _ in 0..2 {
-            assert_eq!(json(&()).unwrap(), "null");
-            assert_eq!(json(&7).unwrap(), "7");
-            json(&invalid).unwrap_err();
-            assert_eq!(json(&"x").unwrap(), "\"x\"");
-            assert_eq!(json(&long).unwrap(), format!("\"{long}\""));
+        for text in ["x", &long, "y"] {
+            encode::<()>(&FailsLate, usize::MAX).unwrap_err();
+            let bytes = encode::<()>(&text, usize::MAX).unwrap();
+            assert_eq!(<()>::decode::<String>(Input::Bytes(&bytes)).unwrap(), text);
         }
     }
 }

@@ -1,204 +1,191 @@
-//! Selects the format of commands, responses and states. Each value names its own.
+//! The formats of commands, responses and states. Each value names its own, and its writer.
 
-use std::io::{BufRead as _, Write};
+use std::io::{BufReader, Read, Write};
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
+use serde::{Deserialize as _, Serialize};
 
+use super::cbor::{self, Decoded, Reading};
 use super::{Input, State, json, message_pack};
-use crate::common::version::Version;
-use crate::state::machine::{BoxError, MESSAGE_PACK};
+use crate::state::machine::BoxError;
 
-/// The format in which a [`State`] writes its commands, responses and snapshots.
-///
-/// Every server reads all formats, so [`State::FORMAT`] can change while the cluster runs. Until
-/// all servers support version 3 of kontiki's data, JSON is written instead. This includes the
-/// initial state of a new cluster.
-#[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
-#[non_exhaustive]
-pub enum Format {
-    /// JSON, unless the state overrides [`State::encode`]. Each byte of a byte string takes up to
-    /// four.
-    #[default]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Format {
+    Cbor,
     Json,
-    /// [MessagePack](https://msgpack.org), a binary format. Fields and variants keep their names,
-    /// as in JSON.
-    ///
-    /// It stores [`Bytes`](crate::Bytes) unchanged, and a `Vec<u8>` with up to two bytes for each.
-    /// Unlike JSON, it supports NaN, and maps with any keys.
     MessagePack,
 }
 
+/// The limit on the nesting of a value.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Depth {
+    /// A command or a response, which a thread of the executor decodes on its small stack.
+    Command,
+    /// A state, which contains the values of commands at a deeper level.
+    State,
+}
+
+/// An encoded value.
+#[derive(Clone, Copy)]
+pub(super) struct Stored<'a> {
+    pub(super) format: Format,
+    /// The [`State::VERSION`] of the release that has written the value, if it is recorded.
+    pub(super) writer: Option<u32>,
+    /// The bytes after the header.
+    pub(super) body: &'a [u8],
+    pub(super) depth: Depth,
+}
+
 impl Format {
-    /// The version that a cluster needs for other formats than JSON.
-    pub(super) const NEEDS: Version = Version { kontiki: Version::TIME, application: 0 };
-
-    /// Returns the format that a state writes while this version is active.
-    pub(super) fn of<S: State>(active: Version) -> Self {
-        if active.includes(Self::NEEDS) { S::FORMAT } else { Self::Json }
-    }
-
-    /// Encodes a command, a response or a state of `S`, so that [`State::decode`] can read it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the value cannot be encoded, or if writing fails.
-    pub fn encode<S: State>(
+    /// Encodes a value with its header. `writer` is the [`State::VERSION`] of this release.
+    pub(super) fn encode<T: Serialize>(
         self,
-        value: &impl Serialize,
-        mut to: impl Write,
+        value: &T,
+        writer: u32,
+        to: &mut dyn Write,
     ) -> Result<(), BoxError> {
+        match self {
+            Self::Cbor => {
+                to.write_all(&CBOR)?;
+                to.write_all(&writer.to_le_bytes())?;
+            }
+            Self::Json => {}
+            Self::MessagePack => to.write_all(&MESSAGE_PACK)?,
+        }
+        self.encode_body(value, to)?;
+
         if self == Self::Json {
-            return S::encode(value, to);
+            json::write_version(writer, to)?;
         }
-        to.write_all(&MESSAGE_PACK)?;
-        message_pack::encode(value, to)
+        Ok(())
+    }
+
+    pub(super) fn encode_body<T: Serialize>(
+        self,
+        value: &T,
+        to: &mut dyn Write,
+    ) -> Result<(), BoxError> {
+        match self {
+            Self::Cbor => cbor::encode(value, to).map(drop),
+            Self::Json => Ok(serde_json::to_writer(to, value)?),
+            Self::MessagePack => message_pack::encode(value, to),
+        }
     }
 }
 
-/// Decodes a value in the format that it names. Without a name, it is JSON.
-pub(super) fn decode<S: State, T: DeserializeOwned>(mut from: Input<'_>) -> Result<T, BoxError> {
-    let [format_marker, message_pack_tag] = MESSAGE_PACK;
-    if from.fill_buf()?.first() != Some(&format_marker) {
-        return json::decode(from);
-    }
-    from.consume(1);
-
-    if from.fill_buf()?.first() != Some(&message_pack_tag) {
-        return Err("the value is corrupt, or has a format of a later release of kontiki".into());
-    }
-    from.consume(1);
-
-    // Tracking the path to a field doubles the code of a decoder, and that of MessagePack is the
-    // largest. Applications that write JSON read MessagePack only while the format changes.
-    if const { matches!(S::FORMAT, Format::MessagePack) } {
-        message_pack::decode::<T, true>(from)
-    } else {
-        message_pack::decode::<T, false>(from)
+impl Depth {
+    pub(super) fn max_levels(self) -> usize {
+        match self {
+            // The limit of JSON.
+            Self::Command => 128,
+            // The threads for states have 4 KiB of stack for each level.
+            Self::State => 16_384,
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-    use std::io::{BufReader, Read};
-    use std::net::IpAddr;
-
-    use serde::Deserialize;
-
-    use super::*;
-    use crate::common::id::LogId;
-
-    #[derive(Clone, Deserialize, Serialize)]
-    struct Binary;
-
-    impl State for Binary {
-        const FORMAT: Format = Format::MessagePack;
-        type Command = ();
-        type Response = ();
-        fn apply(&mut self, _: LogId, (): ()) {}
-    }
-
-    fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
-        Binary::decode(from)
-    }
-
-    fn encoded(value: &impl Serialize) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        Format::MessagePack.encode::<Binary>(value, &mut bytes).unwrap();
-        bytes
-    }
-
-    fn decode_stream<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, BoxError> {
-        decode(Input::Stream(BufReader::with_capacity(1, &mut bytes as &mut dyn Read)))
-    }
-
-    #[derive(Debug, Deserialize, PartialEq, Serialize)]
-    enum Command {
-        Set { key: String, value: bytes::Bytes },
-    }
-
-    #[test]
-    fn encoding_does_not_change() {
-        let command = Command::Set { key: "k".into(), value: vec![0xff, 0].into() };
-        let bytes = b"\xc1\x01\x81\xa3Set\x82\xa3key\xa1k\xa5value\xc4\x02\xff\x00";
-        assert_eq!(encoded(&command), bytes);
-        assert_eq!(decode::<Command>(Input::Bytes(bytes)).unwrap(), command);
-        assert_eq!(decode_stream::<Command>(bytes).unwrap(), command);
-        let json = br#"{"Set":{"key":"k","value":[255,0]}}"#;
-        assert_eq!(decode_stream::<Command>(json).unwrap(), command);
-    }
-
-    #[test]
-    fn state_that_writes_json_reads_message_pack() {
-        let command = Command::Set { key: "k".into(), value: "v".into() };
-        let bytes = encoded(&command);
-        assert_eq!(<()>::decode::<Command>(Input::Bytes(&bytes)).unwrap(), command);
-        let mut stream = &bytes[..];
-        let stream = Input::Stream(BufReader::new(&mut stream as &mut dyn Read));
-        assert_eq!(json::with_paths(|| <()>::decode::<Command>(stream)).unwrap(), command);
-        assert!(<()>::decode::<Command>(Input::Bytes(&bytes[..bytes.len() - 1])).is_err());
-    }
-
-    /// serde decodes tagged enums from a buffer that always expects the readable form of a value.
-    #[test]
-    fn attributes_of_serde_work_as_in_json() {
-        #[derive(Debug, Deserialize, PartialEq, Serialize)]
-        #[serde(tag = "type")]
-        enum Peer {
-            Known {
-                address: IpAddr,
-                key: Vec<u8>,
-                #[serde(default, skip_serializing)]
-                added_later: u8,
-                #[serde(flatten)]
-                others: BTreeMap<String, u8>,
-            },
+impl<'a> Stored<'a> {
+    /// Reads the header of a value. A value without one is JSON.
+    #[inline]
+    pub(super) fn parse(bytes: &'a [u8], depth: Depth) -> Result<Self, BoxError> {
+        if let Some(rest) = bytes.strip_prefix(&CBOR)
+            && let Some((writer, body)) = rest.split_first_chunk()
+        {
+            let writer = Some(u32::from_le_bytes(*writer));
+            return Ok(Self { format: Format::Cbor, writer, body, depth });
         }
-        let (address, others) = ([127, 0, 0, 1].into(), [("a".to_owned(), 1)].into());
-        let peer = Peer::Known { address, key: vec![200], added_later: 0, others };
-        assert_eq!(decode::<Peer>(Input::Bytes(&encoded(&peer))).unwrap(), peer);
+        if let Some(body) = bytes.strip_prefix(&MESSAGE_PACK) {
+            return Ok(Self { format: Format::MessagePack, writer: None, body, depth });
+        }
+        if bytes.first() == Some(&HAS_HEADER) {
+            return Err(
+                "the value is corrupt, or has a format of a later release of kontiki".into()
+            );
+        }
+
+        let writer = json::read_version(bytes);
+        Ok(Self { format: Format::Json, writer, body: bytes.trim_ascii_end(), depth })
     }
 
-    #[test]
-    fn invalid_bytes_are_errors() {
-        let bytes = encoded(&Command::Set { key: "k".into(), value: "v".into() });
-        for len in 0..bytes.len() {
-            assert!(decode::<Command>(Input::Bytes(&bytes[..len])).is_err(), "{len}");
-        }
-        let error = |bytes: &[u8]| decode::<Command>(Input::Bytes(bytes)).unwrap_err().to_string();
-        for byte in 0..=u8::MAX {
-            assert!(error(&[&bytes[..], &[byte]].concat()).contains("follow the value"), "{byte}");
-        }
-        assert!(error(b"\xc1\x02\xc0").contains("a later release"));
-        assert!(error(b"\xc1\x01\x81\xa3Set\x81\xa3key\x07").starts_with("Set.key: "));
-        // This length must not cause an allocation.
-        assert!(decode_stream::<bytes::Bytes>(b"\xc1\x01\xc6\xff\xff\xff\xff").is_err());
+    pub(super) fn decode<T: Serialize + DeserializeOwned>(self) -> Result<Decoded<T>, BoxError> {
+        let value = match self.format {
+            Format::Cbor => return cbor::decode(self.body, self.depth.max_levels()),
+            Format::Json => json::decode(self.body, self.depth)?,
+            Format::MessagePack => message_pack::decode(self.body, self.depth)?,
+        };
+        Ok(Decoded { value, may_lack_fields: true })
     }
 
-    #[test]
-    fn states_may_be_nested_deeper_than_commands() {
-        let deep = [&MESSAGE_PACK[..], &[0x91; 200], &[0xc0]].concat();
-        assert!(decode::<serde_json::Value>(Input::Bytes(&deep)).is_err());
-        assert!(decode_stream::<serde_json::Value>(&deep).is_ok());
+    /// Passes the value to `seed`, which needs no type for it.
+    pub(super) fn visit<S: DeserializeSeed<'a>>(self, seed: S) -> Result<S::Value, BoxError> {
+        Ok(match self.format {
+            Format::Cbor => seed.deserialize(&mut self.cbor_decoder())?,
+            Format::Json => seed.deserialize(&mut json::decoder(self.body, self.depth))?,
+            Format::MessagePack => {
+                seed.deserialize(&mut message_pack::decoder(self.body, self.depth))?
+            }
+        })
     }
 
-    #[test]
-    fn deeply_nested_enum_is_no_command() {
-        #[derive(Clone, Deserialize, Serialize)]
-        enum Rule {
-            Always,
-            Not(Box<Self>),
+    /// Returns the length of the value with which the body begins. Other bytes may follow it.
+    pub(super) fn first_value_len(self) -> Result<usize, BoxError> {
+        match self.format {
+            Format::Cbor => {
+                let mut decoder = self.cbor_decoder();
+                IgnoredAny::deserialize(&mut decoder)?;
+                Ok(self.body.len() - decoder.remaining_bytes())
+            }
+            Format::Json => {
+                let mut values = json::decoder(self.body, self.depth).into_iter::<IgnoredAny>();
+                values.next().ok_or("the value is empty")??;
+                Ok(values.byte_offset())
+            }
+            Format::MessagePack => message_pack::first_value_len(self.body, self.depth),
         }
-        impl State for Rule {
-            const FORMAT: Format = Format::MessagePack;
-            type Command = Self;
-            type Response = ();
-            fn apply(&mut self, _: LogId, _: Self) {}
-        }
-        let nested = |depth| (0..depth).fold(Rule::Always, |rule, _| Rule::Not(Box::new(rule)));
-        let decoder = crate::typed::machine(Rule::Always).0.decoder().unwrap();
-        assert!(decoder.check_command(&encoded(&nested(100))).is_ok());
-        assert!(decoder.check_command(&encoded(&nested(200))).is_err());
+    }
+
+    fn cbor_decoder(self) -> cbor::Decoder<'a> {
+        cbor::Decoder::new(Input::Bytes(self.body), self.depth.max_levels(), Reading::EXACT)
     }
 }
+
+/// Decodes a value in the format that it names.
+pub(super) fn decode<T: Serialize + DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
+    let mut streamed = Vec::new();
+    let stored = match from {
+        Input::Bytes(bytes) => Stored::parse(bytes, Depth::Command)?,
+        Input::Stream(mut stream) => {
+            stream.read_to_end(&mut streamed)?;
+            Stored::parse(&streamed, Depth::State)?
+        }
+    };
+    Ok(stored.decode()?.value)
+}
+
+/// Decodes a state in CBOR without keeping its bytes in memory. Unlike [`decode`], it has only one
+/// attempt, so it rejects a few more types, and an error does not name the field.
+pub(super) fn decode_cbor_stream<T: DeserializeOwned>(from: &mut dyn Read) -> Result<T, BoxError> {
+    let mut stream = BufReader::with_capacity(STREAM_BUFFER_BYTES, from);
+    stream.read_exact(&mut [0; CBOR.len() + size_of::<u32>()])?;
+
+    let max_depth = Depth::State.max_levels();
+    let mut decoder = cbor::Decoder::new(Input::Stream(stream), max_depth, Reading::EXACT);
+    decoder.read_to_end().map_err(cbor::Error::into_inner)
+}
+
+/// Returns whether a state overrides [`State::encode`].
+pub(super) fn has_own_format<S: State>() -> bool {
+    let mut bytes = Vec::new();
+    S::encode(&(), &mut bytes).is_err() || !is_cbor(&bytes)
+}
+
+pub(super) fn is_cbor(bytes: &[u8]) -> bool {
+    bytes.starts_with(&CBOR)
+}
+
+/// The first byte of a value that names its format. It is valid neither in JSON nor in MessagePack.
+const HAS_HEADER: u8 = 0xc1;
+const MESSAGE_PACK: [u8; 2] = [HAS_HEADER, 1];
+const CBOR: [u8; 2] = [HAS_HEADER, 2];
+
+const STREAM_BUFFER_BYTES: usize = 64 << 10;

@@ -1,28 +1,32 @@
 //! The state machine that applies typed commands.
 
 use std::any::type_name;
-use std::convert::identity;
 use std::fmt;
-use std::io::{BufReader, BufWriter, Read, Write};
-use std::marker::PhantomData;
+use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::vec::IntoIter;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use serde::de::IgnoredAny;
 
-use super::{Format, Input, Shared, State, buffer, json, message_pack};
+use super::capture::{Captured, Captures};
+use super::compatible::{self, LastSnapshot};
+use super::format::{Depth, Stored};
+use super::reader::{Loaded, Reader, check_command};
+use super::{Shared, State, buffer};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::common::version::Version;
 use crate::error::panic_text;
 use crate::membership::Membership;
 use crate::results::operations::ProposeError;
 use crate::runtime::{ByteReader, Runtime, yield_now};
-use crate::state::blocking::{Captured, WriteSnapshot};
-use crate::state::machine::{BoxError, Command, Decoder, Snapshot, StateMachine};
+use crate::state::applying::{self, Applying};
+use crate::state::blocking::{self, WriteSnapshot};
+use crate::state::machine::{BoxError, Command, Decoder, LocalFailure, Snapshot, StateMachine};
 use crate::state::offload::{self, Capturer};
 use crate::state::threads::{KeptThread, Threads};
 use crate::state::time::LogTime;
@@ -35,29 +39,23 @@ use crate::storage::SnapshotMeta;
 /// [`Node::builder`]: super::Node::builder
 #[must_use]
 pub fn machine<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
-    // The default `needs` fails the build if the version was raised, but only if it is compiled.
-    let _: fn(&S::Command) -> u32 = S::needs;
+    Machine::create(initial, S::IS_CAPTURED_BY_CLONE)
+}
 
-    json::warn_about_features();
-    let shared = Shared::new(initial);
-    let machine = Machine {
-        state: shared.clone(),
-        format: S::FORMAT,
-        checked: None,
-        runtime: None,
-        capturer: Capturer::default(),
-        thread: Arc::default(),
-        has_panicked: false,
-    };
-    (Box::new(machine), shared)
+/// Like [`machine`], but each snapshot is written from a clone, as that of a large state may be.
+#[must_use]
+pub fn machine_that_clones<S: State>(initial: S) -> (Box<dyn StateMachine>, Shared<S>) {
+    Machine::create(initial, true)
 }
 
 struct Machine<S> {
     state: Shared<S>,
-    /// The format of responses and snapshots, which all servers can read at this position.
-    format: Format,
+    reader: Arc<Reader<S>>,
+    captures: Arc<Captures<S>>,
+    always_clones: bool,
+    last_snapshot: Option<LastSnapshot>,
     /// The state that `check` has accepted last, until the next command.
-    checked: Option<S>,
+    checked: Option<(S, LastSnapshot)>,
     runtime: Option<Arc<dyn Runtime>>,
     capturer: Capturer,
     thread: Arc<KeptThread>,
@@ -66,8 +64,60 @@ struct Machine<S> {
 }
 
 impl<S: State> Machine<S> {
+    fn create(mut initial: S, always_clones: bool) -> (Box<dyn StateMachine>, Shared<S>) {
+        // The default `needs` fails the build if the version was raised, but only if it is compiled.
+        let _: fn(&S::Command) -> u32 = S::needs;
+
+        // A server that joins the cluster decodes this state, and must end up with the same one.
+        initial.restored();
+        let shared = Shared::new(initial);
+        let machine = Self {
+            state: shared.clone(),
+            reader: Arc::new(Reader::new()),
+            captures: Arc::new(Captures::new(None, always_clones)),
+            always_clones,
+            last_snapshot: None,
+            checked: None,
+            runtime: None,
+            capturer: Capturer::default(),
+            thread: Arc::default(),
+            has_panicked: false,
+        };
+        (Box::new(machine), shared)
+    }
+
     fn threads(&self) -> Threads {
         Threads::of(&self.thread)
+    }
+
+    /// Selects the format of commands, responses and snapshots for the active version.
+    fn set_version(&self, active: Version) {
+        let needs_old_formats =
+            !self.reader.has_own_format && !active.includes(Version::WITH_EXACT_VALUES);
+        self.state.progress().needs_old_formats.store(needs_old_formats, Ordering::Relaxed);
+    }
+
+    fn needs_old_formats(&self) -> bool {
+        self.state.progress().needs_old_formats.load(Ordering::Relaxed)
+    }
+
+    /// Returns a function that replaces the state by one with all commands up to `at`. Call it on
+    /// another thread, because dropping the old state may take long.
+    fn installer(&self, at: LogId) -> impl FnOnce(S, LastSnapshot) + Send + use<S> {
+        let shared = self.state.clone();
+        let captures = Arc::clone(&self.captures);
+        move |new, snapshot| {
+            let old = shared.write(|state| {
+                shared.progress().restored(at);
+                state.replace_by_decoded(new)
+            });
+            // Readers need not wait until the old state is dropped.
+            drop(old);
+
+            // A panic of `Clone` or `Serialize` must not stop the node. The next snapshot reports it.
+            let try_clone = || shared.read(|state| captures.restored(state, snapshot.bytes));
+            let _ = catch_unwind(AssertUnwindSafe(try_clone));
+        }
     }
 
     /// Applies all commands, and passes their responses to `respond`.
@@ -123,8 +173,12 @@ impl<S: State> Machine<S> {
             while let Some(command) = commands.next() {
                 // Let the node name this command if it panics or hangs.
                 command.started();
-                let decoded = decode_command::<S>(&command.data, Origin::Stored)?;
-                let response = state.apply(command.log_id, decoded);
+                let Loaded { value, loss } = self.reader.load_command(&command.data)?;
+                if let Some(loss) = loss {
+                    accept_loss(applying::on_this_thread().as_deref(), loss)?;
+                }
+
+                let response = state.apply(command.log_id, value);
                 respond(response);
                 self.state.progress().command_applied(command.log_id);
 
@@ -173,9 +227,9 @@ fn is_clock_read_due(applied: usize) -> bool {
 impl<S: State> StateMachine for Machine<S> {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
         self.capturer = Capturer::new(&*runtime);
+        self.captures = Arc::new(Captures::new(Some(Arc::clone(&runtime)), self.always_clones));
         self.runtime = Some(runtime);
-        // A cluster begins with the first version.
-        self.format = Format::Json;
+        self.set_version(Version::FIRST);
     }
 
     async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
@@ -185,7 +239,7 @@ impl<S: State> StateMachine for Machine<S> {
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
         let runtime = self.runtime.clone();
         let threads = self.threads();
-        Some(Arc::new(TypedDecoder::<S> { runtime, threads, state: PhantomData }))
+        Some(Arc::new(TypedDecoder { runtime, threads, reader: Arc::clone(&self.reader) }))
     }
 
     fn keeps_commands(&self) -> bool {
@@ -195,8 +249,8 @@ impl<S: State> StateMachine for Machine<S> {
 
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut responses = Vec::with_capacity(commands.len());
-        let format = self.format;
-        let respond = |response| responses.push(encode_response::<S>(format, &response));
+        let needs_old_formats = self.needs_old_formats();
+        let respond = |response| responses.push(encode_response::<S>(&response, needs_old_formats));
         self.apply_all(commands, respond).await?;
         Ok(responses)
     }
@@ -215,50 +269,59 @@ impl<S: State> StateMachine for Machine<S> {
     }
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
-        self.format = Format::of::<S>(new.version());
+        self.set_version(new.version());
         self.change(at, |state| state.membership_changed(at, new))
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {
         let shared = self.state.clone();
-        let format = self.format;
+        let captures = Arc::clone(&self.captures);
+        let needs_old_formats = self.needs_old_formats();
+        let last_snapshot = self.last_snapshot;
         let threads = self.threads();
 
         // Other readers can continue, because only this state machine changes the state.
         let capture = move || -> WriteSnapshot {
-            let state = shared.read(S::clone);
-            // The thread also drops the state, because that may take long.
+            let captured = shared.read(|state| captures.capture(state));
+            let is_initial = shared.progress().position() == 0;
+
+            // The thread that writes a clone also drops it, because that may take long.
             Box::new(move |to: &mut dyn Write| {
-                let mut to = BufWriter::new(to);
-                format
-                    .encode::<S>(&state, &mut to)
-                    .map_err(|error| format!("the state cannot be encoded: {error}"))?;
-                Ok(to.flush()?)
+                let written = captured.and_then(|captured| {
+                    if S::OMITS_DEFAULT_FORMATS || !needs_old_formats {
+                        return captures.write(captured, to);
+                    }
+                    let state = copy_of(captured, &captures)?;
+                    compatible::encode_state(&state, last_snapshot, is_initial, to)
+                });
+                Ok(written.map_err(|error| format!("the state cannot be encoded: {error}"))?)
             })
         };
 
         let write = self.capturer.run(threads.clone(), Box::new(capture)).await?;
-        Ok(Box::new(Captured { write, size: None, runtime: self.runtime.clone(), threads }))
+        let runtime = self.runtime.clone();
+        Ok(Box::new(blocking::Captured { write, size: None, runtime, threads }))
     }
 
     async fn check(&mut self, from: ByteReader) -> Result<(), BoxError> {
         self.checked = None;
 
-        let runtime = self.runtime.as_deref();
-        let threads = self.threads();
-        let state = decode_state::<S, S>(runtime, &threads, from, Origin::Stored, identity).await?;
-        self.checked = Some(state);
+        let reader = Arc::clone(&self.reader);
+        let decode = move |from: &mut dyn Read| match reader.load_state(from, 0)? {
+            (Loaded { loss: Some(loss), .. }, _) => Err(loss.into()),
+            (Loaded { value, loss: None }, snapshot) => Ok((value, snapshot)),
+        };
+        let checked = offload::read(self.runtime.as_deref(), &self.threads(), from, decode).await?;
+        self.checked = Some(checked);
         Ok(())
     }
 
     async fn restore_checked(&mut self, meta: &SnapshotMeta) -> Result<bool, BoxError> {
-        let Some(checked) = self.checked.take() else { return Ok(false) };
-        let state = self.state.clone();
-        let at = meta.log_id;
+        let Some((state, snapshot)) = self.checked.take() else { return Ok(false) };
 
-        // Replace the state on another thread, because dropping the old one may take long.
+        let install = self.installer(meta.log_id);
         let install = move |_: &mut dyn Read| {
-            replace(&state, checked, at);
+            install(state, snapshot);
             Ok(())
         };
         let no_input = Box::pin(futures::io::empty());
@@ -267,21 +330,33 @@ impl<S: State> StateMachine for Machine<S> {
     }
 
     async fn restore(&mut self, meta: &SnapshotMeta, from: ByteReader) -> Result<(), BoxError> {
-        let state = self.state.clone();
+        // A backup has no membership, and does not change the version.
+        let is_backup = meta.system.is_empty();
+        let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+        let announced = membership.all_members().map(|member| member.version.application);
+        let newest_member = announced.max().unwrap_or_default();
+
         let at = meta.log_id;
-
+        let reader = Arc::clone(&self.reader);
+        let node = applying::on_this_thread();
+        let install = self.installer(at);
         let decode = move |from: &mut dyn Read| {
-            let restored = read_state(from, Origin::Stored)
+            let (loaded, snapshot) = reader
+                .load_state(from, newest_member)
                 .map_err(|error| format!("snapshot {at}: {}", Chain(&*error)))?;
-            replace(&state, restored, at);
-            Ok(())
-        };
-        offload::read(self.runtime.as_deref(), &self.threads(), from, decode).await?;
+            if let Some(loss) = loaded.loss {
+                accept_loss(node.as_deref(), format!("snapshot {at}: {loss}"))?;
+            }
 
-        // The version in a snapshot determines the format. A backup does not change the version.
-        if !meta.system.is_empty() {
-            let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-            self.format = Format::of::<S>(membership.version());
+            install(loaded.value, snapshot);
+            Ok(snapshot)
+        };
+        let snapshot =
+            offload::read(self.runtime.as_deref(), &self.threads(), from, decode).await?;
+
+        if !is_backup {
+            self.last_snapshot = Some(snapshot);
+            self.set_version(membership.version());
         }
         self.has_panicked = false;
         Ok(())
@@ -291,23 +366,19 @@ impl<S: State> StateMachine for Machine<S> {
 struct TypedDecoder<S> {
     runtime: Option<Arc<dyn Runtime>>,
     threads: Threads,
-    state: PhantomData<fn() -> S>,
+    reader: Arc<Reader<S>>,
 }
 
 #[async_trait]
 impl<S: State> Decoder for TypedDecoder<S> {
     fn check_command(&self, command: &[u8]) -> Result<(), BoxError> {
-        if S::FORMAT == Format::MessagePack && message_pack::may_be_too_deep(command) {
-            // The decoder of the command does not count nested enums for the limit on the depth,
-            // but `IgnoredAny` does.
-            S::decode::<IgnoredAny>(Input::Bytes(command))?;
-        }
-        decode_command::<S>(command, Origin::ThisProgram).map(drop)
+        check_command::<S>(command)
     }
 
     async fn check_snapshot(&self, from: ByteReader) -> Result<(), BoxError> {
-        let runtime = self.runtime.as_deref();
-        decode_state::<S, ()>(runtime, &self.threads, from, Origin::ThisProgram, drop).await
+        let reader = Arc::clone(&self.reader);
+        let check = move |from: &mut dyn Read| reader.check_state(from);
+        offload::read(self.runtime.as_deref(), &self.threads, from, check).await
     }
 }
 
@@ -317,71 +388,42 @@ impl<S> fmt::Debug for TypedDecoder<S> {
     }
 }
 
-/// Decodes a state on another thread, which also calls `then` with it.
-async fn decode_state<S: State, T: Send + 'static>(
-    runtime: Option<&dyn Runtime>,
-    threads: &Threads,
-    from: ByteReader,
-    origin: Origin,
-    then: impl FnOnce(S) -> T + Send + 'static,
-) -> Result<T, BoxError> {
-    let decode = move |from: &mut dyn Read| json::with_paths(|| read_state(from, origin)).map(then);
-    offload::read(runtime, threads, from, decode).await
+/// Returns an error unless `node` may continue without some stored data, which `loss` describes.
+fn accept_loss(node: Option<&Applying>, loss: String) -> Result<(), BoxError> {
+    let is_accepted = node.is_some_and(|node| node.loss.accept(&loss));
+    if is_accepted { Ok(()) } else { Err(LocalFailure::new(loss).into()) }
 }
 
-fn read_state<S: State>(from: &mut dyn Read, origin: Origin) -> Result<S, BoxError> {
-    let decoded = S::decode(Input::Stream(BufReader::new(from)));
-    decoded.map_err(|error| undecodable::<S>("the state", &error, origin))
-}
+/// Returns a captured state as a value.
+fn copy_of<S: State>(captured: Captured<S>, captures: &Captures<S>) -> Result<S, BoxError> {
+    match captured {
+        Captured::Cloned(state, _) => captures.verify_clone().map(|()| state),
+        Captured::Encoded(chunks) => {
+            let bytes = chunks.concat();
+            drop(chunks);
 
-/// Replaces the state by one that contains all commands up to `at`.
-fn replace<S: State>(shared: &Shared<S>, new: S, at: LogId) {
-    let old = shared.write(|state| {
-        shared.progress().restored(at);
-        state.replace_by_decoded(new)
-    });
-    // Readers need not wait until the old state is dropped.
-    drop(old);
-}
-
-fn decode_command<S: State>(data: &[u8], origin: Origin) -> Result<S::Command, BoxError> {
-    S::decode(Input::Bytes(data)).map_err(|error| undecodable::<S::Command>("it", &error, origin))
-}
-
-/// The program that has encoded a value.
-#[derive(Clone, Copy)]
-pub(super) enum Origin {
-    /// Any release, on any server.
-    Stored,
-    ThisProgram,
-}
-
-/// Returns the error for a value that cannot be decoded as `T`, with the probable cause.
-fn undecodable<T>(what: &str, error: &BoxError, origin: Origin) -> BoxError {
-    let name = type_name::<T>();
-    let error = Chain(&**error);
-    let causes = causes(origin, json::has_arbitrary_precision());
-    format!("{what} cannot be decoded as {name}: {error}{causes}").into()
-}
-
-/// Returns the probable causes of a decoding error, each after a semicolon.
-pub(super) fn causes(origin: Origin, has_arbitrary_precision: bool) -> String {
-    let mut causes = String::new();
-    if has_arbitrary_precision {
-        causes.push_str("; ");
-        causes.push_str(json::ARBITRARY_PRECISION);
+            // Without its derived data, the copy might not encode all that the original does.
+            let mut state: S = Stored::parse(&bytes, Depth::State)?.decode()?.value;
+            state.restored();
+            Ok(state)
+        }
     }
-    if matches!(origin, Origin::Stored) {
-        causes.push_str("; ");
-        causes.push_str(CHANGED_TYPE);
-    }
-    causes
 }
 
 /// Encodes a response. If that fails, returns the reason in a form that [`split_response`] detects:
 /// the command is applied, so its response must not stop the server.
-fn encode_response<S: State>(format: Format, response: &S::Response) -> Bytes {
-    let encode = || buffer::encode::<S>(format, response, usize::MAX);
+fn encode_response<S: State>(response: &S::Response, needs_old_formats: bool) -> Bytes {
+    let encode = || {
+        // Sessions take a response to other servers, for retries. If no old format keeps it, an
+        // older release reports an error there, which is better than another value.
+        if !S::OMITS_DEFAULT_FORMATS
+            && needs_old_formats
+            && let Some(bytes) = compatible::encode(response, S::VERSION, usize::MAX)
+        {
+            return Ok(bytes.into());
+        }
+        buffer::encode::<S>(response, usize::MAX)
+    };
     let encoded = catch_unwind(AssertUnwindSafe(encode));
     let reason = match encoded {
         Ok(Ok(bytes)) => return bytes,
@@ -400,12 +442,9 @@ pub(super) fn split_response(response: &[u8]) -> Result<&[u8], String> {
     }
 }
 
-/// The beginning of a response that could not be encoded. No JSON text begins like this, and other
-/// formats do so only if the application wants it.
+/// The beginning of a response that could not be encoded. No built-in format begins like this, and
+/// others do so only if the application wants it.
 const NOT_ENCODED: &[u8] = b"\0kontiki: the response cannot be encoded: ";
-
-const CHANGED_TYPE: &str = "if this type has changed since the value was stored, add \
-    `#[serde(default)]` to new fields, and keep the old names and variants";
 
 /// The time for which commands are applied without a pause.
 const MAX_LOCK_TIME: Duration = Duration::from_millis(1);

@@ -3,9 +3,9 @@
 //! Implement [`State`] for the state of the application, and start a [`Node`] with it.
 //! A type that exists already, and has its own lock, implements [`Replicate`] instead.
 //!
-//! Commands, responses and snapshots are encoded as JSON or [MessagePack](State::FORMAT), so that
-//! the types can be extended. Give new fields `#[serde(default)]`. [`State::VERSION`] explains how
-//! to add a command to a running cluster.
+//! Commands, responses and snapshots are stored in a binary format with the names of their fields,
+//! so that the types can be extended. Give new fields `#[serde(default)]`. [`State::VERSION`]
+//! explains how to add a command to a running cluster.
 //!
 //! [`Node::wait_until`] waits until the state satisfies a condition. A state that implements
 //! [`Publish`] notifies subscribers of each change.
@@ -37,17 +37,23 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 mod buffer;
+mod capture;
+mod cbor;
 mod changes;
 mod commands;
+mod compatible;
 mod events;
 mod format;
+mod ignored;
 mod json;
 mod machine;
 mod message_pack;
 mod node;
+mod print;
 mod progress;
 mod publish;
 mod publisher;
+mod reader;
 mod replicated;
 mod session;
 mod shared;
@@ -55,9 +61,11 @@ mod subscription;
 mod tasks;
 #[cfg(all(test, feature = "runtime-smol"))]
 mod tests;
+#[doc(hidden)]
+pub mod tools;
 mod waiting;
 
-pub use self::format::Format;
+use self::format::Format;
 pub use self::machine::machine;
 pub use self::node::Node;
 pub use self::publish::Publish;
@@ -74,19 +82,18 @@ use crate::state::time::LogTime;
 
 /// A replicated state that typed commands change.
 ///
-/// `apply` must be deterministic; see [`StateMachine`]. `Clone` captures the state for a snapshot.
-/// Commands and linearizable reads wait for it, so make it cheap for a large state, for example
-/// with a [persistent map](crate::guide::state_machines#large-states). Separate threads clone,
-/// encode and decode the state, so that this does not block other tasks. These threads have no
-/// context of the async runtime, which only `apply` and the other methods that change the state
-/// may use.
+/// `apply` must be deterministic; see [`StateMachine`]. For a snapshot, the node clones or encodes
+/// the state, whichever is quicker. Commands and linearizable reads wait meanwhile, so give a large
+/// state a cheap `Clone`, for example with a
+/// [persistent map](crate::guide::state_machines#large-states). Separate threads clone, encode and
+/// decode the state, so that this does not block other tasks. These threads have no context of the
+/// async runtime, which only `apply`, `expire` and `membership_changed` may use.
 ///
 /// `apply` runs on every server, and runs again when a server replays its log after a restart. It
 /// must therefore have no side effects, such as sending mail.
 ///
-/// Some values can be encoded, but not decoded. In JSON, this applies to NaN and infinity, to more
-/// than 127 nested levels, and to a few combinations of enums and maps. A command with such a value
-/// is rejected before it is proposed. The crate `kontiki-conformance` finds them in tests.
+/// Commands, responses and the state keep their values when they are stored, within
+/// [the limits of serde](crate::guide::state_machines#stored-values).
 #[doc(alias("FSM", "IStateMachine", "RaftTypeConfig", "declare_raft_types"))]
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A change of the state.
@@ -102,9 +109,22 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// new release. Otherwise, the old servers would stop, because they cannot decode the command.
     const VERSION: u32 = 1;
 
-    /// The format in which commands, responses and snapshots are written. Select
-    /// [`Format::MessagePack`] for binary values, also in a cluster that runs already.
-    const FORMAT: Format = Format::Json;
+    /// The stored fields of the state and of commands that this release drops on purpose.
+    ///
+    /// A server does not start if it would ignore any other stored field, because its next snapshot
+    /// would replace the only copy. `"owner"` matches each field with that name, and
+    /// `"Claim.owner"` only those directly inside a field or variant `Claim`.
+    const DROPPED_FIELDS: &'static [&'static str] = &[];
+
+    /// Spares a state that overrides [`encode`](Self::encode) the compilation of the default
+    /// formats. Only the catalog of a `Host` sets it. Not part of the API.
+    #[doc(hidden)]
+    const OMITS_DEFAULT_FORMATS: bool = false;
+
+    /// Whether `Clone` is the only way to capture the state. Only [`Replicated`] overrides it. Not
+    /// part of the API.
+    #[doc(hidden)]
+    const IS_CAPTURED_BY_CLONE: bool = false;
 
     /// Returns the lowest [`VERSION`](Self::VERSION) that supports this command.
     ///
@@ -152,6 +172,14 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// [`StateMachine::membership_changed`]. It can [publish](Publish) events.
     fn membership_changed(&mut self, _at: LogId, _membership: &Membership) {}
 
+    /// Rebuilds derived data that is not stored, such as an index with `#[serde(skip)]`.
+    ///
+    /// The node calls this method for the initial state, and after each decoding of a state, before
+    /// any other use. It also decodes copies to check snapshots and backups, so the method must have
+    /// no side effects. The result must be the same as if `apply` had maintained the data.
+    #[doc(alias("after_load", "rebuild_index"))]
+    fn restored(&mut self) {}
+
     /// Replaces the state, and returns the old one. Only [`Replicated`] overrides it. Not part of
     /// the API.
     #[doc(hidden)]
@@ -159,27 +187,28 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
         Some(std::mem::replace(self, decoded))
     }
 
-    /// Encodes a command, a response or the whole state as JSON.
+    /// Encodes a command, a response or the whole state. The default is CBOR after a short header.
     ///
-    /// To use a format that is no [`Format`], override this method and [`decode`](Self::decode),
-    /// and do not set [`FORMAT`](Self::FORMAT). All servers of a cluster must then use the same
-    /// format, and it cannot change later.
+    /// For another format, override this method and [`decode`](Self::decode). All servers of a
+    /// cluster must then use the same format, and the node cannot notice values that it changes or
+    /// fields that it ignores. For JSON, only this method is necessary.
     ///
     /// # Errors
     ///
     /// Returns an error if the value cannot be encoded, or if writing fails.
-    fn encode<T: Serialize>(value: &T, to: impl Write) -> Result<(), BoxError> {
-        json::encode(value, to)
+    fn encode<T: Serialize>(value: &T, mut to: impl Write) -> Result<(), BoxError> {
+        Format::Cbor.encode(value, Self::VERSION, &mut to)
     }
 
-    /// Decodes a value that [`encode`](Self::encode) has written, or one in any [`Format`]. `from`
-    /// ends after the value.
+    /// Decodes a value that [`encode`](Self::encode) has written. `from` ends after the value.
+    ///
+    /// The default also reads JSON, and the MessagePack of earlier data versions.
     ///
     /// # Errors
     ///
     /// Returns an error if the bytes do not contain a value, or if reading fails.
-    fn decode<T: DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
-        format::decode::<Self, T>(from)
+    fn decode<T: Serialize + DeserializeOwned>(from: Input<'_>) -> Result<T, BoxError> {
+        format::decode(from)
     }
 }
 

@@ -1,11 +1,14 @@
 //! A handle for typed commands and reads.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::machine::split_response;
-use super::{Format, Input, Shared, State, buffer};
+use super::reader::check_command;
+use super::{Input, Shared, State, buffer, compatible};
+use crate::common::version::Version;
 use crate::error::StopReason;
 #[cfg(feature = "storage-file")]
 use crate::handle::builder::Builder;
@@ -15,7 +18,7 @@ use crate::results::operations::{Applied, Freshness, ProposeError, ReadError};
 use crate::results::status::{Status, WaitError};
 #[cfg(feature = "storage-file")]
 use crate::runtime::{Net, Runtime};
-use crate::state::sessions::CommandId;
+use crate::state::sessions::{COMMAND_HEAD_BYTES, CommandId};
 use crate::state::time::LogTime;
 
 /// A running node with a typed [`State`]. Clones refer to the same node.
@@ -277,12 +280,11 @@ impl<S: State> Node<S> {
     /// Encodes a command, after all servers support it.
     pub(crate) async fn encode(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
         let needed_version = S::needs(command);
-        let bytes = match S::FORMAT {
-            Format::Json => self.encode_as(Format::Json, command)?,
-            _ if self.raft.active_version().includes(Format::NEEDS) => {
-                self.encode_as(S::FORMAT, command)?
-            }
-            _ => Box::pin(self.encode_before_activation(command)).await?,
+        let needs_old_formats = self.state.progress().needs_old_formats.load(Ordering::Relaxed);
+        let bytes = if !S::OMITS_DEFAULT_FORMATS && needs_old_formats {
+            Box::pin(self.encode_before_activation(command)).await?
+        } else {
+            buffer::encode::<S>(command, self.raft.max_command_bytes())?
         };
 
         // Every server supports the first version.
@@ -292,28 +294,22 @@ impl<S: State> Node<S> {
         Ok(bytes)
     }
 
-    /// Encodes a command while some servers may not read the format of the state.
+    /// Encodes a command while some servers may read only JSON and MessagePack. If both would
+    /// change it, waits for the data version, which a new cluster activates within a few ticks.
     async fn encode_before_activation(&self, command: &S::Command) -> Result<Bytes, ProposeError> {
-        // A new cluster activates the format within a few ticks.
-        let deadline = &self.state.progress().format_deadline;
-        let is_active = self.raft.becomes_active(Format::NEEDS, deadline).await?;
-        if is_active {
-            return self.encode_as(S::FORMAT, command);
+        let max_bytes = self.raft.max_command_bytes();
+        let old_max_bytes = max_bytes.saturating_sub(COMMAND_HEAD_BYTES);
+        if let Some(bytes) = compatible::encode(command, S::VERSION, old_max_bytes) {
+            return Ok(bytes.into());
         }
 
-        // Fall back to JSON, if the command can be read back from it.
-        if let Ok(json) = self.encode_as(Format::Json, command)
-            && S::decode::<S::Command>(Input::Bytes(&json)).is_ok()
-        {
-            return Ok(json);
-        }
+        // Do not blame the version for a command that no format can store.
+        let bytes = buffer::encode::<S>(command, max_bytes)?;
+        check_command::<S>(&bytes)
+            .map_err(|error| ProposeError::Encoding { reason: error.to_string() })?;
 
-        self.raft.ensure_versions(Format::NEEDS).await?;
-        self.encode_as(S::FORMAT, command)
-    }
-
-    fn encode_as(&self, format: Format, command: &S::Command) -> Result<Bytes, ProposeError> {
-        buffer::encode::<S>(format, command, self.raft.max_command_bytes())
+        self.raft.ensure_versions(Version::WITH_EXACT_VALUES).await?;
+        Ok(bytes)
     }
 }
 

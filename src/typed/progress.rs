@@ -1,8 +1,7 @@
 //! What changes together with the state of a server.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use super::changes::Changes;
 use super::events::EventLog;
@@ -19,8 +18,8 @@ pub(super) struct StateProgress {
     pub(super) is_slow: AtomicBool,
     pub(super) changes: Arc<Changes>,
     pub(super) events: EventLog,
-    /// Until then, commands wait for the version that their format needs.
-    pub(super) format_deadline: OnceLock<Instant>,
+    /// Whether some servers may not read the default format, at the position of the state.
+    pub(super) needs_old_formats: AtomicBool,
 }
 
 impl StateProgress {

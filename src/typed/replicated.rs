@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Format, State};
+use super::State;
 use crate::common::id::LogId;
 use crate::membership::Membership;
 use crate::state::time::LogTime;
@@ -34,8 +34,8 @@ pub trait Replicate: Send + Sync + 'static {
     /// The replicated content of the value.
     type Snapshot: Serialize + DeserializeOwned + Send + Sync;
 
-    /// See [`State::FORMAT`].
-    const FORMAT: Format = Format::Json;
+    /// See [`State::DROPPED_FIELDS`].
+    const DROPPED_FIELDS: &'static [&'static str] = &[];
     /// See [`State::VERSION`].
     const VERSION: u32 = 1;
 
@@ -125,7 +125,9 @@ impl<T: Replicate> State for Replicated<T> {
     type Command = T::Command;
     type Response = T::Response;
 
-    const FORMAT: Format = T::FORMAT;
+    const DROPPED_FIELDS: &'static [&'static str] = T::DROPPED_FIELDS;
+    // Encoding would also copy the content first.
+    const IS_CAPTURED_BY_CLONE: bool = true;
     const VERSION: u32 = T::VERSION;
 
     fn needs(command: &T::Command) -> u32 {

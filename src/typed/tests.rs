@@ -1,4 +1,7 @@
-//! States that take long to encode, on an executor with one thread.
+//! The state machine of a typed state, on an executor with one thread.
+
+mod captures;
+mod values;
 
 use std::io::{Read as _, Write};
 use std::pin::Pin;
@@ -11,11 +14,11 @@ use futures::channel::oneshot;
 use futures::io::{AllowStdIo, Cursor};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::machine::{Origin, causes};
-use super::{Input, State, json, machine};
+use super::machine::machine_that_clones;
+use super::{Input, State, machine};
 use crate::common::id::LogId;
 use crate::runtime::{BoxFuture, Runtime, Smol, Timer};
-use crate::state::machine::{BoxError, Command, StateMachine};
+use crate::state::machine::{BoxError, Command, Decoder, StateMachine};
 use crate::storage::SnapshotMeta;
 
 /// Channels between the encoder and the test. The encoder reports that it has begun, and waits
@@ -57,12 +60,20 @@ fn attached<S: State>(state: S) -> (Box<dyn StateMachine>, super::Shared<S>) {
     (machine, shared)
 }
 
+fn snapshot_bytes(machine: &mut dyn StateMachine) -> Result<Vec<u8>, BoxError> {
+    let mut bytes = Vec::new();
+    smol::block_on(async { machine.snapshot().await?.write_to(&mut bytes).await })?;
+    Ok(bytes)
+}
+
 #[test]
 fn slow_encoding_does_not_block_the_executor() {
     let (begun, begins) = oneshot::channel();
     let (release, released) = mpsc::channel();
     *ENCODER.lock().unwrap() = Some((begun, released));
-    let (mut machine, _) = attached(Slow(7));
+    let (mut machine, state) = machine_that_clones(Slow(7));
+    machine.attach(Arc::new(Smol::new()));
+    state.progress().needs_old_formats.store(false, Ordering::Relaxed);
     let bytes = smol::block_on(async {
         let mut bytes = AllowStdIo::new(Vec::new());
         let written = machine.snapshot().await.unwrap().write_to(&mut bytes);
@@ -73,7 +84,7 @@ fn slow_encoding_does_not_block_the_executor() {
         futures::future::join(written, release_encoder).await.0.unwrap();
         bytes.into_inner()
     });
-    assert_eq!(bytes, b"7");
+    assert_eq!(Slow::decode::<u64>(Input::Bytes(&bytes)).unwrap(), 7);
 }
 
 /// Channels between `Clone` and the test, like those of the encoder.
@@ -135,6 +146,28 @@ fn large_state_is_the_same_after_a_restore() {
         other.restore(&meta, Box::pin(Cursor::new(bytes))).await.unwrap();
     });
     assert!(restored.read(|restored| *restored == numbers));
+}
+
+#[test]
+fn large_snapshot_that_cannot_be_decoded_names_the_field_at_the_next_attempt() {
+    let check = |decoder: &dyn Decoder, state: (&str, i64)| {
+        let mut bytes = Vec::new();
+        Texts::encode(&state, &mut bytes).unwrap();
+        smol::block_on(decoder.check_snapshot(Box::pin(Cursor::new(bytes))))
+    };
+    #[derive(Clone, Deserialize, Serialize)]
+    struct Texts(String, u8);
+    impl State for Texts {
+        type Command = ();
+        type Response = ();
+        fn apply(&mut self, _: LogId, (): ()) {}
+    }
+
+    let decoder = machine(Texts(String::new(), 0)).0.decoder().unwrap();
+    let long = "x".repeat(17 << 20);
+    check(&*decoder, (&long, 1)).unwrap();
+    let errors = [(); 2].map(|()| check(&*decoder, (&long, -1)).unwrap_err().to_string());
+    assert!(!errors[0].contains("[1]: ") && errors[1].contains("[1]: invalid value"), "{errors:?}");
 }
 
 #[test]
@@ -208,6 +241,8 @@ impl State for Counted {
 #[test]
 fn responses_without_a_receiver_are_not_encoded() {
     let (mut machine, state) = machine(Counted(0));
+    // The state machine has encoded a value to find out that the state has its own format.
+    ENCODED.store(0, Ordering::Relaxed);
     let commands = vec![Command { log_id: LogId::default(), data: "null".into() }; 2];
     smol::block_on(machine.apply_without_responses(commands.clone())).unwrap();
     assert_eq!((state.read(|state| state.0), ENCODED.load(Ordering::Relaxed)), (2, 0));
@@ -337,14 +372,4 @@ fn errors_of_stored_values_name_type_and_remedy() {
     // The program itself has encoded a new command.
     let text = machine.decoder().unwrap().check_command(b"{}").unwrap_err().to_string();
     assert!(text.contains(expected) && !text.contains("has changed"), "{text}");
-}
-
-/// The feature would affect all tests, so this one cannot enable it.
-#[test]
-fn errors_name_arbitrary_precision() {
-    assert!(!json::has_arbitrary_precision());
-    for origin in [Origin::Stored, Origin::ThisProgram] {
-        assert!(causes(origin, true).contains("`serde_json/arbitrary_precision`"));
-        assert!(!causes(origin, false).contains("arbitrary_precision"));
-    }
 }

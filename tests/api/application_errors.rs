@@ -21,13 +21,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::harness::{Cluster, address, member, on_sim};
 
-/// Prices of goods, and a map whose keys JSON does not support.
+/// Prices of goods, and shelves that cannot be encoded unless they are empty.
 #[derive(Clone, Default, Deserialize, Serialize)]
 struct Shop {
-    prices: BTreeMap<String, f64>,
-    shelves: BTreeMap<(u32, u32), String>,
+    prices: BTreeMap<String, Price>,
+    shelves: Vec<Shelf>,
     #[serde(skip)]
     read: Option<ReadError>,
+}
+
+/// A number whose decoder rejects NaN, although `apply` can compute it.
+#[derive(Clone, Copy, Default, Deserialize, Serialize)]
+#[serde(try_from = "f64")]
+struct Price(f64);
+
+impl TryFrom<f64> for Price {
+    type Error = &'static str;
+
+    fn try_from(price: f64) -> Result<Self, Self::Error> {
+        if price.is_nan() { Err("a price must not be NaN") } else { Ok(Self(price)) }
+    }
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+enum Shelf {
+    #[serde(skip_serializing)]
+    Full,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -37,8 +56,8 @@ enum Order {
     Panic,
     /// Reads the state of the same node.
     Read,
-    Set(String, f64),
-    Shelve(u32, u32, String),
+    Set(String, Price),
+    Shelve,
     /// Removes everything from the shelves.
     Tidy,
 }
@@ -48,11 +67,11 @@ static READER: Mutex<Option<Node<Shop>>> = Mutex::new(None);
 
 impl State for Shop {
     type Command = Order;
-    type Response = BTreeMap<(u32, u32), String>;
+    type Response = Vec<Shelf>;
 
     fn apply(&mut self, _: LogId, order: Order) -> Self::Response {
         match order {
-            Order::Divide(name, by) => *self.prices.entry(name).or_default() /= by,
+            Order::Divide(name, by) => self.prices.entry(name).or_default().0 /= by,
             Order::Panic => panic!("planted"),
             Order::Read => {
                 let node = READER.lock().unwrap().clone().unwrap();
@@ -60,7 +79,7 @@ impl State for Shop {
                 node.read_stale(|_| ());
             }
             Order::Set(name, price) => drop(self.prices.insert(name, price)),
-            Order::Shelve(row, place, name) => drop(self.shelves.insert((row, place), name)),
+            Order::Shelve => self.shelves.push(Shelf::Full),
             Order::Tidy => self.shelves.clear(),
         }
         self.shelves.clone()
@@ -93,12 +112,12 @@ async fn shop(cluster: &Cluster) -> Node<Shop> {
 
 pub(crate) async fn command_is_rejected_if_no_server_could_decode_it(cluster: Cluster) {
     let node = shop(&cluster).await;
-    let error = node.propose(&Order::Set("tea".into(), f64::NAN)).await.unwrap_err();
+    let error = node.propose(&Order::Set("tea".into(), Price(f64::NAN))).await.unwrap_err();
     assert!(error.is_not_applied() && error.to_string().contains("NaN"), "{error}");
     let raw = node.raft().propose("no order").await.unwrap_err();
     assert!(matches!(raw, ProposeError::Encoding { .. }), "{raw}");
-    node.propose(&Order::Set("tea".into(), 3.5)).await.unwrap();
-    assert_eq!(node.read(|shop| shop.prices["tea"]).await, Ok(3.5));
+    node.propose(&Order::Set("tea".into(), Price(3.5))).await.unwrap();
+    assert_eq!(node.read(|shop| shop.prices["tea"].0).await, Ok(3.5));
 }
 
 pub(crate) async fn command_that_panics_is_named(cluster: Cluster) {
@@ -113,9 +132,9 @@ pub(crate) async fn command_that_panics_is_named(cluster: Cluster) {
 
 pub(crate) async fn response_that_cannot_be_encoded_stops_no_server(cluster: Cluster) {
     let node = shop(&cluster).await;
-    let error = node.propose(&Order::Shelve(1, 2, "tea".into())).await.unwrap_err();
+    let error = node.propose(&Order::Shelve).await.unwrap_err();
     assert!(matches!(error, ProposeError::Response { .. }), "{error}");
-    assert!(error.to_string().contains("key must be a string"), "{error}");
+    assert!(error.to_string().contains("cannot be serialized"), "{error}");
     assert_eq!(node.read(|shop| shop.shelves.len()).await, Ok(1));
     node.propose(&Order::Tidy).await.unwrap();
 }
@@ -141,10 +160,10 @@ pub(crate) async fn unreadable_state_is_noticed_after_the_first_command(cluster:
         panic!("{error}")
     };
 
-    node.propose(&Order::Set("tea".into(), 1.0)).await.unwrap();
+    node.propose(&Order::Set("tea".into(), Price(1.0))).await.unwrap();
     cluster.until("a snapshot is taken", |_| !failed(node.raft())).await;
     joiner.raft().join([address(1)]).await.unwrap();
-    assert_eq!(joiner.read(|shop| shop.prices["tea"]).await, Ok(1.0));
+    assert_eq!(joiner.read(|shop| shop.prices["tea"].0).await, Ok(1.0));
 }
 
 /// A corrected release may encode such a state differently, and would seem to be wrong.
@@ -159,7 +178,7 @@ pub(crate) async fn unreadable_state_is_not_compared(mut cluster: Cluster) {
     let before = comparisons();
     cluster.pause(1_000).await;
     assert_eq!(comparisons(), before);
-    node.propose(&Order::Set("tea".into(), 1.0)).await.unwrap();
+    node.propose(&Order::Set("tea".into(), Price(1.0))).await.unwrap();
     cluster.until("the state is compared again", |_| comparisons() > before).await;
 }
 
@@ -168,7 +187,7 @@ pub(crate) async fn full_log_rejects_commands_until_a_snapshot_succeeds(mut clus
     cluster.config.max_log_bytes = 20_000;
     let servers = form(&cluster, |_| typed::machine(Shop::default()).0).await;
     let order = |order: Order| serde_json::to_vec(&order).unwrap();
-    let set = || order(Order::Set("x".repeat(1_000), 1.0));
+    let set = || order(Order::Set("x".repeat(1_000), Price(1.0)));
     servers[0].propose(order(Order::Divide("tea".into(), 0.0))).await.unwrap();
     let mut accepted = 0;
     let error = loop {
@@ -189,7 +208,7 @@ pub(crate) async fn full_log_rejects_commands_until_a_snapshot_succeeds(mut clus
         raft.configure(|settings| settings.max_log_bytes = 1 << 30).unwrap();
     }
     cluster.pause(100).await;
-    servers[0].propose(order(Order::Set("tea".into(), 1.0))).await.unwrap();
+    servers[0].propose(order(Order::Set("tea".into(), Price(1.0)))).await.unwrap();
     // The next attempt may follow after a minute.
     cluster.pause(60_000).await;
     for raft in &servers {

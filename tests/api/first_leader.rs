@@ -6,7 +6,7 @@ use kontiki::storage::{MemoryLogStore, MemorySnapshotStore};
 use kontiki::{Change, Status};
 
 use crate::harness::{Journal, address};
-use crate::machines::{LIMIT, run, start};
+use crate::machines::{LIMIT, run, run_with_seed, start};
 
 const TICK: Duration = Duration::from_millis(50);
 
@@ -15,10 +15,21 @@ fn new_single_server_serves_before_its_first_tick() {
     run(|machines| async move {
         let builder = machines.builder(1, Journal::default()).single_server();
         let node = builder.configure(|config| config.lease_reads = true).start().await.unwrap();
-        assert_eq!(node.status().membership.version().kontiki, 5);
+        assert_eq!(node.status().membership.version().kontiki, 10);
         node.propose(&"x".to_owned()).await.unwrap();
         assert!(machines.sim.elapsed() < TICK, "{:?}", machines.sim.elapsed());
     });
+}
+
+#[test]
+fn new_cluster_of_three_is_ready_before_its_first_election_timeout() {
+    for seed in 0..5 {
+        run_with_seed(seed, |machines| async move {
+            let nodes = machines.three::<Journal>().await;
+            assert!(machines.sim.elapsed() < 10 * TICK, "{:?}", machines.sim.elapsed());
+            assert!(nodes.iter().all(|node| node.status().term == 2), "one election is enough");
+        });
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! States that write MessagePack, also after they have written JSON.
+//! The format of typed values, before and after data version 10 is active.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,91 +6,95 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki::runtime::{FileOp, Files as _, OpenMode};
-use kontiki::{Bytes, Format, LogId, LogTime, Node, ProposeError, State};
+use kontiki::{Bytes, Change, LogId, LogTime, Node, ProposeError, State, Status};
 use serde::{Deserialize, Serialize};
 
-use crate::machines::{LIMIT, SECOND, run, start};
+use crate::machines::{LIMIT, Machines, SECOND, run, start};
 
-/// Two releases of a program. The newer one has added a line.
-#[derive(Clone, Default, Deserialize, Serialize)]
-struct Values<const IS_BINARY: bool>(BTreeMap<String, Bytes>);
+/// A value that each command replaces.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+enum Value {
+    #[default]
+    Empty,
+    Grid(BTreeMap<(u8, u8), u8>),
+    Image(Vec<u8>),
+    Patch(Option<Option<u8>>),
+    Text(String),
+}
 
-impl<const IS_BINARY: bool> State for Values<IS_BINARY> {
-    const FORMAT: Format = if IS_BINARY { Format::MessagePack } else { Format::Json };
-    type Command = (String, Bytes);
-    type Response = Option<Bytes>;
+impl State for Value {
+    type Command = Self;
+    type Response = Self;
 
-    fn apply(&mut self, _: LogId, (key, value): (String, Bytes)) -> Option<Bytes> {
-        self.0.insert(key, value)
+    fn apply(&mut self, _: LogId, new: Self) -> Self {
+        std::mem::replace(self, new)
     }
 }
 
-async fn put<const IS_BINARY: bool>(
-    node: &Node<Values<IS_BINARY>>,
-    bytes: usize,
-) -> Result<Option<usize>, ProposeError> {
-    let old = node.propose(&("key".to_owned(), vec![200; bytes].into())).await?;
-    Ok(old.map(|old| old.len()))
+const CLEAR: Value = Value::Patch(Some(None));
+
+/// Starts server `n` of three with a release that supports this data version.
+async fn release(machines: &Machines, n: u64, version: u32) -> Node<Value> {
+    let builder = machines.member(n, Value::Empty);
+    start(builder.configure(|config| config.kontiki_version = version)).await
+}
+
+/// Returns the current value, as the server encodes it in a response.
+async fn encoded(node: &Node<Value>) -> Bytes {
+    node.raft().propose(r#""Empty""#).await.unwrap().response
 }
 
 #[test]
-fn first_command_of_a_cluster_may_be_large() {
+fn first_commands_of_a_cluster_keep_their_values() {
     run(|machines| async move {
-        let nodes = machines.three::<Values<true>>().await;
-        assert_eq!(put(&nodes[0], 1_000_000).await, Ok(None));
-        assert_eq!(put(&nodes[1], 1).await, Ok(Some(1_000_000)));
-        let too_large = put(&nodes[0], 5_000_000).await;
+        let starts = (1..=3).map(|n| machines.member(n, CLEAR).start());
+        let nodes: Vec<_> = join_all(starts).await.into_iter().map(Result::unwrap).collect();
+
+        let image = Value::Image(vec![200; 1_000_000]);
+        assert_eq!(nodes[0].propose(&image).await, Ok(CLEAR));
+        assert!(nodes[1].propose(&CLEAR).await == Ok(image));
+        let too_large = nodes[0].propose(&Value::Image(vec![1; 5_000_000])).await;
         assert!(matches!(too_large, Err(ProposeError::TooLarge { .. })), "{too_large:?}");
-    });
-}
 
-#[cfg(feature = "slow-tests")]
-#[test]
-fn format_changes_while_the_cluster_runs() {
-    run(|machines| async move {
-        let compare = |config: &mut kontiki::Config| config.compare_states_every = SECOND;
-        let json = |n| start(machines.member(n, Values::<false>::default()).configure(compare));
-        let old = join_all((1..=3).map(json)).await;
-        assert_eq!(put(&old[0], 100_000).await, Ok(None));
-        assert!(old[0].raft().snapshot().await.unwrap().size_bytes > 400_000);
-
-        machines.sim.kill(1);
-        let new = start(machines.member(1, Values::<true>::default()).configure(compare)).await;
-        assert_eq!(put(&new, 300_000).await, Ok(Some(100_000)));
-        assert_eq!(old[1].read(|values| values.0["key"].len()).await, Ok(300_000));
-        machines.pause(10 * SECOND).await;
-        assert!(new.status().counters.state_comparisons > 0);
-        assert_eq!(new.status().stop_reason, None, "its snapshots differ, but its state does not");
-        assert!(new.raft().snapshot().await.unwrap().size_bytes < 500_000);
-
-        // The release without the line reads the snapshot.
-        machines.sim.kill(1);
-        assert_eq!(put(&json(1).await, 1).await, Ok(Some(300_000)));
-    });
-}
-
-#[test]
-fn json_is_written_while_a_server_reads_nothing_else() {
-    run(|machines| async move {
-        let builder = |n, version| {
-            let builder = machines.member(n, Values::<true>::default());
-            start(builder.configure(|config| config.kontiki_version = version))
-        };
-        let nodes = join_all([builder(1, 3), builder(2, 3), builder(3, 2)]).await;
-        machines.pause(SECOND).await;
-        assert_eq!(put(&nodes[0], 100_000).await, Ok(None));
-        assert!(nodes[0].status().log_bytes > 400_000);
-        assert!(nodes[0].raft().snapshot().await.unwrap().size_bytes > 400_000);
-        let response = nodes[0].raft().propose(r#"["key",[1]]"#).await.unwrap().response;
-        assert!(response.starts_with(b"[200,"));
-        let large = put(&nodes[0], 300_000).await;
-        assert!(matches!(large, Err(ProposeError::NotYet { .. })), "{large:?}");
-
+        nodes[2].read(|_| ()).await.unwrap();
+        nodes[2].raft().snapshot().await.unwrap();
         machines.sim.kill(3);
-        let upgraded = builder(3, 3).await;
-        let is_active = |status: &kontiki::Status| status.membership.version().kontiki == 3;
-        upgraded.raft().wait_until(LIMIT, is_active).await.unwrap();
-        assert_eq!(put(&nodes[0], 300_000).await, Ok(Some(1)));
+        assert_eq!(release(&machines, 3, 10).await.read(Value::clone).await, Ok(CLEAR));
+    });
+}
+
+#[test]
+fn older_formats_are_written_while_a_server_reads_nothing_else() {
+    run(|machines| async move {
+        let nodes =
+            join_all([(1, 10), (2, 10), (3, 5)].map(|(n, v)| release(&machines, n, v))).await;
+        let node = &nodes[0];
+
+        node.propose(&Value::Text("tea".into())).await.unwrap();
+        assert_eq!(encoded(node).await, r#"{"Text":"tea"}"#);
+        for only_message_pack in
+            [Value::Grid([((1, 2), 3)].into()), Value::Image(vec![200; 300_000])]
+        {
+            node.propose(&only_message_pack).await.unwrap();
+            node.raft().snapshot().await.unwrap();
+        }
+        node.propose(&Value::Grid([((1, 2), 3)].into())).await.unwrap();
+        assert!(encoded(node).await.starts_with(b"\xc1\x01"));
+        let refused = node.propose(&CLEAR).await;
+        assert!(matches!(refused, Err(ProposeError::NotYet { .. })), "{refused:?}");
+
+        // A pin keeps the rollback possible after the last upgrade.
+        node.raft().change_membership(Change::HoldVersion(true)).await.unwrap();
+        machines.sim.kill(3);
+        let _upgraded = release(&machines, 3, 10).await;
+        let refused = node.propose(&CLEAR).await;
+        assert!(matches!(refused, Err(ProposeError::NotYet { .. })), "{refused:?}");
+
+        node.raft().change_membership(Change::HoldVersion(false)).await.unwrap();
+        let is_active = |status: &Status| status.membership.version().kontiki == 10;
+        node.raft().wait_until(LIMIT, is_active).await.unwrap();
+        node.propose(&CLEAR).await.unwrap();
+        assert!(encoded(node).await.starts_with(b"\xc1\x02"));
     });
 }
 
@@ -99,7 +103,6 @@ fn json_is_written_while_a_server_reads_nothing_else() {
 struct Expiring(BTreeMap<String, (Bytes, LogTime)>);
 
 impl State for Expiring {
-    const FORMAT: Format = Format::MessagePack;
     type Command = (String, Bytes, Duration);
     type Response = ();
 

@@ -84,6 +84,7 @@ mod simultaneous_calls;
 mod snapshot_transfers;
 mod snapshots;
 mod sockets;
+mod stored_fields;
 mod stores;
 mod targets;
 mod tasks;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use fastrand::Rng;
-use kontiki::{Format, LogId, Membership, State};
+use kontiki::{LogId, Membership, State};
 use kontiki_conformance::state_machine::CASES;
 use kontiki_conformance::{
     RehearsalError, Rehearsed, ReverseRehearsal, StateMachineFixture, TypedState,
@@ -108,7 +108,6 @@ enum NewCommand {
 }
 
 impl<const MISTAKE: u8> State for New<MISTAKE> {
-    const FORMAT: Format = Format::MessagePack;
     const VERSION: u32 = if MISTAKE == SAME_VERSION { 1 } else { 2 };
     type Command = NewCommand;
     type Response = ();
@@ -196,6 +195,43 @@ fn reverse_rehearsal_names_what_the_old_release_would_lose() {
         let text = result.unwrap_err().to_string();
         assert!(parts.iter().all(|part| text.contains(part)), "{text}");
     }
+}
+
+/// Only commands that need the new version set the field, so only old data has a value in it.
+#[test]
+fn reverse_rehearsal_finds_a_changed_type_in_the_state_of_the_old_release() {
+    #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+    struct Whole(Option<u32>);
+    impl State for Whole {
+        type Command = Option<u32>;
+        type Response = ();
+        fn apply(&mut self, _: LogId, seconds: Option<u32>) {
+            self.0 = seconds.or(self.0);
+        }
+    }
+
+    #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+    struct Fraction(Option<f64>);
+    impl State for Fraction {
+        const VERSION: u32 = 2;
+        type Command = Option<f64>;
+        type Response = ();
+        fn needs(seconds: &Option<f64>) -> u32 {
+            if seconds.is_some() { 2 } else { 1 }
+        }
+        fn apply(&mut self, _: LogId, seconds: Option<f64>) {
+            self.0 = seconds.or(self.0);
+        }
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    let old = ReverseRehearsal::new(Whole::default(), directory.path());
+    let new = ReverseRehearsal::new(Fraction::default(), directory.path());
+    old.begin(|_| Some(3_600)).unwrap();
+    new.send(|rng| rng.bool().then_some(0.5)).unwrap();
+    old.echo().unwrap();
+    let error = new.compare().unwrap_err().to_string();
+    assert!(error.contains("floating point `3600.0`, expected u32"), "{error}");
 }
 
 #[test]

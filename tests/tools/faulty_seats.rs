@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use kontiki::{Format, LogId, LogTime, State};
+use kontiki::{LogId, LogTime, State};
 use serde::{Deserialize, Serialize};
 
 /// `DEFECT` selects a mistake.
@@ -45,7 +45,6 @@ pub(crate) fn command(rng: &mut fastrand::Rng) -> Command {
 }
 
 impl<const DEFECT: u8> State for Seats<DEFECT> {
-    const FORMAT: Format = Format::MessagePack;
     type Command = Command;
     type Response = ();
 

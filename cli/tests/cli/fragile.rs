@@ -4,7 +4,6 @@
 //! target therefore only needs `mod fragile;` at its top level. Other tests run the same program
 //! with [`Release::Corrected`].
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -51,14 +50,19 @@ struct Journal {
     cells: Cells,
 }
 
-/// JSON cannot encode the keys.
-type Cells = BTreeMap<(u32, u32), u32>;
+/// Only an empty list can be encoded.
+type Cells = Vec<Cell>;
 
-/// A line, and values that JSON can write but not read.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+enum Cell {
+    #[serde(skip_serializing)]
+    Full,
+}
+
+/// A line, and a value that can be written but not read.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Entry {
     line: String,
-    number: f64,
     document: Value,
 }
 
@@ -66,9 +70,8 @@ impl Entry {
     fn new(line: &str) -> Self {
         let entry = Self { line: line.to_owned(), ..Self::default() };
         match line {
-            "nan" => Self { number: f64::NAN, ..entry },
             "nested" => {
-                let document = (0..127).fold(Value::Null, |inner, _| vec![inner].into());
+                let document = (0..128).fold(Value::Null, |inner, _| vec![inner].into());
                 Self { document, ..entry }
             }
             _ => entry,
@@ -90,7 +93,7 @@ impl State for Journal {
             }
         }
         match line.as_str() {
-            "cell" => drop(self.cells.insert((1, 2), 3)),
+            "cell" => self.cells.push(Cell::Full),
             "tidy" => self.cells.clear(),
             _ => {}
         }

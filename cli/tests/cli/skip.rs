@@ -144,14 +144,12 @@ fn values_that_cannot_be_read_back_stop_no_server() {
         for server in &mut servers {
             server.ready().await;
         }
-        for line in ["nan", "nested"] {
-            let error = servers[0].try_add(line).await;
-            assert!(error.starts_with("failed: the command cannot be encoded"), "{error}");
-        }
-        // Both the response and the state contain a map whose keys are tuples.
+        let error = servers[0].try_add("nested").await;
+        assert!(error.starts_with("failed: the command cannot be encoded"), "{error}");
+        // Both the response and the state contain a value that cannot be encoded.
         let error = servers[1].try_add("cell").await;
-        assert!(error.contains("was applied") && error.contains("key must be a string"), "{error}");
-        assert!(servers[2].snapshot_error(true).await.contains("key must be a string"));
+        assert!(error.contains("was applied") && error.contains("cannot be serialized"), "{error}");
+        assert!(servers[2].snapshot_error(true).await.contains("cannot be serialized"));
         drop(servers);
         // The log still has everything.
         let mut servers = start(&settings, Release::Fragile);

@@ -23,6 +23,7 @@
 //! The writes run outside the event loop. Deadlines and shutdown therefore work while a disk or a
 //! state machine hangs.
 
+use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -582,10 +583,19 @@ fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
     !env.existing_data.may_found(env.config.cluster.len())
 }
 
-/// Returns how a founder may skip its first election timeout: as the leader that a multi-group
-/// `Host` has chosen (`Preferred`), or as the only voter (which `AtOnce` checks).
+/// Returns how a founder may skip its first election timeout: as the preferred leader
+/// (`Preferred`), or as the only voter (which `AtOnce` checks).
+///
+/// Only one founder may be preferred, or their votes would split. A multi-group `Host` chooses it.
+/// Other founders all derive it from their first membership.
 fn founder_head_start(node: &NodeContext) -> HeadStart {
-    let is_preferred = node.env.host.is_some() && node.env.config.priority > 0;
+    let is_preferred = if node.env.host.is_some() {
+        node.env.config.priority > 0
+    } else {
+        let voters = node.core.membership().voters();
+        let first = voters.min_by_key(|voter| (Reverse(voter.priority), &voter.address));
+        first.is_some_and(|voter| voter.id == node.env.id)
+    };
     if is_preferred { HeadStart::Preferred } else { HeadStart::AtOnce }
 }
 

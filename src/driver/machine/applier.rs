@@ -34,6 +34,7 @@ pub(crate) struct Applier {
     pub(super) digests: Digests,
     pub(super) call_times: CallTimes,
     pub(super) state_tests: StateTests,
+    pub(super) has_reported_loss: bool,
 }
 
 impl Applier {
@@ -63,6 +64,7 @@ impl Applier {
             digests: Digests::new(has_comparable_snapshots),
             call_times: CallTimes::new(env),
             state_tests: StateTests::new(snapshot_bytes),
+            has_reported_loss: false,
         }
     }
 
@@ -78,6 +80,7 @@ impl Applier {
         let mut received = Vec::new();
         loop {
             poll_fn(|cx| self.tasks.poll_take(cx, &mut received)).await;
+            self.note_serving();
             for task in received.drain(..) {
                 let result = match task {
                     ApplyTask::Apply { job, keep_responses } => {
@@ -108,6 +111,7 @@ impl Applier {
                 self.node.shared.job_done(result.unwrap_or_else(JobDone::Failed));
             }
 
+            self.report_loss();
             self.test_snapshot_if_due().await;
         }
     }

@@ -66,9 +66,9 @@ impl CallTimes {
             self.has_warned_of_capture = true;
             tracing::warn!(
                 parent: &shared.span,
-                "capturing the state for a snapshot (`Clone`) took {} ms, while commands and \
-                 linearizable reads waited; a state that shares its data, such as a persistent \
-                 map, needs no pause; the metric raft_fsm_snapshot shows later captures",
+                "capturing the state for a snapshot took {} ms, while commands and linearizable \
+                 reads waited; a state with a cheap `Clone`, such as a persistent map, needs no \
+                 pause; the metric raft_fsm_snapshot shows later captures",
                 time.as_millis()
             );
         }

@@ -174,7 +174,7 @@ impl Machine {
     ) -> Option<(Bytes, ProposeCaller)> {
         // During an upgrade, this server's version differs from the cluster's, and releases may
         // encode equal states differently. A version that only adds a witness has the same data.
-        let active = node.core.membership().version();
+        let active = node.core.membership_at(at).version();
         if node.env.config.version().without_witness() != active.without_witness() {
             return None;
         }

@@ -11,6 +11,7 @@ use super::task_state::Callbacks;
 use crate::common::error_chain::Chain;
 use crate::driver::jobs::{call_application, caught};
 use crate::driver::messages::{JobDone, SaveError, SnapshotKind};
+use crate::driver::shared::node_state::NodeState;
 use crate::driver::snapshots::save::{prune, read_sessions, restore_cost, write_snapshot};
 use crate::error::StopReason;
 use crate::state::machine::Snapshot;
@@ -60,8 +61,31 @@ impl Applier {
         }
     }
 
+    /// Lets the state machine know once this server has begun to serve.
+    pub(super) fn note_serving(&self) {
+        let shared = &self.node.shared;
+        if !shared.applying.loss.is_serving() && shared.with_state(NodeState::has_served) {
+            shared.applying.loss.begin_serving();
+        }
+    }
+
+    /// Reports that the state has lost stored data, or is complete again, like the result of a test.
+    pub(super) fn report_loss(&mut self) {
+        let loss = self.node.shared.applying.loss.reason();
+        if self.has_reported_loss != loss.is_some() {
+            self.has_reported_loss = loss.is_some();
+            let result = loss.map_or(Ok(()), Err);
+            self.node.shared.job_done(JobDone::StateTested(Some(result)));
+        }
+    }
+
     /// Captures the state of the state machine. Returns the reason if this fails.
     pub(super) async fn capture_machine(&mut self) -> Result<Box<dyn Snapshot>, String> {
+        // The snapshot would replace the only copy of the data that the state lacks.
+        if let Some(loss) = self.node.shared.applying.loss.reason() {
+            return Err(loss);
+        }
+
         let mut machine = self.machine.lock().await;
         let capture = self.node.shared.stragglers.track(caught(machine.snapshot()));
         let (captured, time) = timed(&*self.node.runtime, pin!(capture)).await;
@@ -92,7 +116,10 @@ impl Applier {
         self.prepare_for_restored_state(&meta);
 
         // The state machine reads the rest of the file.
-        let restored = call_application(self.machine.lock().await.restore(&meta, reader)).await;
+        let mut machine = self.machine.lock().await;
+        let restore = self.node.shared.applying.restore(machine.restore(&meta, reader));
+        let restored = call_application(restore).await;
+        drop(machine);
         restored.map_err(|error| machine_failed(Chain(&*error).to_string(), &error))?;
         let time = self.node.elapsed_since(began);
         let cost = restore_cost(&meta, &self.sessions, time);

@@ -18,7 +18,7 @@ use crate::driver::messages::{JobDone, StateDigest};
 use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::membership::Membership;
-use crate::state::machine::{Decoder, MESSAGE_PACK, Snapshot};
+use crate::state::machine::{Decoder, Snapshot};
 
 /// The digests of the newest comparison.
 #[derive(Debug, Default)]
@@ -86,7 +86,7 @@ impl StateComparison {
     /// voters have reported and no majority agrees. `Consistent` means that neither is proven.
     fn evaluate(&self, own_id: RaftId, membership: &Membership) -> ComparisonResult {
         let distinct: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
-        if distinct.len() < 2 || has_mixed_encodings(&distinct) {
+        if distinct.len() < 2 {
             return ComparisonResult::Consistent;
         }
 
@@ -115,13 +115,6 @@ impl StateComparison {
         membership.has_majority(|id| self.digests.contains_key(&id))
             && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()))
     }
-}
-
-/// Returns whether only some of the digests are of states in a binary encoding. Such digests cannot
-/// be compared. They occur while the application changes its encoding in a rolling restart.
-fn has_mixed_encodings(digests: &BTreeSet<&StateDigest>) -> bool {
-    let binary_count = digests.iter().filter(|digest| digest.starts_with(BINARY_PREFIX)).count();
-    0 < binary_count && binary_count < digests.len()
 }
 
 impl Applier {
@@ -170,8 +163,6 @@ async fn compute_digest(
 ) -> Result<StateDigest, String> {
     let mut hash = Sha256::new();
     let mut bytes_since_pause = 0;
-    // `None` until the first chunk arrives.
-    let mut is_message_pack = None;
 
     // The sink stores nothing, and passes each written chunk to this closure.
     let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| {
@@ -187,24 +178,12 @@ async fn compute_digest(
         }
         bytes_since_pause += chunk.len();
 
-        // The first chunk shows the format.
-        if is_message_pack.is_none() {
-            is_message_pack = Some(chunk.starts_with(&MESSAGE_PACK));
-        }
         hash.update(chunk);
         Poll::Ready(Ok(chunk.len()))
     });
     write_checked(state, &mut sink, decoder).await?;
-
-    // Mark the format in the digest, so that states in different formats are not compared.
-    let mut digest: StateDigest = hash.finalize().into();
-    if is_message_pack == Some(true) {
-        digest[..BINARY_PREFIX.len()].copy_from_slice(BINARY_PREFIX);
-    }
-    Ok(digest)
+    Ok(hash.finalize().into())
 }
 
-/// The beginning of the digest of a state in MessagePack.
-const BINARY_PREFIX: &[u8] = b"msgpack\0";
 /// The number of bytes after which the computation lets other tasks run.
 const MAX_BYTES_PER_POLL: usize = 1 << 20;

@@ -73,7 +73,8 @@ impl Applier {
         let restored = match read_sessions(&mut parts).await {
             Ok(sessions) => {
                 self.sessions = sessions;
-                call_application(load(&mut **machine, &meta, parts, is_accepted)).await
+                let load = load(&mut **machine, &meta, parts, is_accepted);
+                call_application(self.node.shared.applying.restore(load)).await
             }
             Err(error) => Err(error.into()),
         };

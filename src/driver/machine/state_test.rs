@@ -1,7 +1,7 @@
 //! Tests whether the state can be saved, long before the first snapshot is due.
 //!
-//! An application usually makes such a mistake in its first release, for example with a map whose
-//! keys JSON does not support. It should learn of it after the first commands.
+//! An application usually makes such a mistake in its first release, for example with a type whose
+//! `Deserialize` does not match its `Serialize`. It should learn of it after the first commands.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

@@ -27,6 +27,7 @@ impl NodeContext {
         self.reporter.catch_up.is_done = false;
         self.reporter.catch_up.target = None;
         self.shared.update(|node| {
+            node.has_served_before = node.has_served();
             node.is_catching_up = node.has_joined;
             node.interruptions += 1;
         });

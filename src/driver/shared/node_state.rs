@@ -43,6 +43,8 @@ pub(crate) struct NodeState {
     pub(crate) removed: Option<Removed>,
     pub(crate) has_joined: bool,
     pub(crate) is_catching_up: bool,
+    /// Whether this server had caught up before it began to catch up again.
+    pub(in crate::driver) has_served_before: bool,
     /// Whether this server still delays its readiness if its cluster has the first version.
     pub(in crate::driver) may_await_activation: bool,
     /// Increases while this server is cut off.
@@ -76,6 +78,7 @@ impl NodeState {
             removed: None,
             has_joined: false,
             is_catching_up: false,
+            has_served_before: false,
             may_await_activation: true,
             interruptions: 0,
             is_asleep: false,
@@ -127,6 +130,11 @@ impl NodeState {
         self.membership.removal(id).is_some_and(|removed| {
             removed.by_autopilot && removed.index > self.confirmed_membership
         })
+    }
+
+    /// Returns whether this server has been up to date at any time since its start.
+    pub(in crate::driver) fn has_served(&self) -> bool {
+        self.has_served_before || (self.has_joined && !self.is_catching_up)
     }
 
     /// Returns whether the cluster is new, and is about to activate its usual version.

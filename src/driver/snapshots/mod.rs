@@ -337,7 +337,8 @@ impl Snapshots {
 
     /// Reports that the state can be saved.
     fn clear_problem(&mut self, node: &NodeContext) {
-        if self.problem.is_some() {
+        // A snapshot that was captured before the state lost data says nothing about the next one.
+        if self.problem.is_some() && node.shared.applying.loss.reason().is_none() {
             self.problem = None;
             node.shared.record(EventKind::SnapshotsWork);
             node.shared.show(|status| status.snapshot_error = None);

@@ -6,9 +6,12 @@ use super::programs::list;
 use crate::project::{read, write};
 
 /// Each step is an old text and its replacement. `CHANGELOG.md` must have an entry for it.
-const STEPS: [(&str, &str); 6] = [
+const STEPS: [(&str, &str); 9] = [
     (".never_form_cluster()", ""),
     (".with_exact_paths()", ""),
+    ("const FORMAT: Format = Format::MessagePack;", ""),
+    ("{Bytes, Format, ", "{Bytes, "),
+    ("Error, Format, ", "Error, "),
     (".reject_cross_site()", ""),
     ("ServerOptions::default()", "ServerOptions::in_memory()"),
     (

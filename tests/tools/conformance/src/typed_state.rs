@@ -18,15 +18,13 @@ use super::{Fixture, StateMachineFixture, Violation};
 ///
 /// `command` returns a command for each number. Return all variants, with extreme values of each
 /// field. In addition to the other requirements, the tests compare the commands, the responses and
-/// the state with `==` after they were encoded and decoded. Some values change silently, for
-/// example `Some(None)` in JSON, and the servers then have different states.
+/// the state with `==` after they were encoded and decoded. Some types change their values
+/// silently, for example with `#[serde(skip)]` or ambiguous untagged variants, and the servers then
+/// have different states.
 ///
 /// States and responses of different replicas are compared with `==`, so a `HashMap` fails only if
 /// its order has an effect. The clock jumps to each deadline, and the test `deadlines_expire`
 /// prints the number of expirations (`cargo test -- --nocapture`).
-///
-/// If a type contains floating-point numbers, return some with a fraction. A new dependency can
-/// make them unreadable by enabling `serde_json/arbitrary_precision`.
 ///
 /// ```
 /// #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -48,13 +46,14 @@ use super::{Fixture, StateMachineFixture, Violation};
 /// ));
 /// ```
 pub fn typed_state<S>(
-    initial: S,
+    mut initial: S,
     command: impl Fn(u64) -> S::Command + Send + Sync + 'static,
 ) -> TypedState<S>
 where
     S: State + Debug + PartialEq,
     S::Response: Debug + PartialEq,
 {
+    initial.restored();
     let command = Box::new(command);
     TypedState { initial, command, has_new_commands: true, has_equal_snapshots: false }
 }
@@ -121,7 +120,7 @@ where
     /// Checks that encoding and decoding changes no command, response or state.
     fn check_round_trips(&self) -> Result<(), Violation> {
         let mut state = self.initial.clone();
-        compare_decoded::<S, _>(&self.initial, "the first state")?;
+        compare_restored(&self.initial, "the first state")?;
 
         for number in 1..=COMMANDS {
             let at = LogId { term: 1, index: number };
@@ -137,7 +136,7 @@ where
             compare(&replica_response, &response, &format!("{effect}: in the response,"))?;
 
             compare_decoded::<S, _>(&response, &format!("the response to command {number}"))?;
-            compare_decoded::<S, _>(&state, &format!("the state after command {number}"))?;
+            compare_restored(&state, &format!("the state after command {number}"))?;
         }
         Ok(())
     }
@@ -158,14 +157,14 @@ where
 {
     fn new_state_machine(&self) -> Box<dyn StateMachine> {
         // The clones of a `HashMap` have the same order, but the maps of real servers do not.
-        let copy = decoded::<S, S>(&self.initial, "").ok().filter(|copy| *copy == self.initial);
+        let copy = restored(&self.initial, "").ok().filter(|copy| *copy == self.initial);
         typed::machine(copy.unwrap_or_else(|| self.initial.clone())).0
     }
 
     fn command(&self, number: u64) -> Bytes {
         let mut bytes = Vec::new();
         // `compare_values` reports a command that cannot be encoded.
-        let _ = S::FORMAT.encode::<S>(&(self.command)(number), &mut bytes);
+        let _ = S::encode(&(self.command)(number), &mut bytes);
         bytes.into()
     }
 
@@ -237,12 +236,11 @@ fn compare<T>(found: &T, wanted: &T, problem: &str) -> Result<(), Violation>
 where
     T: Debug + PartialEq + Serialize + DeserializeOwned,
 {
-    ensure!(
-        found == wanted,
-        "{problem} {}",
-        of_values(found, wanted).unwrap_or_else(|| "a NaN is not equal to itself".to_owned())
-    );
-    Ok(())
+    // Unlike `==`, this accepts NaN in both values.
+    match of_values(found, wanted) {
+        Some(difference) => Err(Violation::new(format!("{problem} {difference}"))),
+        None => Ok(()),
+    }
 }
 
 /// Applies a command, a second after the one before it.
@@ -264,13 +262,24 @@ where
     compare(&decoded, value, &format!("{what} changes when it is decoded:"))
 }
 
+fn compare_restored<S: State + Debug + PartialEq>(state: &S, what: &str) -> Result<(), Violation> {
+    compare(&restored(state, what)?, state, &format!("{what} changes when it is decoded:"))
+}
+
+/// Returns what a server has after it has loaded a snapshot of `state`.
+fn restored<S: State>(state: &S, what: &str) -> Result<S, Violation> {
+    let mut copy = decoded::<S, S>(state, what)?;
+    copy.restored();
+    Ok(copy)
+}
+
 /// Encodes a value, and decodes it again. `what` names the value in an error.
 fn decoded<S: State, T>(value: &T, what: &str) -> Result<T, Violation>
 where
     T: Serialize + DeserializeOwned,
 {
     let mut bytes = Vec::new();
-    let encoded = S::FORMAT.encode::<S>(value, &mut bytes);
+    let encoded = S::encode(value, &mut bytes);
     encoded.map_err(|error| Violation::new(format!("{what} cannot be encoded: {error}")))?;
     let mut bytes = &bytes[..];
     S::decode(Input::Stream(BufReader::new(&mut bytes as &mut dyn Read)))
@@ -281,42 +290,56 @@ const COMMANDS: u64 = 100;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use serde::Deserialize;
 
     use super::*;
 
-    /// What a map of optional values can contain.
+    #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+    #[serde(untagged)]
+    enum Value {
+        Average(Option<Option<f64>>),
+        User(String),
+        Team(String),
+        Total { sum: u128 },
+    }
+
     #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-    struct Options(BTreeMap<u64, Option<Option<f64>>>);
+    struct Values {
+        list: Vec<Value>,
+        #[serde(skip)]
+        count: usize,
+    }
 
-    impl State for Options {
-        type Command = (u64, f64);
-        type Response = bool;
+    impl State for Values {
+        type Command = Value;
+        type Response = ();
 
-        fn apply(&mut self, _: LogId, (key, value): (u64, f64)) -> bool {
-            self.0.insert(key, if value > 3.0 { Some(None) } else { Some(Some(1.0 / value)) });
-            true
+        fn apply(&mut self, _: LogId, value: Value) {
+            self.list.push(value);
+            self.count += 1;
+        }
+
+        fn restored(&mut self) {
+            self.count = self.list.len();
         }
     }
 
-    fn problem(command: fn(u64) -> (u64, f64)) -> String {
-        let fixture = typed_state(Options::default(), command);
-        fixture
-            .compare_values()
-            .unwrap()
-            .map_or_else(|problem| problem.to_string(), |()| String::new())
+    fn problem(command: fn(u64) -> Value) -> Option<String> {
+        let compared = typed_state(Values::default(), command).compare_values().unwrap();
+        compared.err().map(|problem| problem.to_string())
+    }
+
+    #[test]
+    fn nested_options_nan_and_derived_data_pass() {
+        assert_eq!(problem(|_| Value::Average(Some(None))), None);
+        assert_eq!(problem(|_| Value::Average(Some(Some(f64::NAN)))), None);
     }
 
     #[test]
     fn values_that_change_or_cannot_be_decoded_are_found() {
-        assert_eq!(problem(|number| (number, 1.0)), "");
-        let changed = problem(|number| (number, number as f64));
-        assert!(changed.starts_with("the state after command 4 changes"), "{changed}");
-        let infinite = problem(|number| (number, 1.0 / number as f64 - 0.5));
-        assert!(infinite.starts_with("the state after command 2 changes"), "{infinite}");
-        let nan = problem(|number| (number, f64::NAN));
-        assert!(nan.starts_with("command 1 cannot be decoded"), "{nan}");
+        let changed = problem(|_| Value::Team("red".into())).unwrap();
+        assert!(changed.starts_with("command 1 has another effect"), "{changed}");
+        let undecodable = problem(|sum| Value::Total { sum: sum.into() }).unwrap();
+        assert!(undecodable.starts_with("command 1 cannot be decoded"), "{undecodable}");
     }
 }

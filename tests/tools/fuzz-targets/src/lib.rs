@@ -21,6 +21,7 @@ mod server;
 mod sessions;
 mod snapshot;
 mod stub;
+mod value;
 mod wire;
 
 pub use self::corpus::{corpus, seeds};
@@ -41,7 +42,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     frame::TARGET,
     message::TARGET,
     handshake::TARGET,
@@ -51,6 +52,7 @@ pub const TARGETS: [Target; 9] = [
     engine::TARGET,
     membership::TARGET,
     sessions::TARGET,
+    value::TARGET,
 ];
 
 /// Returns the target with this name.

@@ -123,16 +123,21 @@ fn panic_fails_with_its_message() {
 #[test]
 fn command_that_cannot_be_decoded_fails() {
     #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-    struct Last(f64);
+    #[serde(tag = "type")]
+    enum Last {
+        // serde cannot decode such a number inside of a tagged enum.
+        Sum { value: u128 },
+    }
     impl State for Last {
-        type Command = f64;
+        type Command = Self;
         type Response = ();
-        fn apply(&mut self, _: LogId, value: f64) {
-            self.0 = value;
+        fn apply(&mut self, _: LogId, new: Self) {
+            *self = new;
         }
     }
-    let text = Simulation::new(Last(0.0), |_| f64::NAN).run([1]).unwrap_err().to_string();
-    assert!(text.contains("cannot be decoded as f64"), "{text}");
+    let simulation = Simulation::new(Last::Sum { value: 0 }, |_| Last::Sum { value: 1 });
+    let text = simulation.run([1]).unwrap_err().to_string();
+    assert!(text.contains("u128 is not supported"), "{text}");
 }
 
 #[test]

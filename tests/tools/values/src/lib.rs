@@ -5,14 +5,13 @@
 
 use std::fmt::Debug;
 
+use kontiki::typed::tools::to_json;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 mod debug;
 mod path;
 mod tree;
-
-use self::tree::Order;
 
 /// Compares two values with `==`, and names the field that differs.
 pub fn of_values<T>(found: &T, wanted: &T) -> Option<String>
@@ -35,7 +34,11 @@ where
     }
 
     // The encodings do not show the difference.
-    debug::difference(found, wanted)
+    debug::difference(found, wanted).or_else(|| {
+        #[expect(clippy::eq_op, reason = "only a value with NaN differs from itself")]
+        let has_nan = found != found;
+        (!has_nan).then(|| "a part differs that neither the encoding nor `Debug` shows".to_owned())
+    })
 }
 
 /// Compares two values that have no `==`. The order of elements does not matter, because a set and
@@ -47,14 +50,16 @@ pub fn of_unordered<T: Serialize>(found: &T, wanted: &T) -> Option<String> {
     path::difference(&found_tree, &wanted_tree, &|_| true)
 }
 
-/// Compares encoded values. In JSON and MessagePack, the order of fields does not matter.
+/// Compares encoded values. In JSON and in typed values, the order of fields does not matter.
 #[must_use]
 pub fn of_bytes(found: &[u8], wanted: &[u8]) -> Option<String> {
     if found == wanted {
         return None;
     }
 
-    let (Some(found_tree), Some(wanted_tree)) = (tree::parse(found), tree::parse(wanted)) else {
+    let (Some((found_json, found_tree)), Some((wanted_json, wanted_tree))) =
+        (parse(found), parse(wanted))
+    else {
         return Some(first_difference(found, wanted));
     };
     if let Some(difference) = path::difference(&found_tree, &wanted_tree, &|_| false) {
@@ -62,7 +67,7 @@ pub fn of_bytes(found: &[u8], wanted: &[u8]) -> Option<String> {
     }
 
     // A tree rounds very long numbers, so equal values must also consist of the same bytes.
-    if visible_bytes(found) != visible_bytes(wanted) {
+    if visible_bytes(found_json.as_bytes()) != visible_bytes(wanted_json.as_bytes()) {
         return Some(first_difference(found, wanted));
     }
     None
@@ -71,8 +76,8 @@ pub fn of_bytes(found: &[u8], wanted: &[u8]) -> Option<String> {
 /// Describes the first byte in which two encoded values differ, with the text around it.
 #[must_use]
 pub fn first_difference(found: &[u8], wanted: &[u8]) -> String {
-    // Show MessagePack as JSON, unless that hides the difference.
-    let (found, wanted) = match (as_json(found), as_json(wanted)) {
+    // Show typed values as JSON, unless that hides the difference.
+    let (found, wanted) = match (to_json(found), to_json(wanted)) {
         (Some(found), Some(wanted)) if found != wanted => (found.into_bytes(), wanted.into_bytes()),
         _ => (found.to_vec(), wanted.to_vec()),
     };
@@ -86,11 +91,11 @@ pub fn first_difference(found: &[u8], wanted: &[u8]) -> String {
     format!("around byte {offset}, `{}` instead of `{}`", around(&found), around(&wanted))
 }
 
-/// Returns an encoded value as text. MessagePack becomes JSON. In other formats, bytes other than
+/// Returns an encoded value as text. A typed value becomes JSON. In other formats, bytes other than
 /// ASCII are escaped.
 #[must_use]
 pub fn readable(bytes: &[u8]) -> String {
-    as_json(bytes).unwrap_or_else(|| escape(bytes))
+    to_json(bytes).unwrap_or_else(|| escape(bytes))
 }
 
 /// Returns the beginning of [`readable`].
@@ -98,7 +103,7 @@ pub fn readable(bytes: &[u8]) -> String {
 pub fn excerpt(bytes: &[u8]) -> String {
     // One byte more than fits lets `shorten` mark the text as incomplete.
     let beginning = &bytes[..bytes.len().min(EXCERPT_CHARS + 1)];
-    let text = as_json(bytes).unwrap_or_else(|| escape(beginning));
+    let text = to_json(bytes).unwrap_or_else(|| escape(beginning));
     shorten(&text)
 }
 
@@ -111,9 +116,11 @@ pub fn shorten(text: &str) -> String {
     }
 }
 
-/// Converts a value that a typed state has encoded as MessagePack.
-fn as_json(bytes: &[u8]) -> Option<String> {
-    Some(tree::text(&tree::parse_message_pack(bytes)?, Order::Keep))
+/// Returns a typed value as JSON, and as a tree.
+fn parse(bytes: &[u8]) -> Option<(String, rmpv::Value)> {
+    let json = to_json(bytes)?;
+    let tree = serde_json::from_str(&json).ok()?;
+    Some((json, tree))
 }
 
 /// Returns the message for two different parts of values. `None` is a part that does not exist.
@@ -185,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn message_pack_is_printed_as_json() {
+    fn typed_value_is_printed_as_json() {
         let command = b"\xc1\x01\x81\xa4Hold\x83\xa4seatd\xa2by\xc4\x02\xff\x00\x92\x01\x02\xc0";
         assert_eq!(readable(command), r#"{"Hold":{"seat":100,"by":[255,0],"[1,2]":null}}"#);
         assert_eq!(readable(b"\xc1\x01\x81"), r"\xc1\x01\x81", "it is incomplete");

@@ -26,17 +26,6 @@ pub(crate) fn decode<T: DeserializeOwned>(tree: &Value) -> Option<T> {
     T::deserialize(&mut rmp_serde::Deserializer::new(&bytes[..]).with_human_readable()).ok()
 }
 
-/// Parses JSON or MessagePack.
-pub(crate) fn parse(bytes: &[u8]) -> Option<Value> {
-    parse_message_pack(bytes).or_else(|| serde_json::from_slice(bytes).ok())
-}
-
-pub(crate) fn parse_message_pack(bytes: &[u8]) -> Option<Value> {
-    let mut rest = bytes.strip_prefix(MESSAGE_PACK)?;
-    let tree = rmpv::decode::read_value(&mut rest).ok()?;
-    rest.is_empty().then_some(tree)
-}
-
 /// Returns a copy in which one array is reversed. `at` has its place at each level.
 pub(crate) fn reversed(tree: &Value, at: &[usize]) -> Value {
     let mut copy = tree.clone();
@@ -93,6 +82,3 @@ pub(crate) fn key(key: &Value) -> String {
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
-
-/// The bytes with which a typed state marks MessagePack.
-const MESSAGE_PACK: &[u8] = b"\xc1\x01";

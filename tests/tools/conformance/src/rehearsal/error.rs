@@ -116,8 +116,8 @@ pub enum RehearsalError {
     /// The node has stopped, for example because the log is damaged.
     #[error("the node stopped before it had applied all commands")]
     Stopped(#[from] StopReason),
-    /// A generated command, or the state after it, cannot be encoded.
-    #[error("a generated command, or the state after it, cannot be encoded: {reason}")]
+    /// A generated command or state cannot be encoded, or cannot be decoded for the next step.
+    #[error("a generated command or state cannot be stored: {reason}")]
     Encoding {
         /// The error of the encoder.
         reason: String,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kontiki::typed::Input;
+use kontiki::typed::tools::encode_before_version_10;
 use kontiki::{BoxError, Chain, LogId, LogTime, State};
 use kontiki_values::{excerpt, of_unordered, of_values};
 use serde::de::DeserializeOwned;
@@ -21,13 +22,15 @@ use crate::panic_text;
 /// release would send to it during a rolling upgrade. It finds a forgotten [`State::needs`].
 ///
 /// If an old server cannot decode a command, it stops. If it drops a field that it does not know,
-/// the replicas diverge without any error. The test has three steps, which share a directory:
+/// the replicas diverge. The test has four steps, which share a directory:
 ///
-/// 1. In the new release, [`send`](Self::send) generates commands, and the states that they lead
-///    to.
-/// 2. In the old release, [`echo`](Self::echo) decodes those that a cluster would accept at its
+/// 1. In the old release, [`begin`](Self::begin) writes a state, like the one that the cluster has
+///    before the upgrade.
+/// 2. In the new release, [`send`](Self::send) loads that state, and generates commands, and the
+///    states that they lead to.
+/// 3. In the old release, [`echo`](Self::echo) decodes those that a cluster would accept at its
 ///    version, and encodes them again.
-/// 3. In the new release, [`compare`](Self::compare) checks that nothing has changed.
+/// 4. In the new release, [`compare`](Self::compare) checks that nothing has changed.
 ///
 /// ```
 /// # #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -36,6 +39,7 @@ use crate::panic_text;
 /// #     fn apply(&mut self, _: kontiki::LogId, add: u64) { self.0 += add; } }
 /// # let directory = tempfile::tempdir().unwrap();
 /// let rehearsal = kontiki_conformance::ReverseRehearsal::new(Sum::default(), directory.path());
+/// rehearsal.begin(|rng| rng.u64(..100))?; // In the old release.
 /// rehearsal.send(|rng| rng.u64(..100))?; // In the new release.
 /// rehearsal.echo()?; // In the old release.
 /// rehearsal.compare()?; // In the new release.
@@ -47,7 +51,7 @@ pub struct ReverseRehearsal<S> {
     directory: PathBuf,
 }
 
-/// The content of both files, as JSON. Later releases must read this format.
+/// The content of each file, as JSON. Later releases must read this format.
 #[derive(Deserialize, Serialize)]
 struct Samples {
     /// The `VERSION` of the release that has written the file.
@@ -60,44 +64,68 @@ struct Samples {
 struct Sample {
     active: u32,
     is_state: bool,
+    /// The value before data version 10 is active. An old release with kontiki 0.1.5 reads only
+    /// this field.
     sent: Vec<u8>,
+    /// The value from then on, if it differs.
+    #[serde(default)]
+    sent_later: Option<Vec<u8>>,
     /// What the old release has made of it, or the reason why it cannot read it.
     echo: Option<Result<Vec<u8>, String>>,
 }
 
 impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
-    /// Creates a rehearsal for a state that begins with `initial`. It keeps the files `sent.json`
-    /// and `echoed.json` in `directory`, and creates the directory if necessary.
-    pub fn new(initial: S, directory: impl Into<PathBuf>) -> Self {
+    /// Creates a rehearsal for a state that begins with `initial`. It keeps the files `begun.json`,
+    /// `sent.json` and `echoed.json` in `directory`, and creates the directory if necessary.
+    pub fn new(mut initial: S, directory: impl Into<PathBuf>) -> Self {
+        initial.restored();
         Self { initial, directory: directory.into() }
     }
 
+    /// Applies 1,000 commands to the initial state, and writes the result. Call this in the old
+    /// release.
+    ///
+    /// The commands of the new release may no longer create all the data that a real cluster has.
+    /// Without this step, [`send`](Self::send) begins only with the initial state, and can miss a
+    /// changed type.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the state cannot be encoded, or if the file cannot be written.
+    pub fn begin(&self, command: impl Fn(&mut Rng) -> S::Command) -> Result<(), RehearsalError> {
+        self.prepare_directory()?;
+
+        let generated = generate(self.initial.clone(), 0, S::VERSION, &command);
+        let mut samples = generated.map_err(encoding_error)?;
+        // The last sample is the final state.
+        let samples = Vec::from_iter(samples.pop());
+        write(&self.directory.join(BEGUN), &Samples { version: S::VERSION, samples })
+    }
+
     /// Generates 1,000 commands for this version and for each of the three before it, and applies
-    /// those whose [`needs`](State::needs) permits it. Call this in the new release.
+    /// those whose [`needs`](State::needs) permits it. It does so from the initial state, and from
+    /// the state of [`begin`](Self::begin). Call this in the new release.
     ///
     /// `command` is the same function as for `kontiki_sim::Simulation`. It must return **every
     /// variant, and every optional field both with and without a value**.
     ///
     /// # Errors
     ///
-    /// Returns an error if a value cannot be encoded, or if the file cannot be written.
+    /// Returns an error if a value cannot be encoded, if the state of the old release cannot be
+    /// decoded, or if the file cannot be written.
     pub fn send(&self, command: impl Fn(&mut Rng) -> S::Command) -> Result<(), RehearsalError> {
-        let directory = &self.directory;
-        fs::create_dir_all(directory).map_err(RehearsalError::file("creating", directory))?;
-
-        // Remove the result of an earlier run, with which `compare` could pass by mistake.
-        let echoed = directory.join(ECHOED);
-        if echoed.exists() {
-            fs::remove_file(&echoed).map_err(RehearsalError::file("removing", &echoed))?;
-        }
+        self.prepare_directory()?;
 
         let mut samples = Vec::new();
         for active in S::VERSION.saturating_sub(3).max(1)..=S::VERSION {
-            let generated = self.generate(active, &command, &mut samples);
-            generated
-                .map_err(|error| RehearsalError::Encoding { reason: Chain(&*error).to_string() })?;
+            let generated = generate(self.initial.clone(), 0, active, &command);
+            samples.extend(generated.map_err(encoding_error)?);
         }
-        write(&directory.join(SENT), &Samples { version: S::VERSION, samples })
+        if let Some((state, active)) = self.state_of_old_release()? {
+            let generated = generate(state, COMMANDS, active, &command);
+            samples.extend(generated.map_err(encoding_error)?);
+        }
+        write(&self.directory.join(SENT), &Samples { version: S::VERSION, samples })
     }
 
     /// Decodes the commands and states of [`send`](Self::send), and encodes them again. Call this
@@ -113,10 +141,10 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
 
         for sample in &mut samples {
             let echo = || {
-                if sample.is_state {
-                    encode::<S>(&decode::<S, S>(&sample.sent)?)
-                } else {
-                    encode::<S>(&decode::<S, S::Command>(&sample.sent)?)
+                let earlier = echo::<S>(&sample.sent, sample.is_state)?;
+                match &sample.sent_later {
+                    Some(later) => echo::<S>(later, sample.is_state),
+                    None => Ok(earlier),
                 }
             };
             sample.echo = Some(match catch_unwind(AssertUnwindSafe(echo)) {
@@ -130,7 +158,7 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
 
     /// Checks that the commands and states from [`send`](Self::send) are unchanged after the old
     /// release has decoded and encoded them in [`echo`](Self::echo). Call this in the new release.
-    /// After a fix, repeat all three steps.
+    /// After a fix, repeat all steps.
     ///
     /// # Errors
     ///
@@ -171,61 +199,97 @@ impl<S: State + Debug + PartialEq> ReverseRehearsal<S> {
         Ok(Rehearsed { commands: commands.len() as u64, states: states.len() as u64, groups: 1 })
     }
 
-    /// Applies random commands to the initial state, and adds them and some of the resulting states
-    /// to `samples`. Like a cluster, it skips commands that need more than `active_version`.
-    fn generate(
-        &self,
-        active_version: u32,
-        random_command: &impl Fn(&mut Rng) -> S::Command,
-        samples: &mut Vec<Sample>,
-    ) -> Result<(), BoxError> {
-        let mut rng = Rng::with_seed(active_version.into());
-        let mut state = self.initial.clone();
-        let mut now = LogTime::ZERO;
+    fn prepare_directory(&self) -> Result<(), RehearsalError> {
+        let directory = &self.directory;
+        fs::create_dir_all(directory).map_err(RehearsalError::file("creating", directory))?;
 
-        for number in 0..COMMANDS {
-            // Sample early states more often: many small states stop growing after a few commands.
-            if number.is_power_of_two() || number % 200 == 0 {
-                samples.push(Sample::state(active_version, encode::<S>(&state)?));
-            }
+        // Remove the result of an earlier run, with which `compare` could pass by mistake.
+        let echoed = directory.join(ECHOED);
+        if echoed.exists() {
+            fs::remove_file(&echoed).map_err(RehearsalError::file("removing", &echoed))?;
+        }
+        Ok(())
+    }
 
-            // Each round has two log positions: for a possible expiration, and for the command.
-            let expiration_id = LogId { term: 1, index: 2 * number + 1 };
-            let command_id = LogId { term: 1, index: 2 * number + 2 };
-
-            // Advance the clock, and occasionally jump to the time at which something in the state
-            // expires. `now.scope` makes `now` the current log time during a call.
-            now += Duration::from_secs(1);
-            if let Some(deadline) = state.next_deadline()
-                && number % 16 == 0
-            {
-                now = now.max(deadline);
-                now.scope(|| state.expire(expiration_id, now));
-            }
-
-            let command = random_command(&mut rng);
-            if S::needs(&command) <= active_version {
-                samples.push(Sample::command(active_version, encode::<S>(&command)?));
-                now.scope(|| state.apply(command_id, command));
-            }
+    /// Returns the state that [`begin`](Self::begin) has written, and the version of its release.
+    fn state_of_old_release(&self) -> Result<Option<(S, u32)>, RehearsalError> {
+        let path = self.directory.join(BEGUN);
+        if !path.exists() {
+            return Ok(None);
         }
 
-        samples.push(Sample::state(active_version, encode::<S>(&state)?));
-        Ok(())
+        let Samples { version, samples } = read(&path, "`begin` of the old")?;
+        let Some(sample) = samples.last() else { return Ok(None) };
+        let bytes = sample.sent_later.as_ref().unwrap_or(&sample.sent);
+        let state = decode_state::<S>(bytes).map_err(|error| {
+            encoding_error(format!("the state of the old release: {}", Chain(&*error)).into())
+        })?;
+        Ok(Some((state, version.min(S::VERSION))))
     }
 }
 
-impl Sample {
-    fn command(active: u32, sent: Vec<u8>) -> Self {
-        Self { active, is_state: false, sent, echo: None }
+/// Applies random commands to `state`, which has had `earlier` ones. Returns them, and some of the
+/// resulting states. Like a cluster, it skips commands that need more than `active_version`.
+fn generate<S: State>(
+    mut state: S,
+    earlier: u64,
+    active_version: u32,
+    random_command: &impl Fn(&mut Rng) -> S::Command,
+) -> Result<Vec<Sample>, BoxError> {
+    let mut rng = Rng::with_seed(earlier + u64::from(active_version));
+    let mut now = LogTime::ZERO + Duration::from_secs(earlier);
+    let mut samples = Vec::new();
+
+    for number in 0..COMMANDS {
+        // Sample early states more often: many small states stop growing after a few commands.
+        if number.is_power_of_two() || number % 200 == 0 {
+            samples.push(Sample::state(active_version, &state)?);
+        }
+
+        // Each round has two log positions: for a possible expiration, and for the command.
+        let expiration_id = LogId { term: 1, index: 2 * (earlier + number) + 1 };
+        let command_id = LogId { index: expiration_id.index + 1, ..expiration_id };
+
+        // Advance the clock, and occasionally jump to the time at which something in the state
+        // expires. `now.scope` makes `now` the current log time during a call.
+        now += Duration::from_secs(1);
+        if let Some(deadline) = state.next_deadline()
+            && number % 16 == 0
+        {
+            now = now.max(deadline);
+            now.scope(|| state.expire(expiration_id, now));
+        }
+
+        let command = random_command(&mut rng);
+        if S::needs(&command) <= active_version {
+            samples.push(Sample::new::<S, _>(active_version, &command)?);
+            now.scope(|| state.apply(command_id, command));
+        }
     }
 
-    fn state(active: u32, sent: Vec<u8>) -> Self {
-        Self { active, is_state: true, sent, echo: None }
+    samples.push(Sample::state(active_version, &state)?);
+    Ok(samples)
+}
+
+impl Sample {
+    fn new<S: State, T>(active: u32, value: &T) -> Result<Self, BoxError>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        let bytes = encode::<S>(value)?;
+        let (sent, sent_later) = match encode_before_version_10::<S, T>(value) {
+            Some(earlier) => (earlier, Some(bytes)),
+            None => (bytes, None),
+        };
+        Ok(Self { active, is_state: false, sent, sent_later, echo: None })
+    }
+
+    fn state<S: State>(active: u32, state: &S) -> Result<Self, BoxError> {
+        Ok(Self { is_state: true, ..Self::new::<S, S>(active, state)? })
     }
 
     /// Describes what the old release has done wrong with this value.
-    fn problem<S: State, T: DeserializeOwned>(
+    fn problem<S: State, T: Serialize + DeserializeOwned>(
         &self,
         difference: fn(&T, &T) -> Option<String>,
     ) -> Option<String> {
@@ -252,12 +316,31 @@ impl<S> Debug for ReverseRehearsal<S> {
     }
 }
 
-fn encode<S: State>(value: &impl Serialize) -> Result<Vec<u8>, BoxError> {
-    let mut bytes = Vec::new();
-    S::FORMAT.encode::<S>(value, &mut bytes).map(|()| bytes)
+/// Decodes a command or a state, and encodes it again.
+fn echo<S: State>(bytes: &[u8], is_state: bool) -> Result<Vec<u8>, BoxError> {
+    if is_state {
+        encode::<S>(&decode_state::<S>(bytes)?)
+    } else {
+        encode::<S>(&decode::<S, S::Command>(bytes)?)
+    }
 }
 
-fn decode<S: State, T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, BoxError> {
+fn decode_state<S: State>(bytes: &[u8]) -> Result<S, BoxError> {
+    let mut state = decode::<S, S>(bytes)?;
+    state.restored();
+    Ok(state)
+}
+
+fn encoding_error(error: BoxError) -> RehearsalError {
+    RehearsalError::Encoding { reason: Chain(&*error).to_string() }
+}
+
+fn encode<S: State>(value: &impl Serialize) -> Result<Vec<u8>, BoxError> {
+    let mut bytes = Vec::new();
+    S::encode(value, &mut bytes).map(|()| bytes)
+}
+
+fn decode<S: State, T: Serialize + DeserializeOwned>(mut bytes: &[u8]) -> Result<T, BoxError> {
     S::decode(Input::Stream(BufReader::new(&mut bytes as &mut dyn Read)))
 }
 
@@ -277,5 +360,6 @@ fn read(path: &Path, writer: &str) -> Result<Samples, RehearsalError> {
 }
 
 const COMMANDS: u64 = 1_000;
+const BEGUN: &str = "begun.json";
 const SENT: &str = "sent.json";
 const ECHOED: &str = "echoed.json";

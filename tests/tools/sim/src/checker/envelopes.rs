@@ -58,7 +58,9 @@ impl Checker {
             state.envelopes.activations.range(..(state.entry_index_of(at.index), 0));
         let is_active = earlier_activations.any(is_committed);
         state.check(Invariant::EnvelopesAgree, is_active, || {
-            format!("server {id} applies the envelope {at} before a version with envelopes is active")
+            format!(
+                "server {id} applies the envelope {at} before a version with envelopes is active"
+            )
         });
     }
 }

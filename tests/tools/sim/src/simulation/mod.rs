@@ -82,7 +82,7 @@ pub enum SimulationError {
         /// A description of the defect.
         reason: String,
         /// The commands up to the failure, in the order of the log. Each one is its position, a
-        /// space and its encoding. MessagePack is converted to JSON. In other formats, bytes other
+        /// space and its encoding. The default format is converted to JSON. In others, bytes other
         /// than ASCII are escaped.
         commands: Vec<String>,
     },
@@ -141,7 +141,7 @@ where
         let mut summary = Summary::default();
         for seed in seeds {
             let (options, plan) = faults::draw(seed, self.rounds);
-            let replicas = Replicas::new(self.clone());
+            let replicas = Replicas::new(self.clone(), seed);
             let report = run_briefly(&options, &plan, Arc::new(replicas.clone()));
             if report.violation.is_none() {
                 // Also test the user's `expire` with the deadlines that the run has not reached.

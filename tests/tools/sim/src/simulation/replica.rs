@@ -20,8 +20,6 @@ use kontiki::{
     StateMachine,
 };
 use kontiki_values::{excerpt, of_values, readable, shorten};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::Simulation;
 use super::jumps::{Jumps, NEVER, at_time, without_offset};
@@ -31,6 +29,8 @@ use crate::kit::Workload;
 #[derive(Clone)]
 pub(super) struct Replicas<S: State> {
     simulation: Simulation<S>,
+    /// Whether snapshots are written from a clone. Only a large state gets there by itself.
+    captures_by_clone: bool,
     results: Arc<Mutex<Results<S>>>,
 }
 
@@ -65,7 +65,8 @@ where
     S: State + Debug + PartialEq,
     S::Response: Debug + PartialEq,
 {
-    pub(super) fn new(simulation: Simulation<S>) -> Self {
+    pub(super) fn new(mut simulation: Simulation<S>, seed: u64) -> Self {
+        simulation.initial.restored();
         let results = Results {
             applied: BTreeMap::new(),
             responses: BTreeMap::new(),
@@ -75,7 +76,8 @@ where
             term: 0,
             record: Record::default(),
         };
-        let replicas = Self { simulation, results: Arc::new(Mutex::new(results)) };
+        let results = Arc::new(Mutex::new(results));
+        let replicas = Self { simulation, captures_by_clone: seed % 2 == 1, results };
 
         let initial = replicas.check_invariants(&replicas.simulation.initial, "at the start");
         replicas.lock().record.problem = initial.err();
@@ -148,11 +150,8 @@ where
             results.term = at.term;
             return self.check_invariants(state, &format!("after command {at}"));
         };
-        if state == first {
-            return Ok(());
-        }
+        let Some(difference) = of_values(state, first) else { return Ok(()) };
 
-        let difference = difference(state, first);
         results.end_commands_at(at);
         Err(format!(
             "two servers have different states after command {at}: {difference}; \
@@ -178,11 +177,8 @@ where
 
         let value = decode::<S>(at, response)?;
         let first_value = decode::<S>(at, &first)?;
-        if value == first_value {
-            return Ok(first);
-        }
+        let Some(difference) = of_values(&value, &first_value) else { return Ok(first) };
 
-        let difference = difference(&value, &first_value);
         results.end_commands_at(at);
         Err(format!(
             "two servers have different responses to command {at}: {difference}; \
@@ -213,10 +209,9 @@ where
         let mut results = self.lock();
         results.term = results.term.max(at.term);
         let first = results.notified.entry(at.index).or_insert_with(|| state.clone());
-        if state == first {
+        let Some(difference) = of_values(state, first) else {
             return self.check_invariants(state, &format!("after `{name}` at {at}"));
-        }
-        let difference = difference(state, first);
+        };
         results.end_commands_at(at);
         Err(format!(
             "two servers have different states after `{name}` at {at}: {difference}; \
@@ -230,8 +225,7 @@ where
         let (_, saved) = results.state_at(at.index);
         let saved = saved.unwrap_or(&self.simulation.initial);
         let has_commands = results.applied.range(..=at.index).next().is_some();
-        if state != saved {
-            let difference = difference(state, saved);
+        if let Some(difference) = of_values(state, saved) {
             results.end_commands_at(at);
             return Err(format!(
                 "the state changes when it is restored from snapshot {at}: {difference}; \
@@ -299,14 +293,19 @@ where
     S::Response: Debug + PartialEq,
 {
     fn machine(&self) -> Box<dyn StateMachine> {
-        let (inner, state) = typed::machine(self.simulation.initial.clone());
+        let initial = self.simulation.initial.clone();
+        let (inner, state) = if self.captures_by_clone {
+            typed::tools::machine_that_clones(initial)
+        } else {
+            typed::machine(initial)
+        };
         wrapper::machine(Replica { state, replicas: self.clone(), offset: Duration::ZERO }, inner)
     }
 
     fn command(&self, rng: &mut fastrand::Rng) -> Bytes {
         let mut bytes = Vec::new();
         let command = (self.simulation.command)(rng);
-        if let Err(error) = S::FORMAT.encode::<S>(&command, &mut bytes) {
+        if let Err(error) = S::encode(&command, &mut bytes) {
             let problem = format!("a command cannot be encoded: {}", Chain(&*error));
             self.lock().record.problem.get_or_insert(problem);
         }
@@ -366,7 +365,7 @@ where
     S::Response: Debug + PartialEq,
 {
     /// Withholds the runtime, which the user's state never sees. An attached state machine begins
-    /// with JSON, but the clients of a simulation use [`State::FORMAT`] from their first command.
+    /// with JSON, but the clients of a simulation use [`State::encode`] from their first command.
     fn attach(&mut self, _: &mut dyn StateMachine, _: Arc<dyn Runtime>) {}
 
     /// Hides the decoder, with which a node would only reject what cannot be decoded. The same
@@ -468,11 +467,6 @@ impl Snapshot for Encoded {
     }
 }
 
-/// Names the field in which two different values differ.
-fn difference<T: Debug + DeserializeOwned + PartialEq + Serialize>(own: &T, first: &T) -> String {
-    of_values(own, first).unwrap_or_else(|| "a NaN is not equal to itself".to_owned())
-}
-
 fn error_text(error: BoxError) -> String {
     Chain(&*error).to_string()
 }
@@ -500,4 +494,4 @@ const NOT_MOVED: &str = "`next_deadline` still returns the same time, so a leade
 const NOT_DETERMINISTIC: &str = "`apply` must not depend on the clock, on random numbers, on the \
     order of a `HashMap` or `HashSet`, or on fields that a snapshot omits";
 const NOT_SAVED: &str =
-    "usual reasons are `#[serde(skip)]`, and values that change in JSON, such as `Some(None)`";
+    "usual reasons are `#[serde(skip)]` without `State::restored`, and ambiguous untagged variants";
