@@ -30,7 +30,7 @@ pub(crate) fn run(rows: &mut Rows, options: &Options) {
         rows.measure(options, WATERMARK, load, || run_on_smol(load, request, Link::Tcp, 3));
         rows.measure(options, GRPC, load, || run_on_tokio(load, Request::Propose, Link::Grpc));
     }
-    measure(rows, options, TYPED, load(256, COMMAND_BYTES), Request::ProposeJson);
+    measure(rows, options, TYPED, load(256, COMMAND_BYTES), Request::ProposeTyped);
     measure(rows, options, READS, load(64, COMMAND_BYTES), Request::Read);
     for (system, link) in LINKS {
         let load = load(256, COMMAND_BYTES);

@@ -143,7 +143,7 @@ fn cell(values: &[(Spread, Limit)]) -> String {
 }
 
 /// `failover.rs`, `idle_memory.rs`, `groups/idle.rs` and `build_cost.rs` contain the other goals.
-const COMPARISONS: [Comparison; 16] = [
+const COMPARISONS: [Comparison; 15] = [
     Comparison {
         name: "in memory, 1 client: throughput ÷ openraft",
         quantity: |run| run.rate,
@@ -222,23 +222,15 @@ const COMPARISONS: [Comparison; 16] = [
         limits: [&[(64, AtLeast(0.85))]; 2],
     },
     Comparison {
-        name: "typed state in JSON, 256 clients, in memory: CPU time ÷ the same by hand",
+        name: "typed state, 256 clients, in memory: CPU time ÷ the same by hand",
         quantity: |run| run.cpu_us,
         systems: in_memory::TYPED,
-        others: in_memory::BY_HAND,
-        bytes: durable::COMMAND_BYTES,
-        limits: [&[(256, AtMost(1.8))]; 2],
-    },
-    Comparison {
-        name: "the same in MessagePack",
-        quantity: |run| run.cpu_us,
-        systems: in_memory::BINARY,
         others: in_memory::BY_HAND,
         bytes: durable::COMMAND_BYTES,
         limits: [&[(256, AtMost(1.3))]; 2],
     },
     Comparison {
-        name: "the state in JSON with 10,000 waiting callers: CPU time ÷ without them",
+        name: "the typed state with 10,000 waiting callers: CPU time ÷ without them",
         quantity: |run| run.cpu_us,
         systems: in_memory::WATCHED,
         others: in_memory::TYPED,

@@ -30,8 +30,7 @@ pub(crate) fn run(rows: &mut Rows, options: &Options) {
     }
     let load = Load { clients: 256, bytes: COMMAND_BYTES, time: options.time };
     measure(rows, options, BY_HAND, load, Request::ProposeByHand);
-    measure(rows, options, TYPED, load, Request::ProposeJson);
-    measure(rows, options, BINARY, load, Request::ProposeBinary);
+    measure(rows, options, TYPED, load, Request::ProposeTyped);
     measure(rows, options, WATCHED, load, Request::ProposeWatched);
 }
 
@@ -90,10 +89,7 @@ pub(crate) const KONTIKI: [&str; 2] = ["in memory, kontiki on smol", "in memory,
 /// The same with a map and commands that are encoded by hand.
 pub(crate) const BY_HAND: [&str; 2] =
     ["in memory, state by hand on smol", "in memory, state by hand on tokio"];
-/// The same with typed commands in MessagePack.
-pub(crate) const BINARY: [&str; 2] =
-    ["in memory, binary state on smol", "in memory, binary state on tokio"];
-/// The same with typed commands in JSON.
+/// The same with typed commands.
 pub(crate) const TYPED: [&str; 2] =
     ["in memory, typed state on smol", "in memory, typed state on tokio"];
 /// The same with 10,000 callers that wait for another state.

@@ -6,16 +6,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use kontiki::runtime::ByteReader;
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxError, Command, Format, LogId, Snapshot, State, StateMachine};
+use kontiki::{BoxError, Command, LogId, Snapshot, State, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::stateless::Stateless;
 
+/// The map as a typed state.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(crate) struct KeyValues<const IS_BINARY: bool>(BTreeMap<String, String>);
-
-pub(crate) type Json = KeyValues<false>;
-pub(crate) type Binary = KeyValues<true>;
+pub(crate) struct KeyValues(BTreeMap<String, String>);
 
 /// Sets the value of a key.
 #[derive(Deserialize, Serialize)]
@@ -24,10 +22,9 @@ pub(crate) struct Set {
     value: String,
 }
 
-impl<const IS_BINARY: bool> State for KeyValues<IS_BINARY> {
+impl State for KeyValues {
     type Command = Set;
     type Response = ();
-    const FORMAT: Format = if IS_BINARY { Format::MessagePack } else { Format::Json };
 
     fn apply(&mut self, _: LogId, command: Set) {
         self.0.insert(command.key, command.value);
@@ -35,13 +32,13 @@ impl<const IS_BINARY: bool> State for KeyValues<IS_BINARY> {
 }
 
 impl Set {
-    /// Returns a command whose JSON has `bytes` bytes. The key is always the same, so that the
-    /// state itself costs little.
+    /// Returns a command whose encoding has about `bytes` bytes. The key is always the same, so
+    /// that the state itself costs little.
     pub(crate) fn new(bytes: usize) -> Self {
         let mut command = Self { key: "user/1042/biography".to_owned(), value: String::new() };
-        let mut json = Vec::new();
-        Json::encode(&command, &mut json).expect("strings can be encoded");
-        command.value = "a".repeat(bytes - json.len());
+        let mut encoded = Vec::new();
+        KeyValues::encode(&command, &mut encoded).expect("strings can be encoded");
+        command.value = "a".repeat(bytes - encoded.len());
         command
     }
 

@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::durable::COMMAND_BYTES;
-use crate::key_values::{Binary, Set};
+use crate::key_values::{KeyValues, Set};
 use crate::load::{self, Load, Run};
 use crate::rows::Rows;
 use crate::{Options, go, ports, process, requests, threads};
@@ -120,8 +120,8 @@ async fn start(
     directory: &str,
     own: &str,
     peers: &[String],
-) -> Result<(Node<Binary>, TcpListener), BoxError> {
-    let node = Node::builder(Tokio::current(), Binary::default()).data_dir(directory);
+) -> Result<(Node<KeyValues>, TcpListener), BoxError> {
+    let node = Node::builder(Tokio::current(), KeyValues::default()).data_dir(directory);
     let node = node.transport(Tcp::listen(own)).cluster(peers).start().await?;
     node.ready(Duration::from_secs(60)).await?;
     requests::wait_for_versions(node.raft()).await;
@@ -131,7 +131,7 @@ async fn start(
     Ok((node, listener))
 }
 
-async fn respond(node: Node<Binary>, stream: TcpStream) -> Result<(), BoxError> {
+async fn respond(node: Node<KeyValues>, stream: TcpStream) -> Result<(), BoxError> {
     stream.set_nodelay(true)?;
     let (mut stream, mut line) = (tokio::io::BufReader::new(stream), Vec::new());
     while stream.read_until(b'\n', &mut line).await? > 0 {

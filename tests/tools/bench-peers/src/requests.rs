@@ -6,9 +6,9 @@ use futures::channel::oneshot;
 use kontiki::runtime::Runtime;
 use kontiki::storage::FileStoreConfig;
 use kontiki::typed::{self, Shared};
-use kontiki::{Node, Raft, State, StateMachine};
+use kontiki::{Node, Raft, StateMachine};
 
-use crate::key_values::{Binary, ByHand, Json, Set};
+use crate::key_values::{ByHand, KeyValues, Set};
 use crate::load::{self, Load, Run};
 use crate::stateless::Stateless;
 
@@ -23,19 +23,15 @@ pub(crate) enum Request {
     /// The commands set a key, and are encoded and decoded without serde.
     ProposeByHand,
     /// The same with a typed state.
-    ProposeBinary,
-    ProposeJson,
-    /// Like `ProposeJson`, while many callers wait for a state that never occurs.
+    ProposeTyped,
+    /// Like `ProposeTyped`, while many callers wait for a state that never occurs.
     ProposeWatched,
     Read,
 }
 
 /// The typed states of the nodes, in the order of the nodes. Empty for other state machines.
 #[derive(Clone, Default)]
-pub(crate) struct States {
-    binary: Vec<Shared<Binary>>,
-    json: Vec<Shared<Json>>,
-}
+pub(crate) struct States(Vec<Shared<KeyValues>>);
 
 impl Request {
     /// Returns the state machine of the next node, and adds its state to `states` if it is typed.
@@ -46,15 +42,14 @@ impl Request {
             | Self::ProposeWithWatermark
             | Self::Read => stateless(),
             Self::ProposeByHand => Box::new(ByHand::default()),
-            Self::ProposeBinary => add_typed(&mut states.binary),
-            Self::ProposeJson | Self::ProposeWatched => add_typed(&mut states.json),
+            Self::ProposeTyped | Self::ProposeWatched => add_typed(states),
         }
     }
 }
 
-fn add_typed<S: Default + State>(states: &mut Vec<Shared<S>>) -> Box<dyn StateMachine> {
-    let (state_machine, state) = typed::machine(S::default());
-    states.push(state);
+fn add_typed(states: &mut States) -> Box<dyn StateMachine> {
+    let (state_machine, state) = typed::machine(KeyValues::default());
+    states.0.push(state);
     state_machine
 }
 
@@ -82,7 +77,7 @@ pub(crate) async fn measure(
     wait_for_versions(&nodes[at]).await;
     if matches!(request, Request::ProposeWatched) {
         for _ in 0..WAITING_CALLERS {
-            let leader = Node::new(nodes[at].clone(), states.json[at].clone());
+            let leader = Node::new(nodes[at].clone(), states.0[at].clone());
             runtime.spawn(Box::pin(async move {
                 // Ends with the node.
                 let _ = leader.wait_until(Duration::MAX, |_| None::<()>).await;
@@ -104,12 +99,8 @@ pub(crate) async fn measure(
                 Request::ProposeByHand => {
                     load::client(stop, || leader.propose(command.to_bytes())).await
                 }
-                Request::ProposeBinary => {
-                    let leader = Node::new(leader, states.binary[at].clone());
-                    load::client(stop, || leader.propose(&command)).await
-                }
-                Request::ProposeJson | Request::ProposeWatched => {
-                    let leader = Node::new(leader, states.json[at].clone());
+                Request::ProposeTyped | Request::ProposeWatched => {
+                    let leader = Node::new(leader, states.0[at].clone());
                     load::client(stop, || leader.propose(&command)).await
                 }
                 Request::Read => load::client(stop, || leader.ensure_linearizable()).await,

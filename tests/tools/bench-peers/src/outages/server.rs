@@ -14,13 +14,13 @@ use kontiki::{BoxError, GroupId, Node, Raft};
 use serde_json::json;
 
 use super::SITUATIONS;
-use crate::key_values::{Binary, Set};
+use crate::key_values::{KeyValues, Set};
 use crate::threads;
 
 #[derive(Clone)]
 enum Service {
     Host(Host, u64),
-    Node(Node<Binary>),
+    Node(Node<KeyValues>),
 }
 
 /// Runs a server until SIGTERM, or until the standard input ends.
@@ -42,10 +42,10 @@ async fn serve(words: &[String]) -> Result<(), BoxError> {
     transport.address.clone_from(advertised);
     let data = directory.join("data");
     let service = if situation.groups == 0 {
-        let node = Node::builder(Tokio::current(), Binary::default()).data_dir(data).name(name);
+        let node = Node::builder(Tokio::current(), KeyValues::default()).data_dir(data).name(name);
         Service::Node(node.transport(transport).cluster(peers).exactly_once().start().await?)
     } else {
-        let kind = Kind::new(KIND, |_| Binary::default()).configure(|it| it.exactly_once = true);
+        let kind = Kind::new(KIND, |_| KeyValues::default()).configure(|it| it.exactly_once = true);
         let host = Host::builder(Tokio::current()).data_dir(data).kind(kind);
         Service::Host(host.transport(transport).cluster(peers).start().await?, situation.groups)
     };
@@ -82,7 +82,7 @@ impl Service {
             (PUT, Self::Node(node)) => node.propose(command).await?,
             // One write goes to all groups, so it succeeds only if each of them has a leader.
             (PUT, Self::Host(host, groups)) => {
-                let nodes = (1..=*groups).map(|id| host.node::<Binary>(GroupId(id)));
+                let nodes = (1..=*groups).map(|id| host.node::<KeyValues>(GroupId(id)));
                 let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
                 try_join_all(nodes.iter().map(|node| node.propose(command))).await?;
             }
