@@ -233,6 +233,11 @@ const PERFORMANCE: &[Command] = &[
         ),
     ),
     (
+        "breadth",
+        "Times each feature with a small and a large input, on smol and tokio.",
+        Options("[--runtime smol|tokio] [GROUP …]", steps::breadth),
+    ),
+    (
         "instructions",
         "Compares instruction counts with the baseline, or replaces it (needs valgrind).",
         Options("[--write]", instructions::run_command),

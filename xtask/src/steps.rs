@@ -122,6 +122,17 @@ pub(crate) fn bench(options: &[&str]) -> Result<(), String> {
     run(cargo_command(command).args([BENCH_PEERS, "--"]).args(options))
 }
 
+/// Times each feature; see tests/tools/bench-breadth/README.md.
+pub(crate) fn breadth(options: &[&str]) -> Result<(), String> {
+    // One build for both programs compiles the library only once.
+    cargo("build --release --package bench-breadth --package kontiki-cli")?;
+    let directory = crate::project::target()?.join("release");
+    let program = |name| directory.join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
+
+    let mut command = Command::new(program("bench-breadth"));
+    run(command.arg("--cli").arg(program("kontiki")).args(options))
+}
+
 /// Runs the long scenarios; see tests/tools.
 pub(crate) fn soak(names: &[&str]) -> Result<(), String> {
     run(cargo_command("run --release --package soak --").args(names))
