@@ -59,7 +59,8 @@ mod session;
 mod shared;
 mod subscription;
 mod tasks;
-#[cfg(all(test, feature = "runtime-smol"))]
+#[cfg(test)]
+#[cfg(feature = "runtime-smol")]
 mod tests;
 #[doc(hidden)]
 pub mod tools;

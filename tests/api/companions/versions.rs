@@ -1,4 +1,4 @@
-//! Version 7 of kontiki's data: upgrades, downgrades, pins, witnesses, backups and stored data.
+//! The data versions with envelopes: upgrades, downgrades, pins, witnesses, backups and stored data.
 
 use std::sync::Arc;
 
@@ -30,14 +30,14 @@ async fn assert_plain(server: &Server) {
 }
 
 #[test]
-fn cluster_without_a_companion_never_announces_version_7() {
+fn cluster_without_a_companion_never_announces_envelopes() {
     run(|machines| async move {
         let servers = three(&machines, Database::old).await;
         machines.pause(LIMIT).await;
         assert_eq!(servers[0].write("x").await, "x");
         let members = servers[0].raft.status().membership;
-        assert!(members.members().all(|member| member.version.kontiki == 5), "{members:?}");
-        assert_eq!(servers[0].version(), 5);
+        assert!(members.members().all(|member| member.version.kontiki == 10), "{members:?}");
+        assert_eq!(servers[0].version(), 10);
     });
 }
 
@@ -83,7 +83,11 @@ fn pinned_version_permits_a_downgrade() {
         assert_eq!(servers[0].write("old").await, "old");
         install(&machines, &mut servers, 1, Database::default()).await;
         servers[0].raft.change_membership(Change::HoldVersion(false)).await.unwrap();
-        servers[0].raft.wait_until(LIMIT, |it| it.membership.version().kontiki == 7).await.unwrap();
+        servers[0]
+            .raft
+            .wait_until(LIMIT, |it| it.membership.version().kontiki == 11)
+            .await
+            .unwrap();
         assert_eq!(servers[0].write("new").await, "new!");
     });
 }
@@ -163,7 +167,7 @@ fn witness_is_added_only_when_both_servers_have_its_store() {
         let servers = join_all([first, of_pair(2)].map(start)).await;
         machines.pause(LIMIT).await;
         assert!(servers[0].raft.status().can_serve);
-        assert_eq!(servers[0].version(), 7);
+        assert_eq!(servers[0].version(), 11);
         assert!(!servers[0].raft.status().membership.has_witness());
 
         machines.sim.kill(2);
@@ -179,7 +183,7 @@ fn witness_is_added_only_when_both_servers_have_its_store() {
 }
 
 #[test]
-fn backup_of_version_7_needs_a_companion() {
+fn backup_with_envelopes_needs_a_companion() {
     run(|machines| async move {
         let single = |n, database| builder(&machines, n, database).single_server();
         let (server, mut backup) = (start(single(1, Database::default())).await, Vec::new());

@@ -99,7 +99,7 @@ fn first_commands_of_a_new_group_are_envelopes() {
         let (created, applied) = join(hosts[0].create(GroupId(1), "companion"), write).await;
         created.unwrap();
         assert_eq!(applied.unwrap().response, "x!");
-        assert_eq!(hosts[0].raft().status().membership.version().kontiki, 5);
+        assert_eq!(hosts[0].raft().status().membership.version().kontiki, 10);
     });
 }
 

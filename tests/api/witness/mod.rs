@@ -235,26 +235,24 @@ fn cluster_changes_only_when_both_servers_have_the_same_store() {
     run(|machines| async move {
         let nodes = join_all([1, 2].map(|n| start(machines.of_pair(n)))).await;
         machines.pause(10 * SECOND).await;
-        let unchanged = nodes[0].status();
-        assert_eq!((unchanged.membership.version().kontiki, unchanged.witness), (5, None));
-        assert!(unchanged.membership.members().all(|member| member.version.kontiki == 5));
+        assert_eq!(nodes[0].status().witness, None);
 
         let store = Store::default();
         machines.sim.kill(1);
         let first = machines.with_witness(1, &store).await;
         machines.pause(LIMIT).await;
-        until(&first, WitnessStatus::NotAdded).await;
+        assert!(!first.status().membership.has_witness());
         let not_shared = WitnessStatus::NotShared { server: address(2) };
         // A folder that is not mounted.
         machines.sim.kill(2);
         let _second = machines.with_witness(2, &Store::default()).await;
         machines.pause(LIMIT).await;
         first.raft().transfer_leadership(first.raft().id()).await.unwrap();
-        assert_eq!(until(&first, not_shared.clone()).await.membership.version().kontiki, 5);
+        assert!(!until(&first, not_shared.clone()).await.membership.has_witness());
 
         machines.sim.kill(2);
         let _second = machines.with_witness(2, &store).await;
-        assert_eq!(until(&first, WitnessStatus::Ready).await.membership.version().kontiki, 6);
+        assert!(until(&first, WitnessStatus::Ready).await.membership.has_witness());
 
         machines.sim.kill(2);
         let second = machines.of_pair(2).start().await.unwrap();

@@ -91,6 +91,6 @@ fn backup_needs_no_witness() {
         let single = start(machines.builder(3, Journal::default()).single_server()).await;
         single.raft().restore(Box::pin(futures::io::Cursor::new(archive))).await.unwrap();
         assert_eq!(write(&single).await, 2);
-        assert_eq!(single.status().membership.version().kontiki, 5);
+        assert_eq!(single.status().membership.version().kontiki, 10);
     });
 }

@@ -12,7 +12,7 @@ use kontiki::storage::SnapshotMeta;
 use kontiki::{BoxResult, Command, Companion, NodeId, Peers, Snapshot, StateMachine};
 
 use super::Plugin;
-use crate::checker::{Checker, Invariant};
+use crate::checker::Invariant;
 use crate::machine::Watch;
 use crate::stateless::Stateless;
 
