@@ -158,8 +158,6 @@ impl<'a> Envelope<'a> {
     }
 }
 
-/// The newest version of kontiki's data whose envelopes this release can apply.
-pub(crate) const VERSION: u32 = 11;
 /// The bytes of an envelope before the script of a migration.
 pub(crate) const MIGRATION_HEAD_BYTES: usize = 58;
 

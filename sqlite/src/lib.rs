@@ -86,6 +86,7 @@ mod server;
 mod sql;
 mod temporary;
 mod typed;
+mod version;
 mod writer;
 
 pub use self::comparison::Comparison;

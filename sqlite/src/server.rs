@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kontiki::runtime::Runtime;
-use kontiki::{Applied, BoxError, Bytes, LogId, Peers, ProposeError, Role};
+use kontiki::{Applied, BoxError, Bytes, LogId, Peers, ProposeError, Role, Version};
 use rusqlite::{Connection, ffi};
 
 use crate::activity::{Activity, LongWork};
@@ -14,11 +14,11 @@ use crate::cancel::CancelToken;
 use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
 use crate::content::ContentHasher;
 use crate::disk::{Disk, Usage};
-use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool, VERSION};
+use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
 use crate::error::{RESET_ADVICE, has_code};
 use crate::lock::lock;
 use crate::progress::ApplyProgress;
-use crate::{Error, Options};
+use crate::{Error, Options, version};
 
 /// The in-memory state of this replica. It is separate from the open files, so that the node's
 /// background tasks can hold it without keeping the database locked.
@@ -57,8 +57,8 @@ struct NodeHandles {
     runtime: Option<Arc<dyn Runtime>>,
     peers: Option<Peers>,
     seeds: SeedPool,
-    /// The last known active version of kontiki's data, which never decreases.
-    data_version: u32,
+    /// The last known active version, which never decreases.
+    version: Version,
 }
 
 /// What the tasks that run migrations on this server share.
@@ -265,23 +265,25 @@ impl Server {
     ) -> Result<Bytes, BoxError> {
         let mut node = lock(&self.node);
         // Use each format once the cluster has activated it. The newest one is final.
-        if node.data_version < VERSION {
-            node.data_version = node.peers.as_ref().map_or(0, |peers| peers.version().kontiki);
+        if !node.version.includes(version::NEEDS) {
+            node.version = node.peers.as_ref().map(Peers::version).unwrap_or_default();
         }
-        let data_version = node.data_version;
+        let active = node.version;
         let now = node.runtime.as_ref().ok_or(Error::NotStarted)?.wall_clock();
         let seed = node.seeds.take()?;
         drop(node);
 
         let needs = match (operation, self.needs_of.get()) {
-            (Operation::Command(command), Some(needs_of)) if data_version >= 9 => needs_of(command),
+            (Operation::Command(command), Some(needs_of)) if active.includes(version::NEEDS) => {
+                needs_of(command)
+            }
             _ => 0,
         };
 
         let time = u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?;
         let inputs = ProposerInputs {
             has_foreign_keys: self.options.has_foreign_keys,
-            is_version_8: data_version >= 8,
+            is_version_8: active.includes(version::HISTORY),
             time,
             seed,
             max_steps,

@@ -44,7 +44,7 @@ impl Peers {
             Ok(pass) => pass,
             Err(refusal) => return Err(refusal.into_error().await),
         };
-        self.ensure_version(0).await?;
+        self.ensure_version(Version { kontiki: Version::ENVELOPES, application: 0 }).await?;
 
         raft.propose_for_companion(kind, envelope).await
     }
@@ -57,13 +57,14 @@ impl Peers {
         self.raft.shared().show(|_| {});
     }
 
-    /// Like [`Raft::ensure_version`], and also waits until the cluster uses envelopes.
+    /// Like [`Raft::ensure_version`], but also waits for a data version.
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::NotYet`] while a member lacks one of them.
-    pub async fn ensure_version(&self, application: u32) -> Result<(), ProposeError> {
-        self.raft.ensure_versions(Version { kontiki: Version::ENVELOPES, application }).await
+    /// Returns [`ProposeError::NotYet`] while a member lacks one of the versions, or while older
+    /// ones are pinned.
+    pub async fn ensure_version(&self, needs: Version) -> Result<(), ProposeError> {
+        self.raft.ensure_versions(needs).await
     }
 
     /// Returns the active version, without the cost of a whole status.

@@ -12,15 +12,15 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki::{Outcome, Peers, ProposeError, ReadError};
+use kontiki::{Outcome, Peers, ProposeError, ReadError, Version};
 
 use super::next_migration::{self, Attempt, due_attempt, next_attempt, obstacle};
 use super::releases::{self, Releases};
 use super::room;
-use crate::Error;
 use crate::envelope::Operation;
 use crate::lock::lock;
 use crate::server::Server;
+use crate::{Error, version};
 
 /// Runs all pending migrations, and retries a failed one. Returns the schema version.
 pub(crate) async fn migrate(server: &Server) -> Result<u32, Error> {
@@ -184,7 +184,7 @@ async fn round(
     // Catch up first, because the log may already have the outcome. Do so before taking the lock,
     // or the timeouts of all callers would add up.
     peers.raft().ensure_linearizable().await?;
-    peers.ensure_version(version).await?;
+    peers.ensure_version(Version { application: version, ..version::ENVELOPES }).await?;
 
     let _guard = server.migrations.round.lock().await;
     if finished_rounds.load(Ordering::Relaxed) != rounds_before {
@@ -283,7 +283,7 @@ async fn propose_attempt(server: &Server, attempt: Attempt) -> Result<(), Error>
 
 /// Returns whether the cluster records migrations and usable functions, which needs data version 8.
 fn keeps_history(peers: &Peers) -> bool {
-    peers.version().kontiki >= 8
+    peers.version().includes(version::HISTORY)
 }
 
 /// Returns the reason why a script is refused.

@@ -1,11 +1,11 @@
 //! Finds the next migration of this release, and shows why it has not run.
 
-use kontiki::Peers;
+use kontiki::{Peers, Version};
 
-use crate::Error;
 use crate::lock::lock;
 use crate::options::VERSION_ADVICE;
 use crate::server::{Explanation, Server};
+use crate::{Error, version};
 
 /// One run of a migration.
 #[derive(Clone, Copy, Eq, PartialEq)]
@@ -138,16 +138,11 @@ fn awaited_rollout(server: &Server, peers: &Peers, number: u32) -> Option<String
     if membership.is_version_held() {
         return Some("the version is no longer pinned".to_owned());
     }
-    let lacks_it = |member: &&kontiki::Member| {
-        member.version.application < number || member.version.kontiki < FIRST_VERSION
-    };
-    let id = membership.members().find(lacks_it)?.id;
+    let needs = Version { application: number, ..version::ENVELOPES };
+    let id = membership.members().find(|member| !member.version.includes(needs))?.id;
     Some(format!("server {id} runs a release that contains it, or is removed"))
 }
 
 fn failure_reason(server: &Server, number: u32) -> Option<String> {
     server.progress().history.failure_of(number).map(|failure| failure.reason.clone())
 }
-
-/// The first version of kontiki's data that has migrations.
-const FIRST_VERSION: u32 = 7;

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use kontiki::{NodeId, Peers, ProposeError};
 
 use super::queries::{self, Query, Release};
-use crate::Error;
 use crate::envelope::Operation;
 use crate::function_set::{Function, FunctionSet};
 use crate::history::{Agreement, SeenScripts};
 use crate::server::Server;
+use crate::{Error, version};
 
 /// The responses to one query.
 pub(super) struct Releases {
@@ -129,7 +129,9 @@ impl Releases {
 
         // The history keeps a difference, because a restarted server would forget it.
         let seen_scripts = self.seen_scripts(script_count);
-        if peers.version().kontiki >= 9 && seen_scripts != server.progress().history.seen_scripts {
+        if peers.version().includes(version::NEEDS)
+            && seen_scripts != server.progress().history.seen_scripts
+        {
             agreement.seen_scripts = Some(seen_scripts);
         }
         agreement
