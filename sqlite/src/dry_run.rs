@@ -20,7 +20,7 @@ use crate::files::copy;
 use crate::files::hashing::hash_content;
 use crate::files::scratch::{Purpose, ScratchCopy, copy_database};
 use crate::files::wal::checkpoint_and_truncate;
-use crate::writer::enables_foreign_keys;
+use crate::writer::may_differ_from_plain_sqlite;
 use crate::{Error, Options, connect};
 
 /// A migration that has succeeded in [`Options::check_migrations`].
@@ -39,16 +39,17 @@ pub struct CheckedMigration {
     /// The time that it has taken here. In a cluster, commands and linearizable reads wait so long.
     pub duration: Duration,
     /// New default values that commands cannot evaluate, a script that is too large for the default
-    /// of [`max_command_bytes`](kontiki::Config::max_command_bytes), and a script with
-    /// `PRAGMA foreign_keys = ON` that has another result in plain SQLite.
+    /// of [`max_command_bytes`](kontiki::Config::max_command_bytes), and a script that has another
+    /// result in plain SQLite, where a rebuild with foreign keys on deletes the dependent rows, and
+    /// `PRAGMA foreign_keys` has no effect after `BEGIN`.
     pub warnings: Vec<String>,
 }
 
 impl Options {
     /// Runs the pending migrations on a copy of a SQLite file or of a
     /// [backup](kontiki::Raft::backup), as a cluster would. The file may be in use, and stays
-    /// unchanged. The copy is in the system's temporary directory. A script that switches foreign
-    /// keys on also runs on a second copy. This call blocks.
+    /// unchanged. The copy is in the system's temporary directory. A script that may have another
+    /// result in plain SQLite also runs on a second copy. This call blocks.
     ///
     /// # Errors
     ///
@@ -90,7 +91,7 @@ fn check_next(
 ) -> Result<CheckedMigration, BoxError> {
     // With the same time and seed, only the foreign keys can make two runs differ.
     let inputs = copy.inputs(SystemTime::now())?;
-    let plain_result = if enables_foreign_keys(sql) {
+    let plain_result = if may_differ_from_plain_sqlite(sql) {
         Some(run_as_plain_sqlite(path, options, inputs)?)
     } else {
         None
@@ -177,9 +178,9 @@ fn difference_warning(content: &TableHashes, plain_result: PlainResult) -> Optio
         Err(reason) => format!("fails: {reason}"),
     };
     Some(format!(
-        "in plain SQLite, this script {difference}; a migration follows `PRAGMA foreign_keys = ON` \
-         only if it would otherwise leave a violation, and never for `DROP TABLE`, so change the \
-         dependent rows explicitly"
+        "in plain SQLite, this script {difference}; for the same result in both, put \
+         `PRAGMA foreign_keys = OFF` before the rebuild of a table, and keep that pragma outside \
+         of `BEGIN` and `COMMIT`"
     ))
 }
 

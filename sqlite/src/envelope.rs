@@ -30,6 +30,9 @@ pub(crate) struct ProposerInputs {
     /// history, and the cascades and checks of migrations. The proposer sets the flag once that
     /// version is active, so all servers apply a command by the same rules.
     pub(crate) is_version_8: bool,
+    /// Whether the rules of data version 11 apply, too: a migration enforces foreign keys while it
+    /// runs, and the response to a typed command is in kontiki's default format instead of JSON.
+    pub(crate) is_version_11: bool,
     /// The milliseconds since 1970.
     pub(crate) time: u64,
     pub(crate) seed: [u8; 32],
@@ -77,6 +80,7 @@ impl<'a> Envelope<'a> {
         }
         let has_foreign_keys = flags & FLAG_FOREIGN_KEYS != 0;
         let is_version_8 = flags & FLAG_VERSION_8 != 0;
+        let is_version_11 = flags & FLAG_VERSION_11 != 0;
 
         let has_needs = flags & FLAG_NEEDS != 0;
         let (needs, rest) = if has_needs { rest.split_first_chunk()? } else { (&[0; 4], rest) };
@@ -104,6 +108,7 @@ impl<'a> Envelope<'a> {
         let inputs = ProposerInputs {
             has_foreign_keys,
             is_version_8,
+            is_version_11,
             time: u64::from_le_bytes(*time),
             seed: *seed,
             max_steps: u64::from_le_bytes(*max_steps),
@@ -115,8 +120,15 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log: the kind of the operation, the proposer's inputs, and then
     /// the content of the operation.
     pub(crate) fn encode(&self) -> Bytes {
-        let ProposerInputs { has_foreign_keys, is_version_8, time, seed, max_steps, needs } =
-            &self.inputs;
+        let ProposerInputs {
+            has_foreign_keys,
+            is_version_8,
+            is_version_11,
+            time,
+            seed,
+            max_steps,
+            needs,
+        } = &self.inputs;
 
         let no_content: &[u8] = &[];
         let mut migration_fields = Vec::new();
@@ -141,6 +153,9 @@ impl<'a> Envelope<'a> {
         }
         if *is_version_8 {
             flags |= FLAG_VERSION_8;
+        }
+        if *is_version_11 {
+            flags |= FLAG_VERSION_11;
         }
 
         let mut needs_field = Vec::new();
@@ -172,7 +187,8 @@ const KIND_RECORD: u8 = 4;
 const FLAG_FOREIGN_KEYS: u8 = 1;
 const FLAG_VERSION_8: u8 = 2;
 const FLAG_NEEDS: u8 = 4;
-const KNOWN_FLAGS: u8 = FLAG_FOREIGN_KEYS | FLAG_VERSION_8 | FLAG_NEEDS;
+const FLAG_VERSION_11: u8 = 8;
+const KNOWN_FLAGS: u8 = FLAG_FOREIGN_KEYS | FLAG_VERSION_8 | FLAG_NEEDS | FLAG_VERSION_11;
 
 #[cfg(test)]
 mod tests {
@@ -191,6 +207,7 @@ mod tests {
         let inputs = ProposerInputs {
             has_foreign_keys: true,
             is_version_8: false,
+            is_version_11: false,
             time: 2,
             seed: [3; 32],
             max_steps: 4,
@@ -233,5 +250,12 @@ mod tests {
         assert_eq!(envelope.encode(), bytes);
         assert_eq!(Envelope::decode(&bytes), Some(envelope));
         assert_eq!(Envelope::decode(&bytes[..53]), None);
+
+        let inputs = ProposerInputs { is_version_11: true, ..inputs };
+        let envelope = Envelope { inputs, ..envelope };
+        let bytes = [&[0, 15], &bytes[2..]].concat();
+        assert_eq!(envelope.encode(), bytes);
+        assert_eq!(Envelope::decode(&bytes), Some(envelope));
+        assert_eq!(Envelope::decode(&[&[0, 31], &bytes[2..]].concat()), None);
     }
 }

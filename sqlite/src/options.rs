@@ -64,8 +64,9 @@ impl Options {
     ///
     /// The number of migrations is the [version of the application](kontiki::Version). Each
     /// migration runs once for the cluster, in the background, when all servers have a release that
-    /// contains it. It runs in one transaction with foreign keys off, and fails if it has
-    /// violated one at its end. That is SQLite's procedure for rebuilding a table.
+    /// contains it. It runs in one transaction, and begins with the setting of
+    /// [`foreign_keys`](Self::foreign_keys), which `PRAGMA foreign_keys` changes. Rebuilding a
+    /// table never deletes the rows that refer to that table.
     #[must_use]
     pub fn migrations(mut self, scripts: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.migrations = scripts.into_iter().map(Into::into).collect();

@@ -265,7 +265,7 @@ impl Server {
     ) -> Result<Bytes, BoxError> {
         let mut node = lock(&self.node);
         // Use each format once the cluster has activated it. The newest one is final.
-        if !node.version.includes(version::NEEDS) {
+        if !node.version.includes(version::EXACT_RESULTS) {
             node.version = node.peers.as_ref().map(Peers::version).unwrap_or_default();
         }
         let active = node.version;
@@ -284,6 +284,7 @@ impl Server {
         let inputs = ProposerInputs {
             has_foreign_keys: self.options.has_foreign_keys,
             is_version_8: active.includes(version::HISTORY),
+            is_version_11: active.includes(version::EXACT_RESULTS),
             time,
             seed,
             max_steps,

@@ -1,4 +1,7 @@
 //! Recognizes a few statements without SQLite.
+//!
+//! The results of migrations in the log depend on how their scripts are split into statements and
+//! words, so that must never change.
 
 use std::ops::Range;
 

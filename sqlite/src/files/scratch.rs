@@ -67,6 +67,7 @@ impl ScratchCopy {
         Ok(ProposerInputs {
             has_foreign_keys: self.server.options.has_foreign_keys,
             is_version_8: true,
+            is_version_11: true,
             time: u64::try_from(now.duration_since(UNIX_EPOCH)?.as_millis())?,
             seed: SeedPool::default().take()?,
             ..ProposerInputs::default()
@@ -84,8 +85,6 @@ impl ScratchCopy {
         &mut self,
         inputs: ProposerInputs,
     ) -> Result<(), BoxError> {
-        // Plain SQLite does not check the keys at the end.
-        let inputs = ProposerInputs { has_foreign_keys: false, ..inputs };
         self.run_next(inputs, Some(Resolution::ImitatePlainSqlite))
     }
 

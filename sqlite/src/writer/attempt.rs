@@ -10,7 +10,7 @@ use super::failure::{
     ENDED_TRANSACTION, Failure, Retry, STEP_LIMIT_EXCEEDED, ambiguous_error, classify,
 };
 use super::foreign_keys::ForeignKeyViolations;
-use super::migration::{Cascades, Migration};
+use super::migration::{Migration, Run};
 use super::rules::{Effects, Rules};
 use super::sandbox::Sandbox;
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
@@ -44,7 +44,7 @@ pub(super) struct RetryMode {
     pub(super) has_own_transaction: bool,
     pub(super) ignores_step_limit: bool,
     pub(super) is_without_foreign_keys: bool,
-    pub(super) cascades: Cascades,
+    pub(super) migration_run: Run,
     pub(super) has_moved_temporary_files: bool,
 }
 
@@ -360,8 +360,6 @@ impl<'a> Attempt<'a> {
 
         let checked = self.check_and_hash_changes(db, command, &effects, &before, row_queries);
         if let Err(error) = checked {
-            // A migration first runs with foreign keys off. If that leaves a violation, and its
-            // script turns them on, retry it so that its deletes cascade.
             let failure = if self.needs_cascading_deletes(&error, &before) {
                 Failure::Retry(Retry::WithCascades)
             } else {
@@ -385,12 +383,12 @@ impl<'a> Attempt<'a> {
     }
 
     /// Returns whether a migration must be retried with its `PRAGMA foreign_keys = ON` in effect.
-    /// It first runs with foreign keys off, as in earlier releases, so its deletes do not cascade,
-    /// and may leave a violation.
+    /// In the data versions 8 and 9, it first runs with foreign keys off, so its deletes do not
+    /// cascade, and may leave a violation.
     fn needs_cascading_deletes(&self, error: &Error, before: &StateBeforeCommand<'_>) -> bool {
         let Some(migration) = &before.migration else { return false };
-        let is_first_run = self.mode.cascades == Cascades::Off;
-        error.is_constraint() && is_first_run && migration.asks_for_cascades()
+        let is_first_run = self.mode.migration_run == Run::First;
+        error.is_constraint() && is_first_run && migration.has_second_run()
     }
 
     /// Runs a command or a migration with the settings that its proposer has put into `envelope`.
@@ -405,7 +403,7 @@ impl<'a> Attempt<'a> {
     ) -> rusqlite::Result<SandboxRun> {
         let Envelope { operation, inputs } = *envelope;
         let is_migration = before.migration.is_some();
-        // Migrations, and commands that turn foreign keys off, run without SQLite's enforcement.
+        // A command that turns foreign keys off runs without them. A migration sets them itself.
         let has_foreign_keys =
             inputs.has_foreign_keys && !self.checks_keys_afterwards(is_migration);
 
@@ -432,8 +430,8 @@ impl<'a> Attempt<'a> {
         Ok(SandboxRun { result, rules, effects, max_steps })
     }
 
-    /// Returns whether an operation runs without SQLite's enforcement of foreign keys, so that
-    /// violations can only be found afterwards.
+    /// Returns whether an operation may run without SQLite's enforcement of foreign keys, so that
+    /// some violations can only be found afterwards.
     fn checks_keys_afterwards(&self, is_migration: bool) -> bool {
         is_migration || self.mode.is_without_foreign_keys
     }
@@ -460,7 +458,7 @@ impl<'a> Attempt<'a> {
             return (self.context.apply)(db, log_id, data, before.is_version_8);
         }
         if let Some(migration) = &before.migration {
-            migration.run(db, self.mode.cascades)?;
+            migration.run(db, self.mode.migration_run)?;
         }
         Ok(Vec::new())
     }
@@ -475,7 +473,7 @@ impl<'a> Attempt<'a> {
         inputs: &ProposerInputs,
     ) -> rusqlite::Result<StateBeforeCommand<'b>> {
         let is_version_8 = inputs.is_version_8;
-        let migration = self.prepare_migration(db, log_id, operation, is_version_8)?;
+        let migration = self.prepare_migration(db, log_id, operation, inputs)?;
 
         // Tables that contain the rowid `i64::MAX` get random rowids, so inserts must be rejected.
         let max_rowid_tables = self.schema_cache.max_rowid_tables(db)?;
@@ -484,6 +482,7 @@ impl<'a> Attempt<'a> {
         // Both counts read whole tables, and an empty migration cannot change them.
         let is_empty = migration.as_ref().is_some_and(|migration| sql::is_empty(migration.sql));
         let checks_keys = inputs.has_foreign_keys
+            && self.mode.migration_run != Run::AsInPlainSqlite
             && self.checks_keys_afterwards(migration.is_some())
             && !is_empty;
         let violations = if checks_keys { Some(ForeignKeyViolations::count(db)?) } else { None };
@@ -497,7 +496,7 @@ impl<'a> Attempt<'a> {
         db: &Connection,
         log_id: LogId,
         operation: Operation<'b>,
-        is_version_8: bool,
+        inputs: &ProposerInputs,
     ) -> rusqlite::Result<Option<Migration<'b>>> {
         let Operation::Migrate { number, failed_attempts, sql } = operation else {
             return Ok(None);
@@ -508,6 +507,7 @@ impl<'a> Attempt<'a> {
 
         // Since version 8 of the format, a proposal counts the failed attempts before it, so that
         // its duplicates do not repeat a failed migration.
+        let is_version_8 = inputs.is_version_8;
         if is_version_8 && self.server.progress().history.failed_attempts(number) != failed_attempts
         {
             return Ok(None);
@@ -522,7 +522,7 @@ impl<'a> Attempt<'a> {
         // on the connection flags that the previous command has left.
         let has_foreign_keys = false;
         self.set_flags(db, has_foreign_keys)?;
-        Migration::new(db, number, sql, is_version_8).map(Some)
+        Migration::new(db, number, sql, *inputs).map(Some)
     }
 
     fn set_flags(&mut self, db: &Connection, has_foreign_keys: bool) -> rusqlite::Result<()> {
@@ -543,7 +543,7 @@ impl<'a> Attempt<'a> {
         operation: Operation<'_>,
         before: &StateBeforeCommand<'_>,
     ) -> Result<(), Error> {
-        let migration = before.migration.as_ref().filter(|migration| migration.is_version_8);
+        let migration = before.migration.as_ref().filter(|migration| migration.inputs.is_version_8);
         if migration.is_none() && !matches!(operation, Operation::Record(_)) {
             return Ok(());
         }

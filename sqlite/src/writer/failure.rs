@@ -52,7 +52,8 @@ pub(super) enum Retry {
     /// Retry as the first command of a transaction. The command has caused a rollback, and may then
     /// have read a state without the earlier commands of its batch.
     FirstInTransaction,
-    /// Retry a migration that has left a violation, and follow its `PRAGMA foreign_keys = ON`.
+    /// Retry a migration of data version 8 or 9 that has left a violation, and follow its
+    /// `PRAGMA foreign_keys = ON`.
     WithCascades,
     WithoutForeignKeys,
 }

@@ -18,17 +18,19 @@ mod functions;
 mod migration;
 mod modules;
 mod pure;
+mod rebuild;
 mod rules;
 mod sandbox;
+mod script;
 mod state;
 
 pub(crate) use self::attempt::{ApplyContext, ApplyFn};
 use self::attempt::{Attempt, AttemptOutcome, RetryMode};
 pub(crate) use self::failure::STEP_LIMIT_EXCEEDED;
 use self::failure::{Failure, Retry};
-use self::migration::Cascades;
-pub(crate) use self::migration::enables_foreign_keys;
+use self::migration::Run;
 use self::sandbox::Sandbox;
+pub(crate) use self::script::may_differ_from_plain_sqlite;
 use self::state::{ConnectionSettings, SchemaCache};
 use crate::envelope::{Envelope, Operation};
 use crate::function_set::FunctionSet;
@@ -230,7 +232,7 @@ impl Writer {
     ) -> rusqlite::Result<()> {
         match resolution {
             Resolution::ImitatePlainSqlite => {
-                batch.mode.cascades = Cascades::AsInPlainSqlite;
+                batch.mode.migration_run = Run::AsInPlainSqlite;
                 Ok(())
             }
             Resolution::IgnoreStepLimit => {
@@ -556,7 +558,7 @@ impl RetryMode {
         match retry {
             Retry::AloneInTransaction => alone,
             Retry::FirstInTransaction => self,
-            Retry::WithCascades => Self { cascades: Cascades::ExceptForDrops, ..alone },
+            Retry::WithCascades => Self { migration_run: Run::SecondWithCascades, ..alone },
             Retry::WithoutForeignKeys => Self { is_without_foreign_keys: true, ..alone },
         }
     }

@@ -24,6 +24,7 @@ mod divergence;
 mod envelopes;
 mod errors;
 mod files;
+mod foreign_keys;
 #[cfg(feature = "slow-tests")]
 mod full_disks;
 mod functions;

@@ -211,16 +211,21 @@ fn check_warns_if_plain_sqlite_would_treat_foreign_keys_differently() {
 
     // What follows the pragma, and a part of the warning.
     let cases = [
-        (
-            format!("ON; {DELETE}; INSERT INTO roles (name) VALUES ('admin')"),
-            "other rows in grants",
-        ),
         (format!("ON; {REBUILD}"), "other rows in grants"),
-        ("ON; INSERT INTO grants VALUES (3); INSERT INTO roles VALUES (3, 'late')".into(), "fails"),
         (format!("OFF; BEGIN; PRAGMA foreign_keys = ON; {DELETE}; COMMIT"), "other rows in grants"),
+        (
+            format!("ON; CREATE TABLE t (n REFERENCES roles); INSERT INTO t VALUES (1); {REBUILD}"),
+            "fails",
+        ),
+        (format!("ON; {DELETE}; INSERT INTO roles (name) VALUES ('admin')"), ""),
         (format!("ON; {DELETE}; VACUUM"), ""),
         (format!("OFF; BEGIN; {REBUILD}; COMMIT; PRAGMA foreign_keys = ON"), ""),
-        ("ON; UPDATE roles SET name = random() || datetime('now', 'subsec')".into(), ""),
+        (
+            format!(
+                "OFF; {REBUILD}; UPDATE roles SET name = random() || datetime('now', 'subsec')"
+            ),
+            "",
+        ),
     ];
     for (rest, expected) in cases {
         let script = format!("PRAGMA foreign_keys = {rest}");

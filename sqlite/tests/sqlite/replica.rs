@@ -98,6 +98,18 @@ pub(crate) fn in_version_8(envelope: Bytes) -> Bytes {
     bytes.into()
 }
 
+pub(crate) fn in_version_11(envelope: Bytes) -> Bytes {
+    let mut bytes = Vec::from(envelope);
+    bytes[1] |= 2 | 8;
+    bytes.into()
+}
+
+pub(crate) fn without_foreign_keys(envelope: Bytes) -> Bytes {
+    let mut bytes = Vec::from(envelope);
+    bytes[1] &= !1;
+    bytes.into()
+}
+
 /// Returns the envelope of a command of data version 9 that needs a migration.
 pub(crate) fn needing(needs: u32, sql: &str) -> Bytes {
     let mut bytes = Vec::from(envelope(0, 0, &[&needs.to_le_bytes(), sql.as_bytes()].concat()));
