@@ -74,7 +74,6 @@ mod files;
 mod function_set;
 mod hash;
 mod history;
-mod json;
 mod lock;
 mod machine;
 mod options;

@@ -11,11 +11,13 @@ use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+mod json;
+
+use self::json::Preserve;
 use crate::background::run_blocking;
 use crate::cluster::migrations;
 use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
-use crate::json::{self, Preserve};
 use crate::{Database, Error, Options, response};
 
 /// A change of the database. It is stored in the log as JSON. A command with a value that JSON
