@@ -25,7 +25,7 @@ pub enum Error {
         /// The message of SQLite, for example `UNIQUE constraint failed: users.email`.
         message: String,
     },
-    /// A typed command cannot be encoded as JSON and decoded again. It was not proposed.
+    /// A typed command cannot be encoded and decoded again. It was not proposed.
     #[error("cannot convert a command or its response: {0}")]
     Encoding(String),
     /// A file cannot be imported or exported.

@@ -1,4 +1,5 @@
-//! Finds the values in typed commands and responses that JSON would change.
+//! Finds the values in typed commands and responses that JSON would change. They are JSON until
+//! data version 11 is active.
 //!
 //! JSON has only `null` for NaN, infinity and `Some(None)`. In an `Option`, they decode as `None`
 //! without an error. So these values are counted before and after a round trip.
@@ -9,13 +10,13 @@ use serde_json::{Error, Result};
 
 /// Which values must survive the round trip.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(crate) enum Preserve {
+pub(super) enum Preserve {
     Floats,
     FloatsAndOptions,
 }
 
 /// Returns an error if `json`, the encoding of `value`, loses a value that it must `preserve`.
-pub(crate) fn check<T: Serialize + DeserializeOwned>(
+pub(super) fn check<T: Serialize + DeserializeOwned>(
     value: &T,
     json: &[u8],
     preserve: Preserve,

@@ -6,22 +6,27 @@ use std::sync::Arc;
 
 use async_lock::Semaphore;
 use kontiki::runtime::{Net, Runtime};
-use kontiki::{Applied, Builder, Bytes, CommandId, ProposeError, Raft};
+use kontiki::{Applied, Builder, Bytes, Chain, CommandId, LogId, ProposeError, Raft};
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+mod format;
 mod json;
+mod originals;
 
+use self::format::encoding_error;
 use self::json::Preserve;
+use self::originals::{Exchange, Original, Originals};
 use crate::background::run_blocking;
 use crate::cluster::migrations;
+use crate::envelope::ProposerInputs;
 use crate::files::reader::Reader;
 use crate::files::readers::ReaderKind;
-use crate::{Database, Error, Options, response};
+use crate::{Database, Error, Options, response, version};
 
-/// A change of the database. It is stored in the log as JSON. A command with a value that JSON
-/// would change is refused, and so is one whose response has a float that is not finite.
+/// A change of the database. Commands and responses are encoded in the default format of
+/// [`kontiki::State`], which keeps every value.
 ///
 /// # Implementing
 ///
@@ -61,6 +66,7 @@ pub struct Sqlite<C> {
     raft: Raft,
     database: Database,
     read_permits: Arc<Semaphore>,
+    originals: Arc<Originals>,
     command: PhantomData<fn(C)>,
 }
 
@@ -72,20 +78,19 @@ impl<C: Command> Sqlite<C> {
     ///
     /// See [`Database::open_with`].
     pub fn builder(runtime: impl Runtime + Net, options: Options) -> Result<Builder<Self>, Error> {
-        let apply = |db: &Transaction<'_>, _, command: &[u8], is_version_8| {
-            let response = decode::<C>(command)?.apply(db)?;
-            let json = serde_json::to_vec(&response).map_err(encoding_error)?;
-            if is_version_8 {
-                // Queries often return `Some(None)`, which must not undo their commands.
-                json::check(&response, &json, Preserve::Floats).map_err(|error| {
-                    Error::rejected(format!("its response is invalid: {error}"))
-                })?;
+        let originals = Arc::new(Originals::default());
+        let recorded_originals = Arc::clone(&originals);
+        let apply = move |db: &Transaction<'_>, at, command: &[u8], inputs: &ProposerInputs| {
+            if inputs.is_version_11 {
+                apply::<C>(db, command)
+            } else {
+                apply_with_json::<C>(db, at, command, inputs, &recorded_originals)
             }
-            Ok(json)
         };
 
         let database = Database { is_typed: true, ..Database::checked(options, Arc::new(apply))? };
-        let needs_of = |command: &[u8]| decode::<C>(command).map_or(0, |command| command.needs());
+        let needs_of =
+            |command: &[u8]| format::decode::<C>(command).map_or(0, |command| command.needs());
         database.files.server.needs_of.get_or_init(|| needs_of);
 
         let read_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_READS));
@@ -93,6 +98,7 @@ impl<C: Command> Sqlite<C> {
             raft,
             database,
             read_permits,
+            originals,
             command: PhantomData,
         }))
     }
@@ -105,11 +111,11 @@ impl<C: Command> Sqlite<C> {
     /// After [`Error::Constraint`] and [`Error::Rejected`], the command has changed nothing.
     /// [`Error::outcome`] says for each error whether it was applied. If it [needs](Command::needs)
     /// a migration that has not run, the error is [`NotYet`](kontiki::ProposeError::NotYet) or
-    /// [`Error::Migration`].
+    /// [`Error::Migration`]. Until data version 11 is active, a command that JSON cannot represent
+    /// gets `NotYet`, too.
     pub async fn propose(&self, command: &C) -> Result<C::Response, Error> {
         let needs = command.needs();
-        let command = self.prepare(command).await?;
-        let mut applied = self.raft.propose(command.clone()).await?;
+        let (command, mut applied) = self.submit(None, command).await?;
 
         // The restore of an older backup has overtaken the command, which has had no effect.
         if response::is_old_schema(&applied.response) {
@@ -117,7 +123,7 @@ impl<C: Command> Sqlite<C> {
             applied = self.raft.propose(command.clone()).await?;
         }
 
-        let reason = match response_of::<C>(applied) {
+        let reason = match self.response_of(&command, applied) {
             Err(Error::Rejected(reason)) => reason,
             result => return result,
         };
@@ -127,7 +133,8 @@ impl<C: Command> Sqlite<C> {
             let server = &self.database.files.server;
             let is_usable = Box::pin(migrations::has_got_function(server, &reason)).await;
             if is_usable {
-                return response_of::<C>(self.raft.propose(command).await?);
+                let applied = self.raft.propose(command.clone()).await?;
+                return self.response_of(&command, applied);
             }
         }
         Err(Error::Rejected(reason))
@@ -141,8 +148,8 @@ impl<C: Command> Sqlite<C> {
     /// See [`propose`](Self::propose). If the restore of an older backup has overtaken the command,
     /// the error is [`Error::Rejected`]. Like each response, it is final for this id.
     pub async fn propose_once(&self, id: CommandId, command: &C) -> Result<C::Response, Error> {
-        let command = self.prepare(command).await?;
-        response_of::<C>(self.raft.propose_once(id, command).await?)
+        let (command, applied) = self.submit(Some(id), command).await?;
+        self.response_of(&command, applied)
     }
 
     /// Runs a linearizable read: it sees all commands that were acknowledged before this call, on
@@ -195,17 +202,77 @@ impl<C: Command> Sqlite<C> {
         &self.database
     }
 
-    async fn prepare(&self, command: &C) -> Result<Bytes, Error> {
-        let json = serde_json::to_vec(command).map_err(encoding_error)?;
-        json::check(command, &json, Preserve::FloatsAndOptions).map_err(encoding_error)?;
-        // Keep a command that no server can decode out of the log.
-        decode::<C>(&json)?;
+    /// Proposes a command when the cluster can apply it. Returns its bytes and the result.
+    async fn submit(&self, id: Option<CommandId>, command: &C) -> Result<(Bytes, Applied), Error> {
+        let mut bytes = self.encode(command).await?;
 
         migrations::ensure_schema(&self.database.files.server, command.needs()).await?;
         // The schema version does not prove that all servers can decode the command: an imported
         // file may have a schema that is newer than the release of some servers.
         self.raft.ensure_version(command.needs()).await?;
-        Ok(json.into())
+
+        let mut result = self.propose_bytes(id, bytes.clone()).await;
+
+        // JSON takes up to four bytes for each byte of a byte string. The first commands of a new
+        // cluster must not fail for a size that later ones may have.
+        if matches!(result, Err(ProposeError::TooLarge { .. }))
+            && !format::is_default(&bytes)
+            && let Ok(smaller) = Box::pin(self.encode_after_activation(command)).await
+        {
+            bytes = smaller;
+            result = self.propose_bytes(id, bytes.clone()).await;
+        }
+        Ok((bytes, result?))
+    }
+
+    /// Encodes a command in a format that all members read, and that does not change it.
+    async fn encode(&self, command: &C) -> Result<Bytes, Error> {
+        let Ok(peers) = self.database.files.server.peers() else {
+            // A wrapper of the state machine hides the companion, so version 11 never comes.
+            return Ok(format::encode_json_command(command)?.into());
+        };
+
+        if peers.version().includes(version::EXACT_RESULTS) {
+            return Ok(format::encode_command(command)?.into());
+        }
+        match format::encode_json_command(command) {
+            Ok(json) => Ok(json.into()),
+            Err(_) => Box::pin(self.encode_after_activation(command)).await,
+        }
+    }
+
+    /// Encodes a command in the default format, and waits until the cluster uses that format.
+    async fn encode_after_activation(&self, command: &C) -> Result<Bytes, Error> {
+        // Encode first, because no upgrade would help a command that cannot be decoded.
+        let bytes = format::encode_command(command)?;
+        self.database.files.server.peers()?.ensure_version(version::EXACT_RESULTS).await?;
+        Ok(bytes.into())
+    }
+
+    async fn propose_bytes(
+        &self,
+        id: Option<CommandId>,
+        command: Bytes,
+    ) -> Result<Applied, ProposeError> {
+        match id {
+            Some(id) => self.raft.propose_once(id, command).await,
+            None => self.raft.propose(command).await,
+        }
+    }
+
+    fn response_of(&self, command: &[u8], applied: Applied) -> Result<C::Response, Error> {
+        let Applied { log_id, response, .. } = applied;
+        let response = crate::response(response)?;
+
+        let exchange = Exchange { position: log_id.index, command, json: &response };
+        let decoded = match self.originals.find(exchange) {
+            Original::Kept(original) => format::decode(&original),
+            Original::Lost => Err(LOST_RESPONSE.into()),
+            Original::SameAsJson => format::decode(&response),
+        };
+        decoded.map_err(|error| {
+            ProposeError::Response { log_id, reason: Chain(&*error).to_string() }.into()
+        })
     }
 
     async fn await_schema_again(&self, needs: u32) -> Result<(), Error> {
@@ -220,7 +287,8 @@ impl<C> Clone for Sqlite<C> {
         let raft = self.raft.clone();
         let database = self.database.clone();
         let read_permits = Arc::clone(&self.read_permits);
-        Self { raft, database, read_permits, command: PhantomData }
+        let originals = Arc::clone(&self.originals);
+        Self { raft, database, read_permits, originals, command: PhantomData }
     }
 }
 
@@ -230,20 +298,38 @@ impl<C> fmt::Debug for Sqlite<C> {
     }
 }
 
-fn response_of<C: Command>(applied: Applied) -> Result<C::Response, Error> {
-    let Applied { log_id, response, .. } = applied;
-    serde_json::from_slice(&crate::response(response)?)
-        .map_err(|error| ProposeError::Response { log_id, reason: error.to_string() }.into())
+/// Executes a command by the rules of data version 11. The command may still be JSON, if its
+/// proposer has encoded it just before the activation.
+fn apply<C: Command>(db: &Transaction<'_>, command: &[u8]) -> Result<Vec<u8>, Error> {
+    let command: C = format::decode(command).map_err(|error| encoding_error(Chain(&*error)))?;
+    format::encode(&command.apply(db)?)
 }
 
-fn encoding_error(error: impl fmt::Display) -> Error {
-    Error::Encoding(error.to_string())
+/// Executes a command by the rules before data version 11. Its response and its errors must stay
+/// exactly those of older releases, which may apply the same command.
+fn apply_with_json<C: Command>(
+    db: &Transaction<'_>,
+    at: LogId,
+    command: &[u8],
+    inputs: &ProposerInputs,
+    originals: &Originals,
+) -> Result<Vec<u8>, Error> {
+    let decoded: C = serde_json::from_slice(command).map_err(encoding_error)?;
+    let response = decoded.apply(db)?;
+
+    let json = serde_json::to_vec(&response).map_err(encoding_error)?;
+    if inputs.is_version_8 {
+        // Queries often return `Some(None)`, which must not undo their commands.
+        json::check(&response, &json, Preserve::Floats)
+            .map_err(|error| Error::rejected(format!("its response is invalid: {error}")))?;
+    }
+
+    originals.record(Exchange { position: at.index, command, json: &json }, &response);
+    Ok(json)
 }
 
-fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(json).map_err(encoding_error)
-}
-
+const LOST_RESPONSE: &str = "it may contain a value that JSON changes, such as `Some(None)`; \
+    upgrade all servers, and release the version if it is pinned";
 /// The limit for concurrent reads. The runtime's blocking threads also write the Raft log, so reads
 /// must not occupy all of them.
 const MAX_CONCURRENT_READS: usize = 16;

@@ -24,9 +24,9 @@ use crate::schema::{self, Schema};
 use crate::server::Server;
 use crate::{Error, position, sql};
 
-/// Executes a command. The last argument says whether the rules of data version 8 apply.
+/// Executes a command. The last argument says which rules apply.
 pub(crate) type ApplyFn =
-    dyn Fn(&Transaction<'_>, LogId, &[u8], bool) -> Result<Vec<u8>, Error> + Send + Sync;
+    dyn Fn(&Transaction<'_>, LogId, &[u8], &ProposerInputs) -> Result<Vec<u8>, Error> + Send + Sync;
 
 /// The application's `apply` function, and the formats of a batch's commands and responses.
 #[derive(Clone, Copy)]
@@ -310,7 +310,8 @@ impl<'a> Attempt<'a> {
 
     /// Executes a command without an envelope, exactly as the first release does.
     fn execute_legacy(&mut self, db: &Transaction<'_>, command: &Command) -> CommandResult {
-        let apply = || (self.context.apply)(db, command.log_id, &command.data, false);
+        let no_inputs = ProposerInputs::default();
+        let apply = || (self.context.apply)(db, command.log_id, &command.data, &no_inputs);
         let (result, effects) = self.sandbox.run(Rules::Legacy, apply);
         self.has_prepared_ddl |= effects.has_ddl;
         let result = check_result(db, result, &Rules::Legacy, &effects)?;
@@ -401,7 +402,7 @@ impl<'a> Attempt<'a> {
         envelope: &Envelope<'_>,
         before: &StateBeforeCommand<'_>,
     ) -> rusqlite::Result<SandboxRun> {
-        let Envelope { operation, inputs } = *envelope;
+        let inputs = envelope.inputs;
         let is_migration = before.migration.is_some();
         // A command that turns foreign keys off runs without them. A migration sets them itself.
         let has_foreign_keys =
@@ -420,7 +421,7 @@ impl<'a> Attempt<'a> {
         self.set_flags(db, has_foreign_keys)?;
         self.sandbox.install_hooks(db)?;
         self.sandbox.limit_steps(db, is_limited.then_some(max_steps))?;
-        let execute = || self.execute_operation(db, log_id, operation, before);
+        let execute = || self.execute_operation(db, log_id, envelope, before);
         let (result, effects) = self.sandbox.run(rules, execute);
 
         // Remove SQLite's progress handler, which enforces the step limit. Even without a limit,
@@ -451,11 +452,11 @@ impl<'a> Attempt<'a> {
         &self,
         db: &Transaction<'_>,
         log_id: LogId,
-        operation: Operation<'_>,
+        envelope: &Envelope<'_>,
         before: &StateBeforeCommand<'_>,
     ) -> Result<Vec<u8>, Error> {
-        if let Operation::Command(data) = operation {
-            return (self.context.apply)(db, log_id, data, before.is_version_8);
+        if let Operation::Command(data) = envelope.operation {
+            return (self.context.apply)(db, log_id, data, &envelope.inputs);
         }
         if let Some(migration) = &before.migration {
             migration.run(db, self.mode.migration_run)?;
