@@ -54,6 +54,11 @@ fn http_server_responds_to_every_request() {
 }
 
 #[test]
+fn typed_values_decode_within_their_limits() {
+    run_target("value", 5_000);
+}
+
+#[test]
 fn messages_never_make_the_engine_panic() {
     run_target("engine", 300);
 }
