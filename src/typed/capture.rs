@@ -11,11 +11,13 @@
 use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::State;
+use super::format::{Depth, Stored};
 use crate::runtime::Runtime;
 use crate::state::machine::BoxError;
 
@@ -31,6 +33,8 @@ pub(super) struct Captures<S> {
     /// The clock. Without it, nothing takes time.
     runtime: Option<Arc<dyn Runtime>>,
     always_clones: bool,
+    /// The number of commands and callbacks that have begun to change the state.
+    changes: AtomicU64,
     findings: Mutex<Findings<S>>,
 }
 
@@ -55,13 +59,20 @@ struct Trial<S> {
     clone: S,
     bytes: usize,
     hash: u64,
+    /// The number of changes before the clone.
+    earlier_changes: u64,
 }
 
 impl<S: State> Captures<S> {
     pub(super) fn new(runtime: Option<Arc<dyn Runtime>>, always_clones: bool) -> Self {
         let findings =
             Findings { bytes: 0, timing: Timing::default(), shares_data: false, trial: None };
-        Self { runtime, always_clones, findings: Mutex::new(findings) }
+        Self { runtime, always_clones, changes: AtomicU64::new(0), findings: Mutex::new(findings) }
+    }
+
+    /// Call this before commands or callbacks change the state.
+    pub(super) fn will_change(&self, count: usize) {
+        self.changes.fetch_add(count as u64, Ordering::SeqCst);
     }
 
     /// Captures `state`, which no command changes during this call.
@@ -74,8 +85,10 @@ impl<S: State> Captures<S> {
         // would lose its short pause, and its trial takes little memory, so `write` checks that.
         let mut findings = self.findings.lock();
         let is_persistent = findings.timing.is_persistent();
-        let trial = findings.trial.take_if(|trial| trial.bytes <= SMALL_BYTES || !is_persistent);
-        if trial.is_some_and(Trial::has_changed) {
+        let trial = findings.trial.take_if(|trial| {
+            trial.bytes <= SMALL_BYTES || (!is_persistent && self.changes_during(trial) > 0)
+        });
+        if trial.is_some_and(|trial| trial.has_changed()) {
             findings.shares_data = true;
         }
 
@@ -117,7 +130,6 @@ impl<S: State> Captures<S> {
                 return Ok(());
             }
         };
-        self.verify_clone()?;
 
         // The time of the disk does not count, because an encoding into memory has none.
         let mut bytes = 0;
@@ -130,22 +142,63 @@ impl<S: State> Captures<S> {
         };
         let (written, total) = self.timed(|| encode_in_chunks(&state, write));
 
+        // An early test stops writing a large state, so its size is then only a minimum.
         let mut findings = self.findings.lock();
         findings.bytes = findings.bytes.max(bytes);
         written?;
         findings.bytes = bytes;
         findings.timing = Timing { bytes, clone: clone_time, encode: total.saturating_sub(waited) };
-        Ok(())
+        drop(findings);
+
+        self.verify_written_clone()
     }
 
-    /// Returns an error if the clone of a capture may have changed since.
-    pub(super) fn verify_clone(&self) -> Result<(), BoxError> {
+    /// Lets `write` encode a captured state in another format than the default.
+    pub(super) fn write_with(
+        &self,
+        captured: Captured<S>,
+        write: impl FnOnce(&S) -> Result<(), BoxError>,
+    ) -> Result<(), BoxError> {
+        let chunks = match captured {
+            Captured::Cloned(state, _) => {
+                write(&state)?;
+                return self.verify_written_clone();
+            }
+            Captured::Encoded(chunks) => chunks,
+        };
+
+        let bytes = chunks.concat();
+        drop(chunks);
+        let mut state: S = Stored::parse(&bytes, Depth::State)?.decode()?.value;
+        drop(bytes);
+
+        // Without its derived data, the copy might not encode all that the original does.
+        state.restored();
+        write(&state)
+    }
+
+    /// Returns an error if commands may have changed a clone before it was written completely.
+    fn verify_written_clone(&self) -> Result<(), BoxError> {
+        // The lock stays free during the check, because the next capture must not wait for it.
         let trial = self.findings.lock().trial.take();
-        let has_changed = trial.is_some_and(Trial::has_changed);
+        let changes = trial.as_ref().map_or(0, |trial| self.changes_during(trial));
+        let has_changed = changes > 0 && trial.as_ref().is_some_and(Trial::has_changed);
 
         let mut findings = self.findings.lock();
         findings.shares_data |= has_changed;
-        if findings.shares_data { Err(SHARES_DATA.into()) } else { Ok(()) }
+        if findings.shares_data {
+            return Err(SHARES_DATA.into());
+        }
+
+        // The first commands may not have reached the shared data, so the trial continues.
+        if changes < CONCLUSIVE_CHANGES && findings.trial.is_none() {
+            findings.trial = trial;
+        }
+        Ok(())
+    }
+
+    fn changes_during(&self, trial: &Trial<S>) -> u64 {
+        self.changes.load(Ordering::SeqCst) - trial.earlier_changes
     }
 
     /// Encodes the state into memory. Returns `None` if it has more than `max_bytes`.
@@ -190,7 +243,9 @@ impl<S: State> Captures<S> {
         findings.timing = Timing { bytes, clone: clone_time, encode: encode_time };
 
         if bytes <= SMALL_BYTES || !findings.timing.is_encoding_quicker() {
-            findings.trial = hash(&clone, bytes).map(|hash| Trial { clone, bytes, hash });
+            let earlier_changes = self.changes.load(Ordering::SeqCst);
+            findings.trial =
+                hash(&clone, bytes).map(|hash| Trial { clone, bytes, hash, earlier_changes });
         }
     }
 
@@ -221,7 +276,7 @@ impl Timing {
 }
 
 impl<S: State> Trial<S> {
-    fn has_changed(self) -> bool {
+    fn has_changed(&self) -> bool {
         hash(&self.clone, self.bytes) != Some(self.hash)
     }
 }
@@ -266,6 +321,8 @@ const SMALL_BYTES: usize = 1 << 20;
 const MIN_CLONE_TIME: Duration = Duration::from_micros(500);
 /// The longest expected time for which commands wait for the trial of a large state.
 const MAX_TRIAL_TIME: Duration = Duration::from_millis(50);
+/// The number of changes after which the unchanged clone of a large state counts as independent.
+const CONCLUSIVE_CHANGES: u64 = 4_096;
 /// How many times as quick as its encoding the clone of a persistent map is at least.
 const PERSISTENT_FACTOR: u32 = 20;
 

@@ -12,9 +12,8 @@ use std::vec::IntoIter;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::capture::{Captured, Captures};
+use super::capture::Captures;
 use super::compatible::{self, LastSnapshot};
-use super::format::{Depth, Stored};
 use super::reader::{Loaded, Reader, check_command};
 use super::{Shared, State, buffer};
 use crate::common::error_chain::Chain;
@@ -139,6 +138,8 @@ impl<S: State> Machine<S> {
             drop(runtime.spawn_blocking(Box::new(move || drop(unused))));
         }
 
+        self.captures.will_change(commands.len());
+
         // Let readers and other tasks run between the portions.
         let mut commands = commands.into_iter();
         loop {
@@ -202,6 +203,8 @@ impl<S: State> Machine<S> {
         if self.has_panicked {
             return Err("an earlier command panicked".into());
         }
+
+        self.captures.will_change(1);
 
         // The flag stays set if `change` panics.
         self.has_panicked = true;
@@ -270,6 +273,7 @@ impl<S: State> StateMachine for Machine<S> {
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
         self.set_version(new.version());
+        self.reader.set_members(new);
         self.change(at, |state| state.membership_changed(at, new))
     }
 
@@ -291,8 +295,9 @@ impl<S: State> StateMachine for Machine<S> {
                     if S::OMITS_DEFAULT_FORMATS || !needs_old_formats {
                         return captures.write(captured, to);
                     }
-                    let state = copy_of(captured, &captures)?;
-                    compatible::encode_state(&state, last_snapshot, is_initial, to)
+                    let write =
+                        |state: &S| compatible::encode_state(state, last_snapshot, is_initial, to);
+                    captures.write_with(captured, write)
                 });
                 Ok(written.map_err(|error| format!("the state cannot be encoded: {error}"))?)
             })
@@ -307,7 +312,7 @@ impl<S: State> StateMachine for Machine<S> {
         self.checked = None;
 
         let reader = Arc::clone(&self.reader);
-        let decode = move |from: &mut dyn Read| match reader.load_state(from, 0)? {
+        let decode = move |from: &mut dyn Read| match reader.load_state(from)? {
             (Loaded { loss: Some(loss), .. }, _) => Err(loss.into()),
             (Loaded { value, loss: None }, snapshot) => Ok((value, snapshot)),
         };
@@ -333,8 +338,9 @@ impl<S: State> StateMachine for Machine<S> {
         // A backup has no membership, and does not change the version.
         let is_backup = meta.system.is_empty();
         let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
-        let announced = membership.all_members().map(|member| member.version.application);
-        let newest_member = announced.max().unwrap_or_default();
+        if !is_backup {
+            self.reader.set_members(&membership);
+        }
 
         let at = meta.log_id;
         let reader = Arc::clone(&self.reader);
@@ -342,7 +348,7 @@ impl<S: State> StateMachine for Machine<S> {
         let install = self.installer(at);
         let decode = move |from: &mut dyn Read| {
             let (loaded, snapshot) = reader
-                .load_state(from, newest_member)
+                .load_state(from)
                 .map_err(|error| format!("snapshot {at}: {}", Chain(&*error)))?;
             if let Some(loss) = loaded.loss {
                 accept_loss(node.as_deref(), format!("snapshot {at}: {loss}"))?;
@@ -392,22 +398,6 @@ impl<S> fmt::Debug for TypedDecoder<S> {
 fn accept_loss(node: Option<&Applying>, loss: String) -> Result<(), BoxError> {
     let is_accepted = node.is_some_and(|node| node.loss.accept(&loss));
     if is_accepted { Ok(()) } else { Err(LocalFailure::new(loss).into()) }
-}
-
-/// Returns a captured state as a value.
-fn copy_of<S: State>(captured: Captured<S>, captures: &Captures<S>) -> Result<S, BoxError> {
-    match captured {
-        Captured::Cloned(state, _) => captures.verify_clone().map(|()| state),
-        Captured::Encoded(chunks) => {
-            let bytes = chunks.concat();
-            drop(chunks);
-
-            // Without its derived data, the copy might not encode all that the original does.
-            let mut state: S = Stored::parse(&bytes, Depth::State)?.decode()?.value;
-            state.restored();
-            Ok(state)
-        }
-    }
 }
 
 /// Encodes a response. If that fails, returns the reason in a form that [`split_response`] detects:

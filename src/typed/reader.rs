@@ -3,7 +3,7 @@
 use std::any::type_name;
 use std::io::{self, BufReader, Read};
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -12,6 +12,7 @@ use super::compatible::LastSnapshot;
 use super::format::{self, Depth, Format, Stored};
 use super::{Input, State, ignored};
 use crate::common::error_chain::Chain;
+use crate::membership::Membership;
 use crate::state::machine::BoxError;
 
 /// A value that any release may have stored.
@@ -25,6 +26,8 @@ pub(super) struct Reader<S> {
     /// Whether `S` overrides [`State::encode`]. Its values then record no writer, so their fields
     /// are not checked.
     pub(super) has_own_format: bool,
+    /// The highest application version that a member has announced.
+    newest_member: AtomicU32,
     /// Whether a stream has failed the check of a snapshot.
     has_stream_failed: AtomicBool,
     state: PhantomData<fn() -> S>,
@@ -34,9 +37,16 @@ impl<S: State> Reader<S> {
     pub(super) fn new() -> Self {
         Self {
             has_own_format: format::has_own_format::<S>(),
+            newest_member: AtomicU32::new(0),
             has_stream_failed: AtomicBool::new(false),
             state: PhantomData,
         }
+    }
+
+    /// Records the members at the position of the next values.
+    pub(super) fn set_members(&self, membership: &Membership) {
+        let announced = membership.all_members().map(|member| member.version.application);
+        self.newest_member.store(announced.max().unwrap_or_default(), Ordering::Relaxed);
     }
 
     /// Decodes a command from the log.
@@ -44,17 +54,15 @@ impl<S: State> Reader<S> {
         let loaded = if S::OMITS_DEFAULT_FORMATS || self.has_own_format {
             S::decode(Input::Bytes(bytes)).map(|value| Loaded { value, loss: None })
         } else {
-            Stored::parse(bytes, Depth::Command).and_then(load::<S, _>)
+            self.parse(bytes, Depth::Command).and_then(load::<S, _>)
         };
         loaded.map_err(|error| undecodable::<S::Command>("it", &error, CHANGED_TYPE))
     }
 
-    /// Decodes the state of a snapshot or a backup. `newest_member` is the highest application
-    /// version that a member had announced when it was written.
+    /// Decodes the state of a snapshot or a backup.
     pub(super) fn load_state(
         &self,
         from: &mut dyn Read,
-        newest_member: u32,
     ) -> Result<(Loaded<S>, LastSnapshot), BoxError> {
         let undecodable = |error| undecodable::<S>("the state", &error, CHANGED_TYPE);
         let (mut loaded, snapshot) = if S::OMITS_DEFAULT_FORMATS || self.has_own_format {
@@ -63,12 +71,7 @@ impl<S: State> Reader<S> {
             // The search for ignored fields and for the path of an error needs the bytes again.
             let mut bytes = Vec::new();
             from.read_to_end(&mut bytes)?;
-            let mut stored = Stored::parse(&bytes, Depth::State).map_err(undecodable)?;
-
-            // MessagePack has no place for its writer, who may be any of the members.
-            if stored.format == Format::MessagePack {
-                stored.writer = Some(newest_member);
-            }
+            let stored = self.parse(&bytes, Depth::State).map_err(undecodable)?;
             let snapshot = LastSnapshot { format: stored.format, bytes: bytes.len() };
             (load::<S, S>(stored).map_err(undecodable)?, snapshot)
         };
@@ -88,6 +91,15 @@ impl<S: State> Reader<S> {
         let mut state: S = decoded.map_err(|error| undecodable::<S>("the state", &error, ""))?;
         state.restored();
         Ok(())
+    }
+
+    fn parse<'a>(&self, bytes: &'a [u8], depth: Depth) -> Result<Stored<'a>, BoxError> {
+        let mut stored = Stored::parse(bytes, depth)?;
+        // MessagePack has no place for its writer, who may be any of the members.
+        if stored.format == Format::MessagePack {
+            stored.writer = Some(self.newest_member.load(Ordering::Relaxed));
+        }
+        Ok(stored)
     }
 
     /// Decodes a large state as a stream, because the live state needs its memory, too. After a
@@ -132,7 +144,7 @@ where
         return Ok(Loaded { value: decoded.value, loss: None });
     }
 
-    let fields = ignored::find(stored, &decoded.value, S::DROPPED_FIELDS)?;
+    let fields = ignored::find(stored, &decoded.value, S::DROPPED_FIELDS);
     let loss = (!fields.is_empty()).then(|| describe_loss(type_name::<T>(), &fields));
     Ok(Loaded { value: decoded.value, loss })
 }

@@ -122,17 +122,7 @@ impl State for Expiring {
 #[test]
 fn stored_data_of_version_3_opens_with_its_time() {
     run(|machines| async move {
-        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/released/data/version-3");
-        for store in ["log", "snapshots"] {
-            let files = machines.sim.process(1).files(&format!("data/{store}"));
-            for entry in std::fs::read_dir(data.join(store)).unwrap().map(Result::unwrap) {
-                let name = entry.file_name().into_string().unwrap();
-                let file = files.open(&name, OpenMode::Create).await.unwrap();
-                let parts = vec![std::fs::read(entry.path()).unwrap().into()];
-                files.run(vec![FileOp::Write { file, at: 0, parts }]).await.unwrap();
-                files.close(file);
-            }
-        }
+        install_data(&machines, "version-3").await;
         let node = machines.single(Expiring::default()).await;
         let keys = || node.read(|state| Vec::from_iter(state.0.keys().cloned()).join(", "));
         assert_eq!(keys().await.unwrap(), "in the log, in the snapshot");
@@ -141,4 +131,47 @@ fn stored_data_of_version_3_opens_with_its_time() {
         machines.pause(6 * SECOND).await;
         assert_eq!(keys().await.unwrap(), "in the log");
     });
+}
+
+/// The state in `tests/tools/released/data/version-10`.
+#[derive(Clone, Default, Deserialize, Serialize)]
+struct Values {
+    all: Vec<Value>,
+}
+
+impl State for Values {
+    type Command = Value;
+    type Response = ();
+
+    fn apply(&mut self, _: LogId, value: Value) {
+        self.all.push(value);
+    }
+}
+
+#[test]
+fn stored_data_of_version_10_opens() {
+    run(|machines| async move {
+        install_data(&machines, "version-10").await;
+        let node = machines.single(Values::default()).await;
+
+        let grid = Value::Grid([((1, 2), 3)].into());
+        let each = [grid, Value::Image(vec![200]), CLEAR, Value::Text("tea".into())];
+        let in_snapshot_and_log = [each.clone(), each].concat();
+        assert_eq!(node.read(|state| state.all.clone()).await, Ok(in_snapshot_and_log));
+    });
+}
+
+/// Copies a released data directory to server 1.
+async fn install_data(machines: &Machines, name: &str) {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/released/data").join(name);
+    for store in ["log", "snapshots"] {
+        let files = machines.sim.process(1).files(&format!("data/{store}"));
+        for entry in std::fs::read_dir(data.join(store)).unwrap().map(Result::unwrap) {
+            let name = entry.file_name().into_string().unwrap();
+            let file = files.open(&name, OpenMode::Create).await.unwrap();
+            let parts = vec![std::fs::read(entry.path()).unwrap().into()];
+            files.run(vec![FileOp::Write { file, at: 0, parts }]).await.unwrap();
+            files.close(file);
+        }
+    }
 }

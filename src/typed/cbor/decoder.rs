@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, IntoDeserializer as _, MapAccess, SeqAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer as _, MapAccess, SeqAccess,
+    Visitor,
 };
-use serde::{Deserializer, Serialize};
 
 use super::items::{Item, Items};
-use super::{Error, Tally};
+use super::{Decoded, Error, Tally};
 use crate::typed::Input;
 
 /// Which distinctions the decoder hides from a type, because JSON lacks them.
@@ -21,15 +21,30 @@ pub(in crate::typed) struct Reading {
     /// In an untagged enum, an earlier variant with a `String` accepts bytes that are valid UTF-8.
     /// It does not accept a sequence of numbers, whereas the usual types for bytes do.
     hides_byte_strings: bool,
+    /// In a tagged or flattened type, JSON passes all keys as text, so a field with
+    /// `deserialize_with` may read them as such, and parse them itself.
+    hides_number_keys: bool,
 }
 
 impl Reading {
-    pub(in crate::typed) const EXACT: Self = Self { hides_somes: false, hides_byte_strings: false };
-    pub(super) const OTHERS: [Self; 3] = [
-        Self { hides_somes: false, hides_byte_strings: true },
-        Self { hides_somes: true, hides_byte_strings: false },
-        Self { hides_somes: true, hides_byte_strings: true },
-    ];
+    pub(in crate::typed) const EXACT: Self = Self::from_bits(0);
+
+    /// Returns all combinations that hide something.
+    pub(super) fn others() -> impl Iterator<Item = Self> {
+        (1..8).map(Self::from_bits)
+    }
+
+    pub(super) fn hides_somes(self) -> bool {
+        self.hides_somes
+    }
+
+    const fn from_bits(bits: u8) -> Self {
+        Self {
+            hides_byte_strings: bits & 1 != 0,
+            hides_somes: bits & 2 != 0,
+            hides_number_keys: bits & 4 != 0,
+        }
+    }
 }
 
 pub(in crate::typed) struct Decoder<'de> {
@@ -42,7 +57,7 @@ pub(in crate::typed) struct Decoder<'de> {
     /// The number of `Some`s without a tag since the last item.
     implicit_somes: u32,
     is_in_key: bool,
-    /// What the items so far contain. Floats are not counted, because they have only one reading.
+    /// The options and byte strings so far.
     tally: Tally,
     /// Whether a type has accepted any kind of item. serde does that to skip a field, and to buffer
     /// the content of tagged, untagged and flattened types, whose use the decoder cannot observe.
@@ -88,23 +103,23 @@ impl<'de> Decoder<'de> {
         self.items.available_bytes()
     }
 
-    pub(super) fn may_have_ignored_fields(&self) -> bool {
-        self.has_untyped_items
+    /// Returns the result for a `value` that this decoder has read.
+    pub(super) fn decoded<T>(&self, value: T) -> Decoded<T> {
+        Decoded { value, may_lack_fields: self.has_untyped_items }
     }
 
-    /// Returns whether the items so far would look different with another [`Reading`].
+    pub(super) fn tally(&self) -> Tally {
+        self.tally
+    }
+
+    /// Returns whether the items so far may look different with another [`Reading`].
     pub(super) fn has_other_readings(&self) -> bool {
-        self.tally != Tally::default()
+        self.tally != Tally::default() || self.has_untyped_items
     }
 
     /// Returns whether a type may have accepted an item as something else.
     pub(super) fn may_have_misread(&self) -> bool {
-        self.tally.empty_somes > 0 || (self.tally.byte_strings > 0 && self.has_untyped_items)
-    }
-
-    /// Returns whether the decoded `value` has the options and byte strings of the input.
-    pub(super) fn has_read_all_of(&self, value: &impl Serialize) -> bool {
-        super::tally(value).is_ok_and(|tally| Tally { non_finite_floats: 0, ..tally } == self.tally)
+        self.tally.empty_somes > 0 || (self.tally.byte_strings.count > 0 && self.has_untyped_items)
     }
 
     /// Returns the next item in the form in which a type that asks for `wanted` receives it.
@@ -127,6 +142,9 @@ impl<'de> Decoder<'de> {
             Item::Text(text) if wanted == Wanted::Bytes => {
                 Item::ByteString(text.into_owned().into_bytes().into())
             }
+            item if self.is_in_key && self.reading.hides_number_keys && wanted == Wanted::Any => {
+                convert_key(item, Wanted::Text)
+            }
             item if self.is_in_key => convert_key(item, wanted),
             item => item,
         })
@@ -139,8 +157,8 @@ impl<'de> Decoder<'de> {
         }
         loop {
             let item = self.items.next()?;
-            match item {
-                Item::ByteString(_) => self.tally.byte_strings += 1,
+            match &item {
+                Item::ByteString(bytes) => self.tally.byte_strings.add(bytes),
                 Item::Some => {
                     self.tally.empty_somes += 1;
                     if self.reading.hides_somes {

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::io::{self, Write};
 
+use cbor4ii::core::dec::if_major;
 use cbor4ii::core::enc::{self, Encode};
+use cbor4ii::core::major;
 use cbor4ii::core::types::{Array, Bytes, Map, Nothing, Null, Tag};
 use serde::{Serialize, Serializer, ser};
 
@@ -14,8 +16,23 @@ use super::{Error, TAG_BYTE_LIST, TAG_EXTENSION, TAG_SOME, byte_list};
 pub(in crate::typed) struct Tally {
     /// Each `Some` around a null, as in `Some(None)` and `Some(())`.
     pub(in crate::typed) empty_somes: u64,
-    pub(in crate::typed) byte_strings: u64,
+    pub(super) byte_strings: ByteStrings,
     pub(in crate::typed) non_finite_floats: u64,
+    /// The keys of maps that are no text.
+    other_keys: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct ByteStrings {
+    pub(super) count: u64,
+    total_len: u64,
+}
+
+impl ByteStrings {
+    pub(super) fn add(&mut self, bytes: &[u8]) {
+        self.count += 1;
+        self.total_len += bytes.len() as u64;
+    }
 }
 
 pub(super) struct Encoder<'a> {
@@ -53,6 +70,19 @@ impl<'a> Encoder<'a> {
             self.flush().map_err(Error::new)?;
         }
         value.serialize(self)
+    }
+
+    #[inline]
+    fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        // A key is never flushed before its value, unless it has elements.
+        let start = self.offset();
+        self.element(key)?;
+
+        let index = start.checked_sub(self.flushed_bytes);
+        let first = index.and_then(|index| self.buffer.0.get(index as usize));
+        let is_text = first.is_some_and(|first| if_major(*first) == major::STRING);
+        self.tally.other_keys += u64::from(!is_text);
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -166,7 +196,7 @@ impl Serializer for &mut Encoder<'_> {
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<(), Error> {
-        self.tally.byte_strings += 1;
+        self.tally.byte_strings.add(value);
         self.put(Bytes(value))
     }
 
@@ -307,7 +337,7 @@ impl Serializer for &mut Encoder<'_> {
 
         let mut written = 0;
         for (key, value) in entries {
-            self.element(&key)?;
+            self.key(&key)?;
             self.element(&value)?;
             written += 1;
         }
@@ -317,22 +347,20 @@ impl Serializer for &mut Encoder<'_> {
 
 /// Implements the traits for the content of containers. A method with a `name` writes a field.
 macro_rules! containers {
-    ($($kind:ident: $($method:ident($($name:ident)?))*;)*) => {$(
+    ($($kind:ident: $method:ident($($name:ident)?);)*) => {$(
         impl ser::$kind for &mut Encoder<'_> {
             type Ok = ();
             type Error = Error;
 
-            $(
-                #[inline]
-                fn $method<T: Serialize + ?Sized>(
-                    &mut self,
-                    $($name: Name,)?
-                    value: &T,
-                ) -> Result<(), Error> {
-                    $(self.put($name)?;)?
-                    self.element(value)
-                }
-            )*
+            #[inline]
+            fn $method<T: Serialize + ?Sized>(
+                &mut self,
+                $($name: Name,)?
+                value: &T,
+            ) -> Result<(), Error> {
+                $(self.put($name)?;)?
+                self.element(value)
+            }
 
             #[inline]
             fn end(self) -> Result<(), Error> {
@@ -343,13 +371,29 @@ macro_rules! containers {
 }
 
 containers! {
-    SerializeMap: serialize_key() serialize_value();
     SerializeSeq: serialize_element();
     SerializeStruct: serialize_field(name);
     SerializeStructVariant: serialize_field(name);
     SerializeTuple: serialize_element();
     SerializeTupleStruct: serialize_field();
     SerializeTupleVariant: serialize_field();
+}
+
+impl ser::SerializeMap for &mut Encoder<'_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        self.key(key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.element(value)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        self.end_container()
+    }
 }
 
 fn exact_len(items: &impl Iterator) -> Option<usize> {

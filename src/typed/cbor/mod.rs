@@ -61,39 +61,78 @@ pub(super) fn tally<T: Serialize>(value: &T) -> Result<Tally, BoxError> {
 /// Decodes a value. An error names the path to the field.
 ///
 /// Some types keep their values only because JSON lacks a distinction; see [`Reading`]. Nothing in
-/// serde's interface reveals such a type, so this function takes the first reading whose result has
-/// the options and byte strings that were stored.
+/// serde's interface reveals such a type. So if the exact reading fails, or its result lacks options
+/// or byte strings that were stored, this function tries the others.
 pub(super) fn decode<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     max_depth: usize,
 ) -> Result<Decoded<T>, BoxError> {
     let mut decoder = Decoder::new(Input::Bytes(bytes), max_depth, Reading::EXACT);
-    let exact = decoder.read_to_end::<T>();
-    let is_certain = match &exact {
-        Ok(value) => !decoder.may_have_misread() || decoder.has_read_all_of(value),
-        Err(_) => false,
+    let best = match decoder.read_to_end::<T>() {
+        Ok(value) if !decoder.may_have_misread() => return Ok(decoder.decoded(value)),
+        Ok(value) => Ok(Candidate::new(value, &decoder)),
+        Err(error) => Err(error),
     };
-    let may_lack_fields = decoder.may_have_ignored_fields();
-    if is_certain {
-        return Ok(Decoded { value: exact?, may_lack_fields });
-    }
 
-    if decoder.has_other_readings() {
-        for reading in Reading::OTHERS {
-            let mut decoder = Decoder::new(Input::Bytes(bytes), max_depth, reading);
-            if let Ok(value) = decoder.read_to_end::<T>()
-                && decoder.has_read_all_of(&value)
-            {
-                return Ok(Decoded { value, may_lack_fields: decoder.may_have_ignored_fields() });
-            }
-        }
-    }
-
-    match exact {
-        // No reading fits if the type has changed since the value was stored.
-        Ok(value) => Ok(Decoded { value, may_lack_fields }),
+    let best = if decoder.has_other_readings() { improve(best, bytes, max_depth) } else { best };
+    match best {
+        Ok(candidate) => Ok(candidate.decoded),
         Err(error) => Err(with_path::<T>(bytes, max_depth).unwrap_or_else(|| error.into())),
     }
+}
+
+/// The result of one [`Reading`].
+struct Candidate<T> {
+    decoded: Decoded<T>,
+    stored: Tally,
+    kept: Tally,
+}
+
+impl<T: Serialize> Candidate<T> {
+    fn new(value: T, decoder: &Decoder<'_>) -> Self {
+        let kept = tally(&value).unwrap_or_default();
+        Self { decoded: decoder.decoded(value), stored: decoder.tally(), kept }
+    }
+
+    fn has_all_somes(&self) -> bool {
+        self.kept.empty_somes == self.stored.empty_somes
+    }
+
+    fn is_complete(&self) -> bool {
+        self.has_all_somes() && self.kept.byte_strings == self.stored.byte_strings
+    }
+
+    /// No candidate is complete if a release has added or removed a field with bytes. That changes
+    /// all of them alike, whereas a wrong reading only loses byte strings.
+    fn rank(&self) -> impl Ord + use<T> {
+        (self.has_all_somes(), self.kept.byte_strings)
+    }
+}
+
+/// Returns the result of another reading, if that is better than the `exact` one.
+fn improve<T: Serialize + DeserializeOwned>(
+    exact: Result<Candidate<T>, Error>,
+    bytes: &[u8],
+    max_depth: usize,
+) -> Result<Candidate<T>, Error> {
+    let mut best = exact;
+    for reading in Reading::others() {
+        if best.as_ref().is_ok_and(Candidate::is_complete) {
+            break;
+        }
+
+        let mut decoder = Decoder::new(Input::Bytes(bytes), max_depth, reading);
+        let Ok(value) = decoder.read_to_end::<T>() else { continue };
+        let candidate = Candidate::new(value, &decoder);
+
+        // An error is better than a `Some(None)` that becomes `None`.
+        let is_lossy = reading.hides_somes() && !candidate.has_all_somes();
+        let is_better = best.as_ref().ok().is_none_or(|best| candidate.rank() > best.rank());
+        if is_better && !is_lossy {
+            best = Ok(candidate);
+        }
+    }
+    best
 }
 
 /// Decodes a value again to find the path of its error, so that only a failure pays for that.

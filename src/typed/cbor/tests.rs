@@ -146,6 +146,58 @@ fn field_that_adds_its_own_some_survives() {
 }
 
 #[test]
+fn added_field_with_bytes_changes_no_other_field() {
+    fn some<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<u8>>, D::Error> {
+        Option::deserialize(from).map(Some)
+    }
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    #[serde(untagged)]
+    enum Payload {
+        Text(String),
+        Binary(Bytes),
+    }
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    struct Old {
+        #[serde(deserialize_with = "some")]
+        age: Option<Option<u8>>,
+        payload: Payload,
+    }
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    struct New {
+        #[serde(flatten)]
+        old: Old,
+        #[serde(default)]
+        photo: Bytes,
+    }
+
+    let old = || Old { age: Some(None), payload: Payload::Binary("text".into()) };
+    let new = New { old: old(), photo: Bytes::new() };
+    assert_eq!(decode::<Old>(&encode(&new)).unwrap(), old());
+    assert_eq!(decode::<New>(&encode(&old())).unwrap(), new);
+}
+
+#[test]
+fn tagged_type_may_parse_its_keys_from_text() {
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    #[serde(from = "BTreeMap<String, u8>")]
+    struct Counts(BTreeMap<u32, u8>);
+    impl From<BTreeMap<String, u8>> for Counts {
+        fn from(counts: BTreeMap<String, u8>) -> Self {
+            Self(counts.into_iter().map(|(key, count)| (key.parse().unwrap(), count)).collect())
+        }
+    }
+
+    assert_kept(Tagged::Put { value: Counts([(7, 1)].into()) });
+}
+
+#[test]
+fn older_format_must_keep_the_type_of_keys() {
+    let map = rmpv::Value::Map(vec![(7.into(), 1.into())]);
+    let bytes = crate::typed::compatible::encode(&map, 1, usize::MAX).unwrap();
+    assert_eq!(decode::<rmpv::Value>(&bytes).unwrap(), map);
+}
+
+#[test]
 fn types_that_rely_on_the_habits_of_json_survive() {
     /// Announces a wrong number of fields, and is decoded through a `Value`.
     #[derive(Debug, PartialEq)]

@@ -3,13 +3,13 @@
 use std::fmt::{self, Write as _};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use crate::state::machine::BoxError;
 use crate::typed::format::Stored;
 
 /// One step of the path from the root of a value to one of its parts.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Step<'a> {
     /// The key of a map, if it is text that the value contains without escapes.
     pub(super) name: Option<&'a str>,
@@ -19,12 +19,14 @@ pub(super) struct Step<'a> {
     pub(super) shape: u64,
     /// The hash of this key and its depth alone, which stays if an outer field is renamed.
     pub(super) local: u64,
+    /// Like `shape`, but the same for all later keys of a large map, whose values have one type.
+    pub(super) group: u64,
 }
 
-/// Calls `visit` with the path of each entry of a map that has a name, and is not null.
+/// Calls `visit` with the path of each entry of a map that has a name, and with whether it is null.
 pub(super) fn for_each<'a>(
     value: Stored<'a>,
-    visit: &mut dyn FnMut(&[Step<'a>]),
+    visit: &mut dyn FnMut(&[Step<'a>], bool),
 ) -> Result<(), BoxError> {
     value.visit(&mut Walk { path: Vec::new(), visit }).map(drop)
 }
@@ -32,8 +34,12 @@ pub(super) fn for_each<'a>(
 /// Returns a hash of which fields a value has. It does not depend on their order or their values.
 pub(super) fn shape(value: Stored<'_>) -> Result<u64, BoxError> {
     let mut sum = 0_u64;
-    for_each(value, &mut |path| {
-        sum = sum.wrapping_add(path.last().map_or(0, |field| field.shape));
+    for_each(value, &mut |path, is_null| {
+        if let Some(field) = path.last()
+            && !is_null
+        {
+            sum = sum.wrapping_add(field.shape);
+        }
     })?;
     Ok(sum)
 }
@@ -56,17 +62,32 @@ pub(super) fn describe(path: &[Step<'_>]) -> String {
 
 struct Walk<'v, 'a> {
     path: Vec<Step<'a>>,
-    visit: &'v mut dyn FnMut(&[Step<'a>]),
+    visit: &'v mut dyn FnMut(&[Step<'a>], bool),
 }
 
 impl<'a> Walk<'_, 'a> {
-    fn enter(&mut self, name: Option<&'a str>, path_part: u64, shape_part: u64) {
-        let (path, shape) = self.path.last().map_or((0, 0), |outer| (outer.path, outer.shape));
+    /// Enters the element of a sequence, or a composite key.
+    fn enter_element(&mut self, index: u64) {
+        let outer = self.path.last().copied().unwrap_or_default();
         self.path.push(Step {
-            name,
-            path: mix(path, path_part),
-            shape: mix(shape, shape_part),
-            local: mix(self.path.len() as u64, !shape_part),
+            name: None,
+            path: mix(outer.path, index),
+            shape: mix(outer.shape, 0),
+            local: 0,
+            group: mix(outer.group, 0),
+        });
+    }
+
+    /// Enters the value of the entry with this `index` in its map.
+    fn enter_entry(&mut self, key: &Key<'a>, index: u64) {
+        let outer = self.path.last().copied().unwrap_or_default();
+        let group_part = if index < MAX_SEPARATE_KEYS { key.hash } else { 0 };
+        self.path.push(Step {
+            name: key.name,
+            path: mix(outer.path, key.hash),
+            shape: mix(outer.shape, key.hash),
+            local: mix(self.path.len() as u64, !key.hash),
+            group: mix(outer.group, group_part),
         });
     }
 }
@@ -114,7 +135,7 @@ impl<'a> Visitor<'a> for &mut Walk<'_, 'a> {
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut elements: A) -> Result<bool, A::Error> {
         for index in 0.. {
-            self.enter(None, index, 0);
+            self.enter_element(index);
             let element = elements.next_element_seed(&mut *self)?;
             self.path.pop();
             if element.is_none() {
@@ -125,11 +146,12 @@ impl<'a> Visitor<'a> for &mut Walk<'_, 'a> {
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut entries: A) -> Result<bool, A::Error> {
-        while let Some(Key { name, hash }) = entries.next_key_seed(KeyVisitor)? {
-            self.enter(name, hash, hash);
+        for index in 0.. {
+            let Some(key) = entries.next_key_seed(KeyVisitor { walk: self, index })? else { break };
+            self.enter_entry(&key, index);
             let is_null = entries.next_value_seed(&mut *self)?;
-            if name.is_some() && !is_null {
-                (self.visit)(&self.path);
+            if key.name.is_some() {
+                (self.visit)(&self.path, is_null);
             }
             self.path.pop();
         }
@@ -151,10 +173,14 @@ impl Key<'_> {
     }
 }
 
-/// Reads the key of a map. Floats and composite keys all have the same hash.
-struct KeyVisitor;
+/// Reads the key of a map, and visits the fields inside of it. Floats and composite keys all have
+/// the same hash.
+struct KeyVisitor<'w, 'v, 'a> {
+    walk: &'w mut Walk<'v, 'a>,
+    index: u64,
+}
 
-impl<'a> DeserializeSeed<'a> for KeyVisitor {
+impl<'a> DeserializeSeed<'a> for KeyVisitor<'_, '_, 'a> {
     type Value = Key<'a>;
 
     fn deserialize<D: Deserializer<'a>>(self, from: D) -> Result<Key<'a>, D::Error> {
@@ -162,7 +188,7 @@ impl<'a> DeserializeSeed<'a> for KeyVisitor {
     }
 }
 
-impl<'a> Visitor<'a> for KeyVisitor {
+impl<'a> Visitor<'a> for KeyVisitor<'_, '_, 'a> {
     type Value = Key<'a>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -192,11 +218,17 @@ impl<'a> Visitor<'a> for KeyVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, elements: A) -> Result<Key<'a>, A::Error> {
-        IgnoredAny.visit_seq(elements).map(|_| Key::default())
+        self.walk.enter_element(self.index);
+        self.walk.visit_seq(elements)?;
+        self.walk.path.pop();
+        Ok(Key::default())
     }
 
     fn visit_map<A: MapAccess<'a>>(self, entries: A) -> Result<Key<'a>, A::Error> {
-        IgnoredAny.visit_map(entries).map(|_| Key::default())
+        self.walk.enter_element(self.index);
+        self.walk.visit_map(entries)?;
+        self.walk.path.pop();
+        Ok(Key::default())
     }
 }
 
@@ -207,5 +239,7 @@ fn mix(outer: u64, inner: u64) -> u64 {
     product ^ (product >> 32)
 }
 
+/// The number of keys of one map that may be the fields of a struct. Encoded, both look alike.
+const MAX_SEPARATE_KEYS: u64 = 32;
 /// The part of a key that a message shows.
 const MAX_SHOWN_BYTES: usize = 64;

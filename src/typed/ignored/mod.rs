@@ -5,8 +5,8 @@
 //!
 //! 1. The decoded value is encoded again. A stored field that is missing there is a *suspect*. It
 //!    may be innocent: it can have an alias, or the type can convert it.
-//! 2. The value of each suspect is replaced by a marker, and the result is decoded. The field is
-//!    ignored if that has no effect.
+//! 2. `probe.rs` replaces the value of each suspect by a marker, and decodes the result. The field
+//!    is ignored if that has no effect.
 //!
 //! The second step is expensive, but only data from before a change of the type has suspects.
 
@@ -16,22 +16,38 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 mod fields;
+mod probe;
 #[cfg(test)]
 mod tests;
 
 use self::fields::Step;
+use self::probe::Probe;
 use super::format::{Format, Stored};
 use crate::state::machine::BoxError;
 
-/// Returns the paths of the outermost fields of `stored` that `decoded` has ignored, except for
+/// Returns the paths of some outermost fields of `stored` that `decoded` has ignored, except for
 /// those that are null, or match one of the `declared` names.
+///
+/// The search fails for a value that cannot be encoded again, and for raw JSON that only its own
+/// type can parse. Such a value counts as complete: its decoding has succeeded, and an error would
+/// stop every server.
 pub(super) fn find<T: Serialize + DeserializeOwned>(
     stored: Stored<'_>,
     decoded: &T,
     declared: &[&str],
+) -> Vec<String> {
+    search(stored, decoded, declared).unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot look for ignored fields");
+        Vec::new()
+    })
+}
+
+fn search<T: Serialize + DeserializeOwned>(
+    stored: Stored<'_>,
+    decoded: &T,
+    declared: &[&str],
 ) -> Result<Vec<String>, BoxError> {
-    // A state that cannot be encoded gets no snapshot, which could replace the stored one.
-    let Ok((format, body)) = encode_again(decoded, stored.format) else { return Ok(Vec::new()) };
+    let (format, body) = encode_again(decoded, stored.format)?;
     if body == stored.body {
         return Ok(Vec::new());
     }
@@ -44,13 +60,9 @@ pub(super) fn find<T: Serialize + DeserializeOwned>(
     let suspects = find_suspects(stored, kept, declared)?;
     drop(body);
 
+    let mut probe = Probe::new::<T>(stored, kept_shape);
     for level in suspects.into_values() {
-        let mut ignored = Vec::new();
-        for suspect in level.into_values() {
-            if is_ignored::<T>(stored, &suspect, kept_shape)? {
-                ignored.push(suspect.path);
-            }
-        }
+        let ignored = ignored_among(level.into_values().collect(), &mut probe)?;
         if !ignored.is_empty() {
             return Ok(ignored);
         }
@@ -58,16 +70,42 @@ pub(super) fn find<T: Serialize + DeserializeOwned>(
     Ok(Vec::new())
 }
 
-/// The fields with one name at one depth that the decoded value lacks.
-struct Suspect {
-    /// The path of the first one.
+/// Fields that the decoded value lacks, and that probably belong to one field of a type.
+struct Suspect<'a> {
+    /// The name and the path of the first one.
+    name: &'a str,
     path: String,
     /// For each field, the offset in the body at which its name ends.
     name_ends: Vec<usize>,
+    /// The fields around the first one that the decoded value has, from the outside in.
+    outer: Vec<OuterField>,
 }
 
-/// The suspects by their depth and their name.
-type Suspects<'a> = BTreeMap<usize, BTreeMap<&'a str, Suspect>>;
+struct OuterField {
+    /// See [`Step::local`].
+    local: u64,
+    name_end: usize,
+}
+
+/// The suspects by their depth and their [group](Step::group).
+type Suspects<'a> = BTreeMap<usize, BTreeMap<u64, Suspect<'a>>>;
+
+/// Returns the paths of the first suspects that are ignored, each with another name.
+fn ignored_among(
+    mut suspects: Vec<Suspect<'_>>,
+    probe: &mut Probe<'_>,
+) -> Result<Vec<String>, BoxError> {
+    suspects.sort_by_key(|suspect| suspect.name_ends[0]);
+
+    let mut ignored: Vec<Suspect<'_>> = Vec::new();
+    for suspect in suspects {
+        let is_new = ignored.iter().all(|known| known.name != suspect.name);
+        if is_new && ignored.len() < MAX_REPORTED && probe.ignores(&suspect)? {
+            ignored.push(suspect);
+        }
+    }
+    Ok(ignored.into_iter().map(|suspect| suspect.path).collect())
+}
 
 /// Encodes a value in the format from which it was decoded, if possible, so that the keys of both
 /// have the same form.
@@ -87,16 +125,16 @@ fn find_suspects<'a>(
     declared: &[&str],
 ) -> Result<Suspects<'a>, BoxError> {
     let mut kept_hashes = Vec::new();
-    fields::for_each(kept, &mut |path| {
+    fields::for_each(kept, &mut |path, _| {
         kept_hashes.extend(path.last().into_iter().flat_map(|field| [field.path, field.local]));
     })?;
     kept_hashes.sort_unstable();
     let is_kept = |hash: u64| kept_hashes.binary_search(&hash).is_ok();
 
     let mut suspects = Suspects::new();
-    fields::for_each(stored, &mut |path| {
+    fields::for_each(stored, &mut |path, is_null| {
         let [outer @ .., field @ Step { name: Some(name), .. }] = path else { return };
-        if is_kept(field.path) || is_declared(path, declared) {
+        if is_null || is_kept(field.path) || is_declared(path, declared) {
             return;
         }
 
@@ -108,9 +146,15 @@ fn find_suspects<'a>(
 
         let level = suspects.entry(path.len()).or_default();
         let Some(name_end) = end_of(name, stored.body) else { return };
-        if level.len() < MAX_SUSPECTS_PER_LEVEL || level.contains_key(name) {
-            let new = || Suspect { path: fields::describe(path), name_ends: Vec::new() };
-            level.entry(name).or_insert_with(new).name_ends.push(name_end);
+        if let Some(suspect) = level.get_mut(&field.group) {
+            suspect.name_ends.push(name_end);
+        } else if level.len() < MAX_SUSPECTS_PER_LEVEL {
+            let outer = outer.iter().filter(|step| is_kept(step.path)).filter_map(|step| {
+                Some(OuterField { local: step.local, name_end: end_of(step.name?, stored.body)? })
+            });
+            let path = fields::describe(path);
+            let suspect = Suspect { name, path, name_ends: vec![name_end], outer: outer.collect() };
+            level.insert(field.group, suspect);
         }
     })?;
     Ok(suspects)
@@ -133,59 +177,7 @@ fn end_of(name: &str, body: &[u8]) -> Option<usize> {
     Some(start + name.len())
 }
 
-/// Returns whether `T` has the same fields, and no trace of a marker, whichever value the suspect
-/// has. Few types accept both a text and a list, and those that do keep the marker.
-fn is_ignored<T: Serialize + DeserializeOwned>(
-    stored: Stored<'_>,
-    suspect: &Suspect,
-    kept_shape: u64,
-) -> Result<bool, BoxError> {
-    for marker in markers(stored.format)? {
-        let body = replace_values(stored, suspect, &marker)?;
-        let Ok(decoded) = (Stored { body: &body, ..stored }).decode::<T>() else {
-            return Ok(false);
-        };
-        drop(body);
-
-        let (format, body) = encode_again(&decoded.value, stored.format)?;
-        let has_marker = body.windows(MARKER.len()).any(|bytes| bytes == MARKER.as_bytes());
-        if has_marker || fields::shape(Stored { format, body: &body, ..stored })? != kept_shape {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-fn markers(format: Format) -> Result<[Vec<u8>; 2], BoxError> {
-    let (_, list) = encode_again(&[MARKER], format)?;
-    let (_, text) = encode_again(&MARKER, format)?;
-    Ok([list, text])
-}
-
-/// Returns the body of `stored`, with `marker` as the value of each field of the suspect.
-fn replace_values(
-    stored: Stored<'_>,
-    suspect: &Suspect,
-    marker: &[u8],
-) -> Result<Vec<u8>, BoxError> {
-    let mut body = Vec::with_capacity(stored.body.len());
-    let mut copied = 0;
-    for &name_end in &suspect.name_ends {
-        let mut start = name_end;
-        if stored.format == Format::Json {
-            let colon = stored.body[name_end..].iter().position(|byte| *byte == b':');
-            start += colon.ok_or("a key has no value")? + 1;
-        }
-
-        body.extend_from_slice(&stored.body[copied..start]);
-        body.extend_from_slice(marker);
-        copied = start + Stored { body: &stored.body[start..], ..stored }.first_value_len()?;
-    }
-    body.extend_from_slice(&stored.body[copied..]);
-    Ok(body)
-}
-
-const MARKER: &str = "kontikiprobesthisfield";
-/// The maximum number of different names that are tested at one depth. A type that rewrites the
-/// keys of a map makes all of them suspects, and each test decodes the whole value.
-const MAX_SUSPECTS_PER_LEVEL: usize = 32;
+/// The maximum number of suspects that are tested at one depth. Each test decodes the value.
+const MAX_SUSPECTS_PER_LEVEL: usize = 256;
+/// The maximum number of fields in one message.
+const MAX_REPORTED: usize = 4;

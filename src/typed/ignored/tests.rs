@@ -18,7 +18,7 @@ fn ignored_except<New: Serialize + DeserializeOwned>(old: Value, declared: &[&st
             let stored = Stored::parse(&bytes, Depth::Command).unwrap();
             let decoded = stored.decode::<New>().unwrap();
 
-            let fields = super::find(stored, &decoded.value, declared).unwrap();
+            let fields = super::search(stored, &decoded.value, declared).unwrap();
             assert!(decoded.may_lack_fields || fields.is_empty(), "{format:?}");
             fields
         });
@@ -41,7 +41,9 @@ struct Item {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tags: Vec<String>,
     #[serde(skip_deserializing)]
-    computed: u8,
+    computed: Option<u8>,
+    #[serde(skip_deserializing)]
+    index: BTreeMap<String, Vec<Self>>,
     #[serde(alias = "document")]
     content: Value,
 }
@@ -58,7 +60,7 @@ struct Shop {
 #[test]
 fn renamed_and_skipped_fields_are_named() {
     assert_eq!(
-        ignored::<Shop>(json!({"owners": {"tea": "ann"}, "_cache": 1})),
+        ignored::<Shop>(json!({"_cache": 1, "owners": {"tea": "ann"}})),
         ["_cache", "owners"]
     );
     assert_eq!(ignored::<Shop>(json!({"items": {"t\n": {"price": 3}}})), [r"items.t\n.price"]);
@@ -74,6 +76,53 @@ fn null_is_harmless() {
 fn field_that_is_read_under_another_name_or_not_written_is_kept() {
     let item = json!({"title": "tea", "tags": [], "computed": 7, "document": {"a": [1]}});
     assert_eq!(ignored::<Shop>(json!({"goods": {"tea": item}})), NONE);
+}
+
+#[test]
+fn content_of_a_field_that_is_only_written_is_no_loss() {
+    let item = json!({"index": {"tea": [{"name": "green"}]}});
+    assert_eq!(ignored::<Vec<Item>>(json!([item, item])), NONE);
+    assert_eq!(ignored::<Vec<Item>>(json!([item, {"price": 3}])), ["[].price"]);
+}
+
+#[test]
+fn alias_in_one_type_hides_no_loss_in_another() {
+    #[derive(Deserialize, Serialize)]
+    #[serde(tag = "type")]
+    enum Entry {
+        Item(Item),
+        Shop(Shop),
+    }
+
+    let items = Value::from_iter((0..100).map(|n| (n.to_string(), json!({"title": "tea"}))));
+    let state = json!([{"items": items}, {"a": {"b": {"title": "tea"}}}]);
+    type Shops = BTreeMap<String, BTreeMap<String, Shop>>;
+    assert_eq!(ignored::<(Shop, Shops)>(state), ["[].a.b.title"]);
+
+    let entries = json!([{"type": "Item", "title": "tea"}, {"type": "Shop", "title": "corner"}]);
+    assert_eq!(ignored::<Vec<Entry>>(entries), ["[].title"]);
+}
+
+#[test]
+fn field_of_a_composite_key_is_found() {
+    #[derive(Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+    struct Key {
+        id: u8,
+    }
+
+    let old_key = BTreeMap::from([("id", 1), ("tenant", 2)]);
+    let mut bytes = Vec::new();
+    Format::Cbor.encode(&BTreeMap::from([(old_key, 3)]), 1, &mut bytes).unwrap();
+    let stored = Stored::parse(&bytes, Depth::State).unwrap();
+    let decoded = stored.decode::<BTreeMap<Key, u8>>().unwrap().value;
+    assert_eq!(super::find(stored, &decoded, &[]), ["[].tenant"]);
+}
+
+#[test]
+fn raw_json_that_cannot_be_searched_stops_no_server() {
+    let stored = Stored::parse(br#"{"b":1e999,"a":"\ud800"}"#, Depth::Command).unwrap();
+    let decoded = stored.decode::<BTreeMap<String, Box<serde_json::value::RawValue>>>().unwrap();
+    assert_eq!(super::find(stored, &decoded.value, &[]), NONE);
 }
 
 #[test]

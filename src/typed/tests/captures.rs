@@ -103,6 +103,7 @@ fn is_cloned(state: &Timed, captures: &Captures<Timed>) -> bool {
 /// Returns the counter in a snapshot that is written after a further command.
 fn saved_counter(state: &mut Timed, captures: &Captures<Timed>) -> Result<u64, BoxError> {
     let captured = captures.capture(state)?;
+    captures.will_change(1);
     state.apply(LogId::default(), ());
 
     let mut bytes = Vec::new();
@@ -181,6 +182,8 @@ fn shared_data_found_in_a_small_state_is_encoded_when_it_is_large() {
 fn shared_data_of_a_large_restored_state_never_reaches_a_snapshot() {
     let (mut state, captures) = Timed::new(LARGE, 0, 30);
     captures.restored(&state, LARGE);
+    // A node tests its state at the start, before any command.
+    assert!(is_cloned(&state, &captures));
 
     let error = saved_counter(&mut state, &captures).unwrap_err().to_string();
     assert!(error.contains("shares mutable data"), "{error}");
