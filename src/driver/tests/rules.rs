@@ -76,6 +76,10 @@ fn one_tick_follows_a_long_pause() {
 #[test]
 fn missed_ticks_count_as_one() {
     let server = TestServer::new(|_| {});
+    // The first election of a new cluster begins at once. Nobody responds to it.
+    server.ticks(2);
+    server.sent();
+
     server.sim.pause(1);
     server.ticks(200);
     server.sim.resume(1);

@@ -138,5 +138,5 @@ fn slow_capture_is_reported_once() {
         server.wait_for(&mut server.call(|raft| async move { raft.snapshot().await })).unwrap();
     }
     let [warning] = &warnings()[..] else { panic!("there is not exactly one warning") };
-    assert!(warning.contains("(`Clone`) took 250 ms") && warning.contains("persistent map"));
+    assert!(warning.contains("for a snapshot took 250 ms") && warning.contains("persistent map"));
 }

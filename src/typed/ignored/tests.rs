@@ -63,7 +63,7 @@ fn renamed_and_skipped_fields_are_named() {
         ignored::<Shop>(json!({"_cache": 1, "owners": {"tea": "ann"}})),
         ["_cache", "owners"]
     );
-    assert_eq!(ignored::<Shop>(json!({"items": {"t\n": {"price": 3}}})), [r"items.t\n.price"]);
+    assert_eq!(ignored::<Shop>(json!({"items": {"t\u{9b}": {"a": 3}}})), [r"items.t\u{9b}.a"]);
     assert_eq!(ignored::<Vec<Item>>(json!([{}, {"price": 0}])), ["[].price"]);
 }
 

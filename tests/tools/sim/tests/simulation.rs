@@ -16,8 +16,13 @@ struct Bank<const DEFECT: u8> {
     balances: [i64; 3],
     #[serde(skip)]
     transfers: u64,
-    /// JSON has no such keys.
-    routes: BTreeMap<(usize, usize), i64>,
+    routes: BTreeMap<(usize, usize), Route>,
+}
+
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+enum Route {
+    #[serde(skip_serializing)]
+    Used,
 }
 
 const NONE: u8 = 0;
@@ -25,7 +30,7 @@ const RANDOM_STATE: u8 = 1;
 const RANDOM_RESPONSE: u8 = 2;
 const SKIPPED_FIELD: u8 = 3;
 const OVERDRAFT: u8 = 4;
-const TUPLE_KEYS: u8 = 5;
+const SKIPPED_VARIANT: u8 = 5;
 const PANIC: u8 = 6;
 
 impl<const DEFECT: u8> State for Bank<DEFECT> {
@@ -40,7 +45,7 @@ impl<const DEFECT: u8> State for Bank<DEFECT> {
             RANDOM_STATE => self.balances[to] += now(),
             RANDOM_RESPONSE => return now(),
             SKIPPED_FIELD => self.transfers += 1,
-            TUPLE_KEYS => _ = self.routes.insert((from, to), amount),
+            SKIPPED_VARIANT => _ = self.routes.insert((from, to), Route::Used),
             PANIC => assert!(is_covered, "too little money"),
             _ => {}
         }
@@ -110,7 +115,7 @@ fn skipped_field_fails() {
 
 #[test]
 fn state_that_cannot_be_encoded_fails() {
-    let text = failure(&bank::<TUPLE_KEYS>());
+    let text = failure(&bank::<SKIPPED_VARIANT>());
     assert!(text.contains("cannot be encoded") && text.contains("routes"), "{text}");
 }
 
