@@ -93,7 +93,7 @@ fn power_failures_during_the_skip_lose_nothing() {
             // Each start gets a little further, until the skip is durable.
             for step in 0.. {
                 let node = machines.member(1, Positions::default()).start().await.unwrap();
-                machines.pause(Duration::from_micros(step * (150 + 37 * seed))).await;
+                machines.pause(Duration::from_micros(step * (50 + 13 * seed))).await;
                 let has_skipped = node.status().last.index > SKIPPED;
                 machines.sim.kill(1);
                 if has_skipped {

@@ -17,7 +17,7 @@ use crate::steps::{cargo_command, chaos_command, output, packages, run};
 /// witness.
 pub(crate) fn upgrade() -> Result<(), String> {
     let servers = build(LAST_RELEASE, "--example kv")?.join("debug/examples/kv");
-    run(chaos_command("upgrade")?.arg(&servers).arg("--same-version"))?;
+    run(chaos_command("upgrade")?.arg(&servers))?;
     run(chaos_command("upgrade-pair")?.arg(servers))
 }
 

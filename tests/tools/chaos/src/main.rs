@@ -48,8 +48,7 @@ fn main() -> ExitCode {
         ["nomad-clients"] => nomad_clients::run(false),
         ["nomad-clients", "curl"] => nomad_clients::run(true),
         ["replace", ref options @ ..] => replace::run(options),
-        ["upgrade", old] => upgrade::run(old, false),
-        ["upgrade", old, "--same-version"] => upgrade::run(old, true),
+        ["upgrade", old] => upgrade::run(old),
         ["upgrade-pair", old] => upgrade::run_pair(old),
         #[cfg(target_os = "linux")]
         ["witness", ref options @ ..] => chaos::witness::run(options),

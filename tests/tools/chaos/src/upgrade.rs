@@ -1,6 +1,5 @@
 //! Upgrades the servers of a real cluster from an earlier release, one after another under load,
-//! and checks that no acknowledged write is lost. Afterwards, the earlier release must not start,
-//! unless it has the same version of the data.
+//! and checks that no acknowledged write is lost. Afterwards, the earlier release must not start.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,26 +14,17 @@ use crate::stores;
 use crate::wall::{self, pause};
 
 /// `old` is the path of the earlier release of `kv`.
-pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
+pub(crate) fn run(old: &str) -> Result<(), String> {
     println!("== upgrade: from {old}");
     server::build()?;
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     let mut cluster = start(old, 3, directory.path(), &[])?;
     let load = Load::start(&cluster);
-    let mut installed = upgrade(&mut cluster, old, &load);
-    if has_same_version {
-        // The upgrade has activated nothing new, so all servers can be rolled back without a pin.
-        for program in [old, PROGRAM] {
-            let install = |number| install_when_permitted(&mut cluster, number, program, &load);
-            installed = installed.and_then(|()| (0..3).try_for_each(install));
-        }
-    }
+    let installed = upgrade(&mut cluster, old, &load);
     let (acknowledged, _) = load.stop()?;
     installed?;
     check(&mut cluster, &acknowledged)?;
-    if !has_same_version {
-        reject_old_release(&mut cluster[0], old)?;
-    }
+    reject_old_release(&mut cluster[0], old)?;
     for server in &mut cluster {
         server.kill();
     }
@@ -42,7 +32,7 @@ pub(crate) fn run(old: &str, has_same_version: bool) -> Result<(), String> {
 }
 
 /// Upgrades two servers with a witness. In each combination of releases, each server must continue
-/// while the other one is off. The earlier release must have the same version of the data.
+/// while the other one is off.
 pub(crate) fn run_pair(old: &str) -> Result<(), String> {
     println!("== upgrade: a pair with a witness from {old}");
     server::build()?;
@@ -53,16 +43,7 @@ pub(crate) fn run_pair(old: &str) -> Result<(), String> {
     let mut pair = start(old, 2, directory.path(), &options)?;
     wait_for_witness(&pair)?;
     let load = Load::start(&pair);
-    // The first server is rolled back twice: beside an old server, and beside a new one.
-    let steps = [(0, PROGRAM), (0, old), (0, PROGRAM), (1, PROGRAM), (0, old), (0, PROGRAM)];
-    let installed = steps.into_iter().try_for_each(|(number, program)| {
-        pair[number].kill();
-        // Each client may still receive the response to one earlier write.
-        let before = load.writes();
-        until("the other server continues alone", || load.writes() > before + 20)?;
-        install(&mut pair[number], program, &load)?;
-        wait_for_witness(&pair)
-    });
+    let installed = upgrade_pair(&mut pair, old, &load);
     let (acknowledged, _) = load.stop()?;
     installed?;
     check(&mut pair, &acknowledged)?;
@@ -154,6 +135,29 @@ fn upgrade(cluster: &mut [Server], old: &str, load: &Load) -> Result<(), String>
     // Clients write in the new format.
     pause(5_000);
     Ok(())
+}
+
+/// Upgrades both servers. The first one returns to the old release twice: beside an old server, and
+/// beside a new one while the version is held.
+fn upgrade_pair(pair: &mut [Server], old: &str, load: &Load) -> Result<(), String> {
+    let (kv, address) = (Client::new(Duration::from_secs(10)), pair[0].http.clone());
+    let mut install_all = |steps: &[(usize, &str)]| {
+        steps.iter().try_for_each(|&(number, program)| {
+            pair[number].kill();
+            // Each client may still receive the response to one earlier write.
+            let before = load.writes();
+            until("the other server continues alone", || load.writes() > before + 20)?;
+            install(&mut pair[number], program, load)?;
+            wait_for_witness(pair)
+        })
+    };
+    install_all(&[(0, PROGRAM), (0, old), (0, PROGRAM)])?;
+    kv.hold_version(&address, true)?;
+    install_all(&[(1, PROGRAM), (0, old), (0, PROGRAM)])?;
+    kv.hold_version(&address, false)?;
+    // Each server also continues alone with the new version.
+    pause(5_000);
+    install_all(&[(1, PROGRAM), (0, PROGRAM)])
 }
 
 /// Checks that the old release stops with an explanation, and that the data stays usable.
