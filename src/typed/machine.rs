@@ -64,7 +64,7 @@ struct Machine<S> {
 
 impl<S: State> Machine<S> {
     fn create(mut initial: S, always_clones: bool) -> (Box<dyn StateMachine>, Shared<S>) {
-        // The default `needs` fails the build if the version was raised, but only if it is compiled.
+        // The default `needs` rejects a raised version at build time, but only if it is compiled.
         let _: fn(&S::Command) -> u32 = S::needs;
 
         // A server that joins the cluster decodes this state, and must end up with the same one.
@@ -113,7 +113,7 @@ impl<S: State> Machine<S> {
             // Readers need not wait until the old state is dropped.
             drop(old);
 
-            // A panic of `Clone` or `Serialize` must not stop the node. The next snapshot reports it.
+            // A panic of `Clone` or `Serialize` must not stop the node. A snapshot will report it.
             let try_clone = || shared.read(|state| captures.restored(state, snapshot.bytes));
             let _ = catch_unwind(AssertUnwindSafe(try_clone));
         }

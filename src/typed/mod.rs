@@ -176,8 +176,8 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Rebuilds derived data that is not stored, such as an index with `#[serde(skip)]`.
     ///
     /// The node calls this method for the initial state, and after each decoding of a state, before
-    /// any other use. It also decodes copies to check snapshots and backups, so the method must have
-    /// no side effects. The result must be the same as if `apply` had maintained the data.
+    /// any other use. It also decodes copies to check snapshots and backups, so the method must
+    /// have no side effects. The result must be the same as if `apply` had maintained the data.
     #[doc(alias("after_load", "rebuild_index"))]
     fn restored(&mut self) {}
 

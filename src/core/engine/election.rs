@@ -14,8 +14,8 @@ pub(crate) enum HeadStart {
     /// The node has formed the cluster, or its log is in memory. It campaigns at once if it is the
     /// only voter.
     AtOnce,
-    /// The node has formed a cluster, and should be its first leader. It campaigns even if there are
-    /// other voters.
+    /// The node has formed a cluster, and should be its first leader. It campaigns even if there
+    /// are other voters.
     Preferred,
     /// The node has restarted. If it is the only voter, it campaigns after three heartbeats. Its
     /// disk may be an old image, from before other servers have joined. Their leader then stops it.

@@ -69,7 +69,7 @@ impl Applier {
         }
     }
 
-    /// Reports that the state has lost stored data, or is complete again, like the result of a test.
+    /// Reports that the state has lost stored data, or is complete again, like a test result.
     pub(super) fn report_loss(&mut self) {
         let loss = self.node.shared.applying.loss.reason();
         if self.has_reported_loss != loss.is_some() {

@@ -1,8 +1,10 @@
-//! Takes the bytes out of a `Vec<u8>`, which serde presents as a sequence of separate numbers.
+//! Reads and writes a `Vec<u8>`, which serde treats as a sequence of separate numbers.
 
 use std::any::type_name;
 use std::fmt::Error;
 
+use serde::de::value::U8Deserializer;
+use serde::de::{DeserializeSeed, SeqAccess, Visitor};
 use serde::ser::Impossible;
 use serde::{Serialize, Serializer};
 
@@ -16,6 +18,48 @@ pub(super) fn is_byte<T>() -> bool {
 /// Returns an item for whose type [`is_byte`] holds. The compiler reduces this call to a load.
 pub(super) fn to_byte(item: impl Serialize) -> u8 {
     item.serialize(OnlyByte).expect("the item is a `u8`")
+}
+
+/// Passes bytes to `visitor` as a sequence, and checks that it has read all of them.
+pub(super) fn visit<'de, V: Visitor<'de>>(
+    bytes: &[u8],
+    visitor: V,
+) -> Result<V::Value, super::Error> {
+    let mut is_complete = false;
+    let value = visitor.visit_seq(Elements { unread: bytes, is_complete: &mut is_complete })?;
+    if is_complete { Ok(value) } else { Err(super::Error::too_many_elements()) }
+}
+
+/// The visitor owns this sequence, so that its loop keeps the position in a register. With a
+/// reference to serde's `SeqDeserializer`, it stores the position after each byte.
+struct Elements<'a> {
+    unread: &'a [u8],
+    is_complete: &'a mut bool,
+}
+
+impl<'de> SeqAccess<'de> for Elements<'_> {
+    type Error = super::Error;
+
+    #[inline]
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Self::Error> {
+        let Some(byte) = self.unread.split_off_first() else { return Ok(None) };
+        seed.deserialize(U8Deserializer::new(*byte)).map(Some)
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.unread.len())
+    }
+}
+
+impl Drop for Elements<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        *self.is_complete = self.unread.is_empty();
+    }
 }
 
 struct OnlyByte;

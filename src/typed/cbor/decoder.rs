@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use serde::de::value::{MapAccessDeserializer, SeqDeserializer};
+use serde::de::value::MapAccessDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer as _, MapAccess, SeqAccess,
     Visitor,
 };
 
 use super::items::{Item, Items};
-use super::{Decoded, Error, Tally};
+use super::{Decoded, Error, Tally, byte_list};
 use crate::typed::Input;
 
 /// Which distinctions the decoder hides from a type, because JSON lacks them.
@@ -145,9 +145,42 @@ impl<'de> Decoder<'de> {
             item if self.is_in_key && self.reading.hides_number_keys && wanted == Wanted::Any => {
                 convert_key(item, Wanted::Text)
             }
-            item if self.is_in_key => convert_key(item, wanted),
+            item if self.is_in_key && matches!(wanted, Wanted::Integer | Wanted::Text) => {
+                convert_key(item, wanted)
+            }
             item => item,
         })
+    }
+
+    /// Returns whether the caller can read the next item directly, because `is_expected` holds for
+    /// it. Most items are what their type asks for, and [`next`](Self::next) is much slower.
+    #[inline]
+    fn begin_expected(
+        &mut self,
+        is_expected: impl FnOnce(&mut Items<'de>) -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
+        self.implicit_somes = 0;
+        Ok(self.peeked.is_none() && is_expected(&mut self.items)?)
+    }
+
+    #[inline]
+    fn visit_integer<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+        if self.begin_expected(Items::is_unsigned)? {
+            return visitor.visit_u64(self.items.unsigned()?);
+        }
+        self.visit(Wanted::Integer, visitor)
+    }
+
+    #[inline]
+    fn visit_text<V: Visitor<'de>>(
+        &mut self,
+        wanted: Wanted,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        if self.begin_expected(Items::is_text)? {
+            return self.items.visit_text(visitor);
+        }
+        self.visit(wanted, visitor)
     }
 
     #[inline]
@@ -197,9 +230,7 @@ impl<'de> Decoder<'de> {
         match self.next(wanted)? {
             Item::Array(len) => self.visit_content(len, |content| visitor.visit_seq(content)),
             Item::Bool(value) => visitor.visit_bool(value),
-            Item::ByteList(bytes) => {
-                SeqDeserializer::new(bytes.iter().copied()).deserialize_any(visitor)
-            }
+            Item::ByteList(bytes) => byte_list::visit(&bytes, visitor),
             Item::ByteString(Cow::Borrowed(bytes)) => visitor.visit_borrowed_bytes(bytes),
             Item::ByteString(Cow::Owned(bytes)) => visitor.visit_byte_buf(bytes),
             Item::Extension => self.nested(|decoder| visitor.visit_newtype_struct(decoder)),
@@ -227,7 +258,7 @@ impl<'de> Decoder<'de> {
             let mut content = Content { decoder, remaining: len };
             let value = visit(&mut content)?;
             if content.has_next()? {
-                return Err(Error::new("the value has more elements than its type"));
+                return Err(Error::too_many_elements());
             }
             Ok(value)
         })
@@ -253,24 +284,51 @@ macro_rules! forward {
     )*};
 }
 
+macro_rules! integers {
+    ($($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.visit_integer(visitor)
+        }
+    )*};
+}
+
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
     forward! { Any: deserialize_any() deserialize_ignored_any() }
     forward! { Bytes: deserialize_byte_buf() deserialize_bytes() }
-    forward! { Integer:
-        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
-        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
-    }
     forward! { Other:
-        deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
-        deserialize_identifier() deserialize_map() deserialize_struct(Name, &'static [Name])
+        deserialize_bool() deserialize_char() deserialize_f32()
+        deserialize_map() deserialize_struct(Name, &'static [Name])
         deserialize_unit() deserialize_unit_struct(Name)
     }
     forward! { Sequence:
         deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(Name, usize)
     }
-    forward! { Text: deserialize_str() deserialize_string() }
+    integers! {
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+    }
+
+    #[inline]
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.begin_expected(Items::is_f64)? {
+            return visitor.visit_f64(self.items.f64()?);
+        }
+        self.visit(Wanted::Other, visitor)
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit_text(Wanted::Other, visitor)
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit_text(Wanted::Text, visitor)
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit_text(Wanted::Text, visitor)
+    }
 
     /// Passes small numbers with 128 bits, too, because a visitor may accept nothing else.
     fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -6,6 +6,7 @@ use std::io::{self, BufRead as _};
 use cbor4ii::core::dec::{self, Decode, Reference};
 use cbor4ii::core::types::{Array, Bytes, Map, Negative, Tag, UncheckedStr};
 use cbor4ii::core::{major, marker};
+use serde::de::Visitor;
 
 use super::{Error, TAG_BYTE_LIST, TAG_EXTENSION, TAG_SOME};
 use crate::typed::Input;
@@ -39,7 +40,7 @@ impl<'de> Items<'de> {
     pub(super) fn next(&mut self) -> Result<Item<'de>, Error> {
         let first = self.peek()?;
         Ok(match dec::if_major(first) {
-            major::UNSIGNED => Item::U64(u64::decode(self)?),
+            major::UNSIGNED => Item::U64(self.unsigned()?),
             major::NEGATIVE => negative(Negative::<u64>::decode(self)?.0.into())?,
             major::BYTES => Item::ByteString(self.byte_string()?),
             major::STRING => Item::Text(self.text()?),
@@ -55,6 +56,50 @@ impl<'de> Items<'de> {
     pub(super) fn may_be_option(&mut self) -> Result<bool, Error> {
         let first = self.peek()?;
         Ok(first == marker::NULL || first == LONG_TAG)
+    }
+
+    #[inline]
+    pub(super) fn is_f64(&mut self) -> Result<bool, Error> {
+        Ok(self.peek()? == marker::F64)
+    }
+
+    #[inline]
+    pub(super) fn is_text(&mut self) -> Result<bool, Error> {
+        Ok(dec::if_major(self.peek()?) == major::STRING)
+    }
+
+    #[inline]
+    pub(super) fn is_unsigned(&mut self) -> Result<bool, Error> {
+        Ok(dec::if_major(self.peek()?) == major::UNSIGNED)
+    }
+
+    #[inline]
+    pub(super) fn f64(&mut self) -> Result<f64, Error> {
+        Ok(f64::decode(self)?)
+    }
+
+    #[inline]
+    pub(super) fn unsigned(&mut self) -> Result<u64, Error> {
+        Ok(u64::decode(self)?)
+    }
+
+    /// Passes a text to `visitor`. A stream lends it from its buffer if all of it is there, so that
+    /// the names of fields need no allocation.
+    pub(super) fn visit_text<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+        if let Input::Stream(stream) = &mut self.0 {
+            let mut buffered = Items(Input::Bytes(stream.buffer()));
+            if let Ok(text) = buffered.text() {
+                let len = stream.buffer().len() - buffered.available_bytes();
+                let value = visitor.visit_str(&text);
+                stream.consume(len);
+                return value;
+            }
+        }
+
+        match self.text()? {
+            Cow::Borrowed(text) => visitor.visit_borrowed_str(text),
+            Cow::Owned(text) => visitor.visit_string(text),
+        }
     }
 
     /// Reads the marker that ends an array or a map, if it is next.
@@ -117,7 +162,7 @@ impl<'de> Items<'de> {
     fn simple(&mut self, first: u8) -> Result<Item<'de>, Error> {
         match first {
             marker::F32 => Ok(Item::F32(f32::decode(self)?)),
-            marker::F64 => Ok(Item::F64(f64::decode(self)?)),
+            marker::F64 => Ok(Item::F64(self.f64()?)),
             marker::NULL => {
                 dec::Read::advance(self, 1);
                 Ok(Item::Null)

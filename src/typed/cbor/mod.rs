@@ -61,8 +61,8 @@ pub(super) fn tally<T: Serialize>(value: &T) -> Result<Tally, BoxError> {
 /// Decodes a value. An error names the path to the field.
 ///
 /// Some types keep their values only because JSON lacks a distinction; see [`Reading`]. Nothing in
-/// serde's interface reveals such a type. So if the exact reading fails, or its result lacks options
-/// or byte strings that were stored, this function tries the others.
+/// serde's interface reveals such a type. So if the exact reading fails, or its result lacks
+/// options or byte strings that were stored, this function tries the others.
 pub(super) fn decode<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     max_depth: usize,
@@ -155,6 +155,10 @@ impl Error {
     #[cold]
     fn new(error: impl Into<BoxError>) -> Self {
         Self(Box::new(error.into()))
+    }
+
+    fn too_many_elements() -> Self {
+        Self::new("the value has more elements than its type")
     }
 }
 

@@ -77,6 +77,24 @@ fn stored_json_and_message_pack_keep_their_meaning() {
 }
 
 #[test]
+fn stream_may_end_its_buffer_at_any_byte() {
+    let bytes = encode(&command());
+    for len in 0..bytes.len() {
+        let (first, rest) = bytes.split_at(len);
+        let decoded = format::decode_cbor_stream::<Command>(&mut first.chain(rest));
+        assert_eq!(decoded.unwrap(), command());
+    }
+}
+
+#[test]
+fn list_of_bytes_must_fit_into_an_array() {
+    let bytes = encode(&vec![1_u8, 2, 3]);
+    assert_eq!(decode::<[u8; 3]>(&bytes).unwrap(), [1, 2, 3]);
+    decode::<[u8; 2]>(&bytes).unwrap_err();
+    decode::<[u8; 4]>(&bytes).unwrap_err();
+}
+
+#[test]
 fn list_of_bytes_takes_one_byte_for_each() {
     let list = vec![200_u8; 100_000];
     assert!(encode(&list).len() < 100_020);

@@ -1,4 +1,5 @@
-//! The data versions with envelopes: upgrades, downgrades, pins, witnesses, backups and stored data.
+//! The data versions with envelopes: upgrades, downgrades, pins, witnesses, backups and stored
+//! data.
 
 use std::sync::Arc;
 

@@ -66,7 +66,10 @@ fn oldest_snapshot_and_restored_backup_are_used() {
     });
     assert_eq!(server.rehearse(), 3);
     let recording = std::fs::read(server.recording()).unwrap();
-    assert!(String::from_utf8_lossy(&recording).contains(r#"{"items":{"tea":501}}"#));
+
+    let mut last_state = Vec::new();
+    Stock::encode(&Stock { items: [tea(501)].into() }, &mut last_state).unwrap();
+    assert!(recording.windows(last_state.len()).any(|bytes| bytes == last_state));
 }
 
 /// Starts a cluster of two servers, which applies two commands. Returns the leader's place.

@@ -95,8 +95,8 @@ impl Rehearsal {
     /// one without any state, for example with a database in a new temporary directory.
     ///
     /// The new release restores each state of the old one, and writes it again. The result must be
-    /// equal to its own snapshot, so equal states must have equal snapshots. Only in typed values, the
-    /// order of the fields of an object does not matter.
+    /// equal to its own snapshot, so equal states must have equal snapshots. Only in typed values,
+    /// the order of the fields of an object does not matter.
     pub fn state_machine(
         runtime: impl Runtime,
         open: impl Fn() -> Box<dyn StateMachine> + Send + Sync + 'static,
