@@ -225,6 +225,8 @@ pub(crate) struct Formation {
     /// The number of the current round. Late responses to earlier rounds are ignored.
     round: u64,
     responses: BTreeMap<String, Introduction>,
+    /// The addresses that have got a second request in this round.
+    asked_again: BTreeSet<String>,
     /// The responses of the previous round, if they allow forming a cluster.
     previous_responses: Option<BTreeMap<String, Introduction>>,
     /// The cluster of this server's old data. The server neither forms nor joins another one.
@@ -240,6 +242,7 @@ impl Formation {
             addresses: addresses.into_iter().cloned().collect(),
             round: 0,
             responses: BTreeMap::new(),
+            asked_again: BTreeSet::new(),
             previous_responses: None,
             former: None,
         }
@@ -262,7 +265,16 @@ impl Formation {
     pub(crate) fn start_round(&mut self) -> (u64, Vec<String>) {
         self.round += 1;
         self.responses.clear();
+        self.asked_again.clear();
         (self.round, self.others().cloned().collect())
+    }
+
+    /// Returns the number of the round if the server at `address`, which runs now, should get a
+    /// second request. It gets only one, so that two servers cannot keep each other busy.
+    pub(crate) fn ask_again(&mut self, address: &str) -> Option<u64> {
+        let is_listed = self.others().any(|other| other == address);
+        let is_awaited = is_listed && !self.responses.contains_key(address);
+        (is_awaited && self.asked_again.insert(address.to_owned())).then_some(self.round)
     }
 
     /// Records the response of the server at `address` in a round.
@@ -275,6 +287,13 @@ impl Formation {
     /// Returns whether all servers have responded in this round.
     pub(crate) fn is_complete(&self) -> bool {
         self.others().all(|address| self.responses.contains_key(address))
+    }
+
+    /// Returns whether all servers have responded, and none differently than in the previous round.
+    pub(crate) fn is_stable(&self) -> bool {
+        let is_unchanged =
+            self.previous_responses.as_ref().is_none_or(|old| *old == self.responses);
+        self.is_complete() && is_unchanged
     }
 
     /// Decides whether this uninitialized server joins a cluster, forms one or waits, after a round
@@ -433,6 +452,17 @@ mod tests {
     fn introductions_survive_encoding() {
         for introduction in [uninitialized(2), member(2, 9, founders([1, 2, 3]))] {
             assert_eq!(Introduction::decode(introduction.encode()), Ok(introduction));
+        }
+    }
+
+    #[test]
+    fn silent_server_is_asked_again_once_in_each_round() {
+        let mut formation = formation();
+        for _ in 0..2 {
+            let (round, _) = formation.start_round();
+            formation.handle_response(round, "b", uninitialized(2));
+            let asked = ["a", "b", "c", "c", "d"].map(|address| formation.ask_again(address));
+            assert_eq!(asked, [None, None, Some(round), None, None]);
         }
     }
 

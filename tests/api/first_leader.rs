@@ -33,6 +33,26 @@ fn new_cluster_of_three_is_ready_before_its_first_election_timeout() {
 }
 
 #[test]
+fn cluster_is_ready_soon_after_its_last_server_has_started() {
+    for seed in 0..5 {
+        run_with_seed(seed, |machines| async move {
+            let mut nodes = Vec::new();
+            for n in 1..=3 {
+                machines.pause(3 * TICK).await;
+                nodes.push(machines.member(n, Journal::default()).start().await.unwrap());
+            }
+
+            let began = machines.sim.elapsed();
+            for node in &nodes {
+                node.ready(LIMIT).await.unwrap();
+            }
+            let waited = machines.sim.elapsed() - began;
+            assert!(waited < 6 * TICK, "{waited:?}");
+        });
+    }
+}
+
+#[test]
 fn restarted_single_server_waits_for_three_heartbeats() {
     run(|machines| async move {
         machines.single(Journal::default()).await.shutdown().await.unwrap();

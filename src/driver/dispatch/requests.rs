@@ -188,6 +188,8 @@ impl Driver {
     /// Responds to a server that looks for a cluster.
     fn introduce(&mut self, id: RequestId, sender: Member) {
         let Self { node, forming, members, .. } = self;
+        forming.note_searcher(node, &sender.address);
+
         let DiscoveryResponse { reply, needs_approval } = forming.introduce(node, &sender);
         let approved =
             if needs_approval { members.admission.check_approval(node, &sender) } else { Ok(()) };

@@ -192,7 +192,11 @@ impl Forming {
         let is_accepted = matches!(self.state, Phase::CatchingUp(_));
         if !is_accepted && let Some(search) = &mut self.search {
             search.handle_response(round, address, result);
-            return None;
+
+            // Responses that keep changing wait for a tick, or the rounds would never pause.
+            let can_continue =
+                matches!(self.state, Phase::Searching) && search.formation.is_stable();
+            return if can_continue { self.search(node) } else { None };
         }
 
         // A member asks to find members with new addresses. A restarted single voter also asks
@@ -506,6 +510,17 @@ impl Forming {
         node.shared.show(|status| status.join_error.clone_from(&error));
         if let Some(error) = error {
             tracing::warn!(error = %Chain(&error), "not part of a cluster yet");
+        }
+    }
+
+    /// Notes that the server at `address` runs, because it has sent a discovery request. If it has
+    /// started after this one, it has missed the request of the current round.
+    pub(super) fn note_searcher(&mut self, node: &mut NodeContext, address: &str) {
+        if matches!(self.state, Phase::Searching)
+            && let Some((round, deadline)) =
+                self.search.as_mut().and_then(|own| own.ask_again(address))
+        {
+            request_introduction(node, round, address.to_owned(), deadline);
         }
     }
 

@@ -267,6 +267,15 @@ impl Search {
         }
     }
 
+    /// Returns the number and the deadline of the current round, if it should repeat its request to
+    /// `address`.
+    pub(super) fn ask_again(&mut self, address: &str) -> Option<(u64, Instant)> {
+        if !self.is_requesting {
+            return None;
+        }
+        Some((self.formation.ask_again(address)?, self.ends_at))
+    }
+
     /// Returns what to do next, if anything.
     pub(super) fn next_step(&mut self, now: Instant) -> Option<Decision> {
         let has_ended = now >= self.ends_at;
