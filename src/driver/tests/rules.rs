@@ -75,10 +75,11 @@ fn one_tick_follows_a_long_pause() {
 /// After a long pause, pending messages are processed before an election starts.
 #[test]
 fn missed_ticks_count_as_one() {
-    let server = TestServer::new(|_| {});
-    // The first election of a new cluster begins at once. Nobody responds to it.
-    server.ticks(2);
-    server.sent();
+    // The preferred first leader would campaign at once.
+    let server = TestServer::uninitialized(|_| {});
+    let mut formed = server.form_with(|members| members[1].priority = 1);
+    server.turn();
+    formed.poll().unwrap().unwrap();
 
     server.sim.pause(1);
     server.ticks(200);

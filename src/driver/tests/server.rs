@@ -162,14 +162,22 @@ impl TestServer {
 
     /// Forms a cluster of three.
     pub(super) fn form(&self) -> Call<Result<ClusterId, BootstrapError>> {
+        self.form_with(|_| {})
+    }
+
+    /// Like [`form`](Self::form), but `prepare` can change the members.
+    pub(super) fn form_with(
+        &self,
+        prepare: impl FnOnce(&mut [Member]),
+    ) -> Call<Result<ClusterId, BootstrapError>> {
         // Without the version, the server would announce it first.
         let voter = |n: u64| {
             let member = Member::voter(n.into(), format!("a{n}")).with_name(format!("n{n}"));
             Member { version: Version::FIRST, ..member }
         };
-        self.call(
-            move |raft| async move { raft.bootstrap((1..=3).map(voter).collect(), "test").await },
-        )
+        let mut members: Vec<Member> = (1..=3).map(voter).collect();
+        prepare(&mut members);
+        self.call(move |raft| async move { raft.bootstrap(members, "test").await })
     }
 
     /// Returns an uninitialized server.
