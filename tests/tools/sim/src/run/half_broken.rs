@@ -230,7 +230,9 @@ impl Run {
         let raft = self.cluster.raft(n);
         let is_useless = match fault.defect {
             // With the witness, a leader needs no link.
-            Defect::Egress | Defect::Ingress => !options.witness,
+            Defect::Egress => !options.witness,
+            // An echo that was on its way still arrives, and looks like a leader's message.
+            Defect::Ingress => !options.witness && options.echo_ppm == 0,
             // A host without a busy replica does not write.
             Defect::HungDisk => options.groups == 0,
             _ => false,
