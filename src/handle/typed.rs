@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Raft;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::common::version::Version;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::{Freshness, ReadError};
@@ -35,6 +36,7 @@ impl Raft {
         self.shared().max_command_bytes
     }
 
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn active_version(&self) -> Version {
         self.with_state(|node| node.membership.version())
     }
