@@ -184,6 +184,24 @@ impl<'de> Decoder<'de> {
     }
 
     #[inline]
+    fn visit_sequence<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+        if self.begin_expected(Items::is_array)? {
+            let len = self.items.begin_array()?;
+            return self.visit_content(len, |content| visitor.visit_seq(content));
+        }
+        self.visit(Wanted::Sequence, visitor)
+    }
+
+    #[inline]
+    fn visit_map<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+        if self.begin_expected(Items::is_map)? {
+            let len = self.items.begin_map()?;
+            return self.visit_content(len, |content| visitor.visit_map(content));
+        }
+        self.visit(Wanted::Other, visitor)
+    }
+
+    #[inline]
     fn next_stored(&mut self) -> Result<Item<'de>, Error> {
         if let Some(item) = self.peeked.take() {
             return Ok(item);
@@ -284,10 +302,14 @@ macro_rules! forward {
     )*};
 }
 
-macro_rules! integers {
-    ($($method:ident)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.visit_integer(visitor)
+macro_rules! direct {
+    ($visit:ident: $($method:ident($($argument:ty),*))*) => {$(
+        fn $method<V: Visitor<'de>>(
+            self,
+            $(_: $argument,)*
+            visitor: V,
+        ) -> Result<V::Value, Error> {
+            self.$visit(visitor)
         }
     )*};
 }
@@ -299,15 +321,15 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     forward! { Bytes: deserialize_byte_buf() deserialize_bytes() }
     forward! { Other:
         deserialize_bool() deserialize_char() deserialize_f32()
-        deserialize_map() deserialize_struct(Name, &'static [Name])
         deserialize_unit() deserialize_unit_struct(Name)
     }
-    forward! { Sequence:
+    direct! { visit_map: deserialize_map() deserialize_struct(Name, &'static [Name]) }
+    direct! { visit_sequence:
         deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(Name, usize)
     }
-    integers! {
-        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
-        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+    direct! { visit_integer:
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
     }
 
     #[inline]
@@ -374,7 +396,12 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         _: &'static [Name],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        match self.next(Wanted::Other)? {
+        let item = if self.begin_expected(Items::is_map)? {
+            Item::Map(self.items.begin_map()?)
+        } else {
+            self.next(Wanted::Other)?
+        };
+        match item {
             Item::Map(len) => self.visit_content(len, |content| {
                 visitor.visit_enum(MapAccessDeserializer::new(content))
             }),

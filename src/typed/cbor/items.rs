@@ -44,8 +44,8 @@ impl<'de> Items<'de> {
             major::NEGATIVE => negative(Negative::<u64>::decode(self)?.0.into())?,
             major::BYTES => Item::ByteString(self.byte_string()?),
             major::STRING => Item::Text(self.text()?),
-            major::ARRAY => Item::Array(Array::len(self)?),
-            major::MAP => Item::Map(Map::len(self)?),
+            major::ARRAY => Item::Array(self.begin_array()?),
+            major::MAP => Item::Map(self.begin_map()?),
             major::TAG => self.tagged()?,
             _ => self.simple(first)?,
         })
@@ -56,6 +56,16 @@ impl<'de> Items<'de> {
     pub(super) fn may_be_option(&mut self) -> Result<bool, Error> {
         let first = self.peek()?;
         Ok(first == marker::NULL || first == LONG_TAG)
+    }
+
+    #[inline]
+    pub(super) fn is_array(&mut self) -> Result<bool, Error> {
+        Ok(dec::if_major(self.peek()?) == major::ARRAY)
+    }
+
+    #[inline]
+    pub(super) fn is_map(&mut self) -> Result<bool, Error> {
+        Ok(dec::if_major(self.peek()?) == major::MAP)
     }
 
     #[inline]
@@ -71,6 +81,16 @@ impl<'de> Items<'de> {
     #[inline]
     pub(super) fn is_unsigned(&mut self) -> Result<bool, Error> {
         Ok(dec::if_major(self.peek()?) == major::UNSIGNED)
+    }
+
+    #[inline]
+    pub(super) fn begin_array(&mut self) -> Result<Option<usize>, Error> {
+        Ok(Array::len(self)?)
+    }
+
+    #[inline]
+    pub(super) fn begin_map(&mut self) -> Result<Option<usize>, Error> {
+        Ok(Map::len(self)?)
     }
 
     #[inline]
