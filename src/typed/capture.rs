@@ -234,19 +234,30 @@ impl<S: State> Captures<S> {
     /// Times both ways. Keeps the clone, unless a large state will be encoded in any case.
     fn begin_trial(&self, state: &S, findings: &mut Findings<S>) {
         let (clone, clone_time) = self.timed(|| state.clone());
-        let mut bytes = 0;
-        let count = |chunk: &[u8]| {
-            bytes += chunk.len();
-            Ok(())
-        };
-        let (_, encode_time) = self.timed(|| encode_in_chunks(&clone, count));
+        let bytes = findings.bytes;
+        let encode_time = self.estimate_encoding(&clone, bytes);
         findings.timing = Timing { bytes, clone: clone_time, encode: encode_time };
 
         if bytes <= SMALL_BYTES || !findings.timing.is_encoding_quicker() {
             let earlier_changes = self.changes.load(Ordering::SeqCst);
-            findings.trial =
-                hash(&clone, bytes).map(|hash| Trial { clone, bytes, hash, earlier_changes });
+            findings.trial = hash(&clone, usize::MAX)
+                .map(|(hash, bytes)| Trial { clone, bytes, hash, earlier_changes });
         }
+    }
+
+    /// Returns how long it takes to encode a state of about `bytes`. Commands wait meanwhile, so
+    /// only its beginning is timed.
+    fn estimate_encoding(&self, state: &S, bytes: usize) -> Duration {
+        let mut timed_bytes = 0;
+        let count = |chunk: &[u8]| {
+            timed_bytes += chunk.len();
+            if timed_bytes > MAX_TIMED_BYTES {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            Ok(())
+        };
+        let (_, time) = self.timed(|| encode_in_chunks(state, count));
+        time.mul_f64(bytes.max(timed_bytes) as f64 / timed_bytes.max(1) as f64)
     }
 
     fn timed<T>(&self, work: impl FnOnce() -> T) -> (T, Duration) {
@@ -277,12 +288,13 @@ impl Timing {
 
 impl<S: State> Trial<S> {
     fn has_changed(&self) -> bool {
-        hash(&self.clone, self.bytes) != Some(self.hash)
+        hash(&self.clone, self.bytes) != Some((self.hash, self.bytes))
     }
 }
 
-/// Hashes the encoding of a state. Returns `None` if that fails, or has more than `max_bytes`.
-fn hash<S: State>(state: &S, max_bytes: usize) -> Option<u64> {
+/// Returns the hash and the length of a state's encoding, or `None` if that fails, or has more than
+/// `max_bytes`.
+fn hash<S: State>(state: &S, max_bytes: usize) -> Option<(u64, usize)> {
     let mut hasher = DefaultHasher::new();
     let mut remaining = max_bytes;
     let hashed = encode_in_chunks(state, |chunk| {
@@ -290,7 +302,7 @@ fn hash<S: State>(state: &S, max_bytes: usize) -> Option<u64> {
         hasher.write(chunk);
         Ok(())
     });
-    hashed.ok().map(|()| hasher.finish())
+    hashed.ok().map(|()| (hasher.finish(), max_bytes - remaining))
 }
 
 fn encode_in_chunks<S: State>(
@@ -317,6 +329,8 @@ impl Write for ChunkWriter<'_> {
 
 /// The size up to which a state is always encoded. That takes about a millisecond.
 const SMALL_BYTES: usize = 1 << 20;
+/// The part of a large state whose encoding a trial times.
+const MAX_TIMED_BYTES: usize = 8 << 20;
 /// The time below which a clone counts as quick, because the measurement says little.
 const MIN_CLONE_TIME: Duration = Duration::from_micros(500);
 /// The longest expected time for which commands wait for the trial of a large state.
