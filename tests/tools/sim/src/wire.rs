@@ -419,9 +419,17 @@ impl WatchedTransport {
         let clock = self.sim.process(0);
         let inner = Arc::clone(&self.inner);
         let inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let links = Arc::clone(&self.links);
+        let from = self.process.id();
         let timer = clock.timer(clock.now() + delay);
         clock.spawn(Box::pin(async move {
             timer.await;
+            // A firewall also drops what was sent before it closed the port.
+            let to = links.directory.machine_at(&peer.address).unwrap_or_default();
+            if links.is_blocked(from, to) {
+                return;
+            }
+
             // The sender may have stopped.
             if let Err(TransportError::Unreachable { .. }) = inner.send(&peer, message)
                 && let (Some(id), Some(inbox)) = (peer.id, inbox.and_then(|inbox| inbox.upgrade()))

@@ -231,8 +231,7 @@ impl Run {
         let is_useless = match fault.defect {
             // With the witness, a leader needs no link.
             Defect::Egress => !options.witness,
-            // An echo that was on its way still arrives, and looks like a leader's message.
-            Defect::Ingress => !options.witness && options.echo_ppm == 0,
+            Defect::Ingress => !options.witness,
             // A host without a busy replica does not write.
             Defect::HungDisk => options.groups == 0,
             _ => false,
