@@ -12,10 +12,9 @@ use crate::storage::StorageError;
 ///
 /// The process and the other nodes of the cluster keep running. A stopped node stays stopped, so an
 /// application usually exits, and lets a supervisor start it again. Whether a restart is enough
-/// depends on the reason: [`DataLoss`](Self::DataLoss), [`DifferentState`](Self::DifferentState)
-/// and [`Recovered`](Self::Recovered) need an operator, and
-/// [`UnsupportedVersion`](Self::UnsupportedVersion) needs a newer release. A failure of the state
-/// machine or the disk occurs again until its cause is fixed.
+/// depends on the reason: [`DataLoss`](Self::DataLoss) and [`Recovered`](Self::Recovered) need an
+/// operator, and [`UnsupportedVersion`](Self::UnsupportedVersion) needs a newer release. A failure
+/// of the state machine or the disk occurs again until its cause is fixed.
 ///
 /// A panic of the state machine, a store or the engine also stops only the node. This requires
 /// unwinding: with `panic = "abort"` in the Cargo profile, every panic ends the process.
@@ -31,16 +30,6 @@ pub enum StopReason {
     /// it](crate::guide::tasks::recover).
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
-    /// The state of this server differs from that of a majority. Either the state machine is not
-    /// deterministic, or the memory or the disk of this server is corrupt.
-    #[error(
-        "the state at position {at} differs from that of a majority; \
-         run `kontiki data reset`, and join again as a new server"
-    )]
-    DifferentState {
-        /// The index of the log entry after which the states were compared.
-        at: u64,
-    },
     /// The consensus engine returned an error or panicked. This is a bug.
     #[error("the consensus engine failed: {0}")]
     Engine(String),

@@ -57,6 +57,7 @@ pages! {
 pages! {
     changes => "changes.md",
     databases => "databases.md",
+    divergence => "divergence.md",
     simulator => "simulator.md",
     testing => "testing.md",
 }

@@ -106,6 +106,7 @@ pub use self::membership::{
     WitnessStatus,
 };
 pub use self::parts::Parts;
+pub use self::results::comparison::Comparison;
 pub use self::results::database::DatabaseMismatch;
 pub use self::results::event::{Event, EventKind, JoinRejection, StepDownReason};
 pub use self::results::may_stop::MayStopError;
@@ -121,7 +122,7 @@ pub use self::results::subscription::SubscriptionError;
 pub use self::state::blocking;
 pub use self::state::companion::{Companion, Starting};
 pub use self::state::machine::{
-    BoxError, BoxResult, Command, Decoder, LocalFailure, Snapshot, StateMachine,
+    BoxError, BoxResult, Command, Decoder, Fingerprinter, LocalFailure, Snapshot, StateMachine,
 };
 pub use self::state::sessions::{CommandId, SessionLimits};
 pub use self::state::time::LogTime;

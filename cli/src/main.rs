@@ -6,6 +6,7 @@ mod output;
 mod allow_cleanup;
 mod autopilot;
 mod certificates;
+mod compare;
 mod data;
 mod dev_certs;
 mod go_flags;
@@ -41,6 +42,7 @@ struct Options {
 #[derive(Subcommand)]
 enum Command {
     AllowCleanup(allow_cleanup::Options),
+    Compare(compare::Options),
     /// Print a script with which a shell completes commands and options.
     Completions {
         /// The shell.
@@ -83,6 +85,7 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<(), Box<dyn Error>> {
     match command {
         Command::AllowCleanup(options) => smol::block_on(allow_cleanup::run(&options)),
+        Command::Compare(options) => smol::block_on(compare::run(&options)),
         Command::Completions { shell } => {
             let mut command = Options::command();
             let mut script = Vec::new();

@@ -9,6 +9,7 @@ use kontiki::{Chain, NodeId};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::compare::Comparison;
 use crate::nomad::{Connection, Format, print_table};
 use crate::output;
 use crate::output::escape;
@@ -16,8 +17,8 @@ use crate::versions::Versions;
 
 /// Show the leader of a running cluster, the unhealthy servers, and how many more may fail.
 ///
-/// Exits with 1 if the server reaches no leader or no quorum of the voters, or if nothing can
-/// commit.
+/// Exits with 1 if the server reaches no leader or no quorum of the voters, if nothing can
+/// commit, or if the states of the servers differ.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -32,6 +33,7 @@ pub(crate) struct Options {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Status {
+    comparison: Option<Comparison>,
     health: String,
     leader_address: String,
     lost_disks: Vec<Note>,
@@ -171,6 +173,9 @@ fn print_text(status: &Status) {
     let leader = status.servers.iter().find(|server| server.leader);
     let leader_title = leader.map_or("none", Server::title);
     println!("Leader: {leader_title} (term {})", status.term);
+    if let Some(comparison) = &status.comparison {
+        println!("States last compared: {}", comparison.summary());
+    }
     let tolerated = match status.tolerated_failures {
         Some(count) => count.to_string(),
         None => "unknown".to_owned(),
@@ -183,7 +188,7 @@ fn print_text(status: &Status) {
 }
 
 impl Status {
-    /// Returns why the cluster is unavailable to this server.
+    /// Returns why the cluster is unavailable to this server, or may give wrong results.
     fn failure(&self) -> Option<String> {
         if self.outage.is_some() {
             return self.outage.clone();
@@ -196,7 +201,8 @@ impl Status {
         } else if !has_leader {
             "the server knows no leader"
         } else {
-            return None;
+            let difference = self.comparison.as_ref()?.difference.as_ref()?;
+            return Some(escape(difference, &[]));
         };
 
         let silent = self.servers.iter().filter(|server| server.responds == Some(false));

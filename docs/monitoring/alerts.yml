@@ -127,10 +127,16 @@ groups:
         annotations:
           summary: "A migration has failed on {{ $labels.node }}. Run `kontiki status`."
       - alert: RaftStatesDiffer
-        expr: increase(raft_states_different[1h]) > 0
+        expr: raft_states_areDifferent == 1 or raft_groups_different > 0
+        for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "The servers of {{ $labels.job }} have different states, and no majority agrees."
+          summary: "The servers of {{ $labels.job }} have different states. Run `kontiki compare`."
+      - alert: RaftStatesHaveDiffered
+        expr: increase(raft_states_different[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A comparison has found different states in {{ $labels.job }}. Find the cause."
       - alert: RaftForeignMessages
         expr: >-
           increase(raft_messages_misdirected[10m]) + increase(raft_messages_malformed[10m])

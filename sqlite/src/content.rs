@@ -1,71 +1,40 @@
-//! The hashes of the whole content, which `files/hashing.rs` computes.
+//! The hashes of the tables at the last comparisons, which `files/hashing.rs` computes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 
-use crate::cancel::CancelToken;
+use crate::hash::chain;
 use crate::lock::lock;
 
 /// The hash of each table, and of the schema.
 pub(crate) type TableHashes = BTreeMap<String, u64>;
 
-/// The table hashes that this server has computed for the most recent content comparisons.
+/// The results by the positions of their comparisons. They show which tables differ.
 #[derive(Debug, Default)]
-pub(crate) struct ContentHasher {
-    /// The computations by log index.
-    results: Mutex<BTreeMap<u64, HashState>>,
-    running: Mutex<Option<(Arc<CancelToken>, JoinHandle<()>)>>,
-}
+pub(crate) struct RecentHashes(Mutex<BTreeMap<u64, Arc<TableHashes>>>);
 
-/// The state of the computation for one log index.
-#[derive(Clone, Debug)]
-pub(crate) enum HashState {
-    Computing,
-    Done(Arc<TableHashes>),
-}
-
-impl ContentHasher {
-    /// Returns `None` if the computation for `index` has not begun, has failed, or was evicted.
-    pub(crate) fn state_at(&self, index: u64) -> Option<HashState> {
-        lock(&self.results).get(&index).cloned()
-    }
-
-    pub(crate) fn newest_index(&self) -> Option<u64> {
-        lock(&self.results).last_key_value().map(|(index, _)| *index)
-    }
-
-    /// Cancels the hashing thread, and waits until it has released the database.
-    pub(crate) fn cancel(&self) {
-        let Some((cancel_token, thread)) = lock(&self.running).take() else { return };
-        cancel_token.cancel();
-        // If the thread has panicked, the panic hook has already reported it.
-        let _ = thread.join();
-    }
-
-    /// Records that hashes will be computed for `index`. Call this before `index` counts as
-    /// applied. Otherwise, a peer that queries in between concludes that this server has skipped
-    /// the comparison.
-    pub(crate) fn register(&self, index: u64) {
-        let mut results = lock(&self.results);
-        results.insert(index, HashState::Computing);
+impl RecentHashes {
+    pub(crate) fn add(&self, at: u64, hashes: TableHashes) {
+        let mut results = lock(&self.0);
+        results.insert(at, Arc::new(hashes));
         if results.len() > MAX_RESULTS {
             results.pop_first();
         }
     }
 
-    pub(crate) fn set_running(&self, cancel_token: Arc<CancelToken>, thread: JoinHandle<()>) {
-        *lock(&self.running) = Some((cancel_token, thread));
-    }
-
-    pub(crate) fn finish(&self, index: u64, hashes: Option<TableHashes>) {
-        let mut results = lock(&self.results);
-        let was_registered = results.remove(&index).is_some();
-        if was_registered && let Some(hashes) = hashes {
-            results.insert(index, HashState::Done(Arc::new(hashes)));
-        }
+    /// Returns the name of each table with a short hash of its name and rows, as far as these fit
+    /// into the response to a query.
+    pub(crate) fn listed_at(&self, at: u64) -> Option<Vec<(String, u32)>> {
+        let hashes = Arc::clone(lock(&self.0).get(&at)?);
+        let listed = hashes.iter().take(MAX_LISTED_TABLES);
+        Some(
+            listed
+                .map(|(name, hash)| (name.clone(), chain(*hash, name.as_bytes()) as u32))
+                .collect(),
+        )
     }
 }
 
 /// The number of comparisons whose hashes are kept for queries from slower peers.
 const MAX_RESULTS: usize = 4;
+const MAX_LISTED_TABLES: usize = 2_500;

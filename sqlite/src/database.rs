@@ -122,11 +122,13 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Returns the error of `read` or of the database, or [`Error::Interrupted`].
+    /// Returns the error of `read` or of the database, [`Error::Interrupted`], or [`Error::Read`]
+    /// while this server has [diverged](kontiki::guide::divergence).
     pub fn read<T>(
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<T, Error> {
+        self.files.server.check_not_diverged()?;
         Reader::new(&self.files, ReaderKind::Read, Arc::default())?.run(read)
     }
 
@@ -154,22 +156,17 @@ impl Database {
         migrations::migrate(&self.files.server).await
     }
 
-    /// Returns the last comparison that has found a difference from another server, until that
-    /// server is equal again or removed.
-    ///
-    /// The servers compare a running hash of all outcomes every five seconds. A difference is also
-    /// logged, recorded as an [event](kontiki::EventKind::StateMachineProblem), and counted in the
-    /// metric `raft.states.different`.
+    /// Returns the last [comparison](kontiki::guide::divergence) while the databases of any members
+    /// differ.
     #[must_use]
     pub fn divergence(&self) -> Option<Comparison> {
-        let members = self.files.server.peers().ok()?.raft().status().membership;
-        self.files.server.comparisons.divergence(&members)
+        let status = self.files.server.peers().ok()?.raft().status();
+        let last = status.comparison.filter(kontiki::Comparison::has_difference)?;
+        Some(Comparison::new(&last, status.id))
     }
 
-    /// Compares all rows with those of the other servers. Each server reads its whole database,
-    /// while it continues to apply commands.
-    ///
-    /// [`compare_states_every`](kontiki::Config::compare_states_every) does this periodically.
+    /// Like [`Raft::compare_states`], but also finds the tables that differ. Each server reads its
+    /// whole database, while it continues to apply commands.
     ///
     /// # Errors
     ///

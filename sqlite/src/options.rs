@@ -34,7 +34,6 @@ pub struct Options {
     /// The limit for the steps of SQLite's virtual machine per command, or 0 for none.
     pub(crate) max_steps: u64,
     pub(crate) max_wal_bytes: u64,
-    pub(crate) stops_on_divergence: bool,
 }
 
 type OnConnect = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
@@ -53,7 +52,6 @@ impl Options {
             has_foreign_keys: true,
             max_steps: 0,
             max_wal_bytes: 1 << 30,
-            stops_on_divergence: false,
         }
     }
 
@@ -153,14 +151,6 @@ impl Options {
     #[must_use]
     pub fn max_wal_bytes(mut self, bytes: u64) -> Self {
         self.max_wal_bytes = bytes.max(1 << 20);
-        self
-    }
-
-    /// Stops this server if a quorum agrees on a state that differs from its own. By default, it
-    /// [reports](crate::Database::divergence) the difference, and is not ready.
-    #[must_use]
-    pub fn stop_on_divergence(mut self) -> Self {
-        self.stops_on_divergence = true;
         self
     }
 

@@ -5,14 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kontiki::runtime::Runtime;
-use kontiki::{Applied, BoxError, Bytes, LogId, Peers, ProposeError, Role, Version};
+use kontiki::{Applied, BoxError, Bytes, LogId, Peers, ProposeError, ReadError, Role, Version};
 use rusqlite::{Connection, ffi};
 
 use crate::activity::{Activity, LongWork};
 use crate::background::run_blocking;
 use crate::cancel::CancelToken;
-use crate::comparison::{Comparison, ComparisonHistory, ComparisonKind};
-use crate::content::ContentHasher;
+use crate::content::RecentHashes;
 use crate::disk::{Disk, Usage};
 use crate::envelope::{Envelope, Operation, ProposerInputs, SeedPool};
 use crate::error::{RESET_ADVICE, has_code};
@@ -25,8 +24,7 @@ use crate::{Error, Options, version};
 pub(crate) struct Server {
     pub(crate) options: Options,
     pub(crate) activity: Activity,
-    pub(crate) content: ContentHasher,
-    pub(crate) comparisons: ComparisonHistory,
+    pub(crate) content: RecentHashes,
     pub(crate) disk: Disk,
     pub(crate) migrations: Migrations,
     /// Returns the migration that an encoded command needs. Only typed commands name one.
@@ -97,8 +95,7 @@ impl Server {
         Self {
             options,
             activity: Activity::default(),
-            content: ContentHasher::default(),
-            comparisons: ComparisonHistory::default(),
+            content: RecentHashes::default(),
             disk: Disk::default(),
             migrations: Migrations::default(),
             needs_of: OnceLock::new(),
@@ -113,7 +110,6 @@ impl Server {
     pub(crate) fn disconnect(&self) {
         *lock(&self.node) = NodeHandles::default();
         self.activity.connect(None);
-        self.comparisons.clear(None);
         *lock(&self.migrations.published) = Explanation::default();
     }
 
@@ -223,12 +219,10 @@ impl Server {
         }
     }
 
-    pub(crate) fn record_comparison(&self, peers: &Peers, kind: ComparisonKind, new: &Comparison) {
-        self.comparisons.record(&self.options, peers, kind, new);
-        if new.is_outvoted {
-            // A leader would send its wrong database to the next server that joins.
-            self.transfer_leadership();
-        }
+    /// Returns an error if a quorum has outvoted this database, which must then serve no reads.
+    pub(crate) fn check_not_diverged(&self) -> Result<(), ReadError> {
+        let has_diverged = lock(&self.node).peers.as_ref().is_some_and(Peers::has_diverged);
+        if has_diverged { Err(ReadError::Diverged) } else { Ok(()) }
     }
 
     /// Transfers leadership to the most up-to-date voter. A leader with a corrupt database cannot

@@ -27,8 +27,7 @@ pub struct Version {
 impl Version {
     /// The versions of a new cluster.
     pub(crate) const FIRST: Self = Self { kontiki: 1, application: 1 };
-    /// What a cluster needs for typed values in CBOR.
-    #[cfg(feature = "typed")]
+    /// What a cluster needs for typed values in CBOR, and for comparisons of the states.
     pub(crate) const WITH_EXACT_VALUES: Self = Self { kontiki: Self::EXACT_VALUES, application: 0 };
     /// The newest version of kontiki's data that this release can read.
     pub(crate) const KONTIKI: u32 = Self::EXACT_VALUES_AND_ENVELOPES;
@@ -46,8 +45,9 @@ impl Version {
     /// The first version in which commands can be envelopes. Only a server whose state machine has
     /// a companion supports it. Versions 8 and 9 change only the envelopes of `kontiki-sqlite`.
     pub(crate) const ENVELOPES: u32 = 7;
-    /// The first version in which typed values are CBOR. It has no envelopes, because every server
-    /// supports it: one without a companion would stop at the first envelope.
+    /// The first version in which typed values are CBOR, and the servers compare their states. It
+    /// has no envelopes, because every server supports it: one without a companion would stop at
+    /// the first envelope.
     pub(crate) const EXACT_VALUES: u32 = 10;
     /// The same version for servers with a companion.
     pub(crate) const EXACT_VALUES_AND_ENVELOPES: u32 = 11;

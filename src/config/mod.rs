@@ -263,15 +263,6 @@ pub struct Config {
     /// [`max_trailing_bytes`](Self::max_trailing_bytes). Otherwise, the receiver needs another
     /// snapshot.
     pub max_snapshot_rate: u64,
-    /// The interval at which the leader lets all servers compare their states. Default: zero, which
-    /// switches this off.
-    ///
-    /// A server whose state differs from that of a majority stops. Each comparison costs as much as
-    /// a snapshot, except for the disk. Equal states must have equal snapshots, so a state machine
-    /// must not write its state in the order of a `HashMap`, for example.
-    ///
-    /// `kontiki-sqlite` compares the rows instead, and only reports a difference by default.
-    pub compare_states_every: Duration,
     /// The minimum time between two snapshots. Default: 5 s.
     ///
     /// Each server delays a snapshot by a random part of this time, so that the servers do not
@@ -371,8 +362,7 @@ impl Default for Config {
             check_snapshots: true,
             max_log_bytes: 4 * 1024 * 1024 * 1024,
             apply_stall_timeout: Duration::from_secs(60),
-            max_snapshot_rate: 0,                 // No limit.
-            compare_states_every: Duration::ZERO, // Disabled.
+            max_snapshot_rate: 0, // No limit.
             min_snapshot_interval: Duration::from_secs(5),
             snapshots_to_keep: 1,
             trailing_entries: 10_240,
@@ -582,9 +572,6 @@ impl Config {
         }
         if self.heartbeat_interval < self.tick {
             return invalid("heartbeat_interval", "must be at least one tick");
-        }
-        if self.compare_states_every > DAY {
-            return invalid("compare_states_every", "must be at most a day");
         }
 
         let two_ticks = self.tick.saturating_mul(2);

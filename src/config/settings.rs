@@ -38,8 +38,6 @@ settings! {
     apply_stall_timeout: Duration,
     /// Whether a snapshot is decoded before it is stored.
     check_snapshots: bool,
-    /// The interval at which the leader lets all servers compare their states.
-    compare_states_every: Duration,
     /// Restricts which servers may join the cluster.
     join_policy: JoinPolicy,
     /// The maximum size of the log since the last snapshot while snapshots fail.

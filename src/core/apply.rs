@@ -7,7 +7,7 @@ use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::version::Version;
 use crate::membership::Membership;
-use crate::storage::Entry;
+use crate::storage::{Entry, SnapshotMeta};
 
 /// Entries to apply. Entries in `missing` come first and must be read from the log.
 #[derive(Debug)]
@@ -71,6 +71,26 @@ impl Core {
             on_disk = self.limit_read(on_disk);
         }
         (on_disk, entries)
+    }
+
+    /// Lets the next job begin after a stored snapshot, which the state machine loads in place of
+    /// the entries before it. Returns `false` until these are committed and durable: unlike an
+    /// installation, this keeps the log.
+    pub(crate) fn skip_to_snapshot(&mut self, meta: &SnapshotMeta) -> bool {
+        let entry = self.positions.entry(meta.log_id.index).0;
+        if entry > self.engine.applicable() || self.is_installing() {
+            return false;
+        }
+
+        self.applying = entry;
+        let compact_to = 0;
+        self.step(|engine| engine.handle_snapshot_taken(meta.clone(), entry, compact_to));
+        true
+    }
+
+    /// Returns the last position that the state machine has applied, or is about to apply.
+    pub(crate) fn applying(&self) -> u64 {
+        self.positions.of(EntryIndex(self.applying))
     }
 
     /// Records that the state machine has applied all entries up to `applied`.

@@ -1,6 +1,7 @@
 //! Passes each event to the component that it concerns, and what a component returns to the next
 //! one.
 
+mod comparisons;
 mod features;
 mod messages;
 mod requests;
@@ -14,7 +15,6 @@ use super::forming::FirstWrite;
 use super::health::HealthExchange;
 use super::log::writer::{LogWriter, Write};
 use super::log_time::LogClock;
-use super::machine::Machine;
 use super::messages::{
     AppliedEntries, ApplyTask, Call, Completion, Cost, Deletion, Inbound, JobDone, Next,
     ProgressResult, Responder, SaveError, SnapshotKind, TakenSnapshot, UploadEvent,
@@ -150,7 +150,8 @@ impl Driver {
     pub(super) fn handle_job(&mut self, job: JobDone) {
         // Resume the ticks if the node has paused them because it was idle.
         self.wake_up();
-        let Self { node, commands, forming, machine, skip_ahead, snapshots, .. } = self;
+        let Self { node, commands, comparisons, forming, machine, skip_ahead, snapshots, .. } =
+            self;
 
         match job {
             // The state machine.
@@ -161,16 +162,7 @@ impl Driver {
                 machine.entries_compacted(node, error);
                 commands.entries_compacted();
             }
-
-            // Divergence checks: each server appends a digest of its state to the log.
-            JobDone::Digested { at, digest } => {
-                if let Some((entry, caller)) = Machine::report_state(node, at, digest) {
-                    commands.own.queue.push(entry, caller);
-                }
-            }
-            JobDone::StateReported { server, at, digest } => {
-                machine.state_reported(node, server, at, digest);
-            }
+            JobDone::Comparison(event) => self.handle_comparison(event),
 
             // Saving and sending the state. While this server forms a cluster, the snapshot is the
             // initial state of that cluster.
@@ -194,6 +186,7 @@ impl Driver {
             JobDone::StateTested(result) => snapshots.state_tested(node, result),
             JobDone::Exported(captures) => snapshots.exported(node, captures),
             JobDone::SnapshotSent { peer, number, arrived } => {
+                comparisons.snapshot_sent(node, peer, arrived);
                 snapshots.sent(node, peer, number, arrived);
             }
 
@@ -218,8 +211,15 @@ impl Driver {
     }
 
     /// Records that the state machine has applied entries, and completes the reads that waited.
-    fn handle_applied(&mut self, entries: AppliedEntries) {
-        let Self { node, commands, log_time, machine, snapshots, .. } = self;
+    fn handle_applied(&mut self, mut entries: AppliedEntries) {
+        let Self { node, commands, comparisons, log_time, machine, snapshots, .. } = self;
+        if node.shared.fence.is_closed() {
+            // Callers whose positions are not known yet must not get these responses later.
+            entries.responses = None;
+            commands.own.discard_responses();
+        }
+
+        comparisons.applied(node, entries.has_uncompared_changes);
         machine.applied(node, &entries);
         log_time.applied(node, &entries);
         snapshots.applied(entries.cost);
@@ -241,8 +241,9 @@ impl Driver {
 
     /// Records that the state machine has loaded a snapshot, and completes the reads that waited.
     fn handle_restored(&mut self, log_id: LogId, kind: SnapshotKind, cost: Cost) {
-        let Self { node, commands, machine, snapshots, .. } = self;
+        let Self { node, commands, comparisons, machine, snapshots, .. } = self;
         machine.restored(node, log_id);
+        comparisons.restored(node);
         // Responses to commands in the snapshot are not available.
         commands.own.skip_to(log_id.index, log_id.index);
         snapshots.restored(node, log_id, kind, cost);
@@ -277,9 +278,12 @@ impl Driver {
             // The end of the turn rejects the pending requests.
             Inbound::Removed => {}
             Inbound::Snapshot { from, message, permit } => {
+                let meta = message.snapshot.clone();
                 self.node.core.handle_snapshot(from.to_raft(), message);
                 if self.node.core.is_installing() {
                     self.machine.queue.keep_until_restored(permit);
+                } else if let Some(meta) = meta {
+                    self.comparisons.healing.handle_snapshot(&self.node, meta, permit);
                 }
             }
             Inbound::Unreachable(peer) => {
@@ -338,9 +342,13 @@ impl Driver {
 
     /// Handles a write that has replaced the log by a snapshot, which the state machine loads next.
     fn handle_installed(&mut self, write_number: u64) {
-        let Self { node, commands, machine, snapshots, .. } = self;
-        node.core.handle_installed(write_number);
+        self.node.core.handle_installed(write_number);
+        self.restore_newest_snapshot();
+    }
 
+    /// Lets the state machine load the received snapshot from which the core continues.
+    fn restore_newest_snapshot(&mut self) {
+        let Self { node, commands, machine, snapshots, .. } = self;
         if let Some(meta) = node.core.snapshot() {
             snapshots.installed(node, meta);
             commands.own.skip_to(meta.log_id.index, node.core.applied().index);
@@ -436,10 +444,11 @@ impl Driver {
 
     /// Passes the most urgent work to the state machine's task, if that task is free.
     pub(super) fn start_apply(&mut self) {
-        let Self { node, machine, snapshots, .. } = self;
-        if machine.queue.is_busy() {
+        if self.machine.queue.is_busy() {
             return;
         }
+        self.load_confirmed_state();
+        let Self { node, machine, snapshots, .. } = self;
 
         // A snapshot from the leader comes first, because later entries build on it. If the
         // snapshot store has failed, all work therefore waits until the restore is retried.
@@ -459,7 +468,13 @@ impl Driver {
             return self.machine.queue.start(task);
         }
 
-        self.start_applying_entries();
+        // An outvoted server keeps its state in a file, and then waits for another one.
+        if let Some(task) = self.take_healing_task() {
+            return self.machine.queue.start(task);
+        }
+        if !self.comparisons.healing.is_paused() {
+            self.start_applying_entries();
+        }
     }
 
     /// Takes a task that captures the state, if a follower or a backup needs the state, or if a

@@ -8,7 +8,7 @@ use super::shared::host_share::HostShare;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;
-use crate::runtime::Runtime;
+use crate::runtime::{Files, Runtime};
 use crate::storage::{Identity, Maintain, SnapshotStore};
 
 /// Stays the same while the node runs, except for the settings in `config`.
@@ -23,11 +23,15 @@ pub(super) struct Env {
     pub(super) incarnation: u64,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) snapshots: Arc<dyn SnapshotStore>,
+    /// The data directory of the server, or else the directory of its log.
+    pub(super) directory: Option<Arc<dyn Files>>,
     /// `None` unless the log is in files.
     pub(super) maintenance: Option<Arc<dyn Maintain>>,
     /// `None` if this node does not run in a [`Host`](crate::Host).
     pub(super) host: Option<Arc<HostShare>>,
     pub(super) server: ServerEnv,
+    /// The hash of the initial state, which must be the same on all listed founders.
+    pub(super) first_fingerprint: Option<u64>,
     pub(super) existing_data: ExistingData,
 }
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::messages::StateDigest;
+use super::comparison_record::{Plan, Report};
 use crate::common::codec::{Encoder, Field, Nanos, Rest, ZeroIsNone, encode, read, variants};
-use crate::common::id::{RaftId, SessionId};
+use crate::common::id::SessionId;
 use crate::error::DecodeError;
 use crate::state::sessions::SessionLimits;
 
@@ -37,8 +37,10 @@ pub(crate) enum InternalEntry {
     Check {
         upload: u64,
     },
-    /// Lets all servers compute a digest of their state.
-    CompareStates,
+    /// Lets the members of the plan report the fingerprints of their states.
+    CompareStates {
+        plan: Plan,
+    },
     /// A part of the new state.
     Part {
         upload: u64,
@@ -48,11 +50,8 @@ pub(crate) enum InternalEntry {
         session: SessionId,
         limits: SessionLimits,
     },
-    /// The digest of the state of a server after the entry `at`.
     ReportState {
-        server: RaftId,
-        at: u64,
-        digest: StateDigest,
+        report: Report,
     },
     /// Replaces the state by the parts of an upload.
     Replace {
@@ -81,15 +80,10 @@ impl InternalEntry {
         [&length[..], &sessions].concat()
     }
 
-    /// Returns `None` for an invalid entry, which has no effect on any server.
+    /// Returns `None` for an invalid entry, which has no effect on any server. Trailing bytes are
+    /// ignored.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
-        let entry = read(&mut bytes).ok()?;
-
-        // Trailing bytes are ignored, except after a digest, of which they would be a part.
-        if matches!(entry, Self::ReportState { .. }) && !bytes.is_empty() {
-            return None;
-        }
-        Some(entry)
+        read(&mut bytes).ok()
     }
 }
 
@@ -100,10 +94,11 @@ variants! { InternalEntry, "internal entry" {
     [3, upload as ZeroIsNone] => Self::Cancel { upload },
     [4, session, limits] => Self::RegisterSession { session, limits },
     [5, step] => Self::AdvanceTime { step },
-    [6] => Self::CompareStates,
-    [7, server, at, digest] => Self::ReportState { server, at, digest },
+    // Stored logs may have the tags 6 and 7, which must stay without an effect.
     [8, upload] => Self::Check { upload },
     [10, step as Nanos, may_expire] => Self::AdvanceStateTime { step, may_expire },
+    [11, plan] => Self::CompareStates { plan },
+    [12, report] => Self::ReportState { report },
 }}
 
 /// The response to a part of a state that was not cancelled, and to the entry that has replaced the
@@ -112,8 +107,15 @@ pub(crate) const EFFECTIVE: Bytes = Bytes::from_static(&[1]);
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use super::*;
     use crate::common::fixture;
+    use crate::common::id::RaftId;
+    use crate::driver::comparison_record::Fingerprint;
+    use crate::membership::{Member, Membership};
+
+    const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
     fn skipped_command_ends_an_upload() {
@@ -128,6 +130,15 @@ mod tests {
             max_sessions: 2,
             max_response_bytes: 3,
         };
+        let members = Membership::first([Member::voter(5.into(), "a")]);
+        let fingerprint = Some(Fingerprint { version: 7, hash: 8 });
+        let report = Report {
+            server: RaftId(5),
+            at: 6,
+            fingerprint,
+            is_copy: true,
+            cost: Duration::from_nanos(9),
+        };
         let entries = [
             InternalEntry::Begin { upload: 9 },
             InternalEntry::Part { upload: 9, data: "ab".into() },
@@ -136,10 +147,10 @@ mod tests {
             InternalEntry::Cancel { upload: None },
             InternalEntry::RegisterSession { session: SessionId::from_bytes([7; 16]), limits },
             InternalEntry::AdvanceTime { step: Duration::from_millis(4) },
-            InternalEntry::CompareStates,
-            InternalEntry::ReportState { server: RaftId(5), at: 6, digest: [8; 32] },
             InternalEntry::Check { upload: 9 },
             InternalEntry::AdvanceStateTime { step: Duration::from_nanos(4), may_expire: true },
+            InternalEntry::CompareStates { plan: Plan::new(&members, UNIX_EPOCH + SECOND) },
+            InternalEntry::ReportState { report },
         ];
         let fixtures = "
             00 0900000000000000;
@@ -149,11 +160,11 @@ mod tests {
             03 0000000000000000;
             04 07070707070707070707070707070707 0100000000000000 02000000 0300000000000000;
             05 0400000000000000;
-            06;
-            07 0500000000000000 0600000000000000
-               0808080808080808080808080808080808080808080808080808080808080808;
             08 0900000000000000;
-            0a 0400000000000000 01;";
+            0a 0400000000000000 01;
+            0b 0100000000000000 01000000 01000000 0500000000000000 00000000;
+            0c 0500000000000000 0600000000000000 01 07000000 0800000000000000 01
+               0900000000000000;";
         fixture::check(fixtures, &entries, InternalEntry::encode, InternalEntry::decode);
     }
 }

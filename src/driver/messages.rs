@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::lock::OwnedMutexGuard;
 
+use super::comparison_record::{ComparisonRecord, Report};
 use super::recent_responses::RecentResponses;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
@@ -35,8 +36,6 @@ pub(crate) type SnapshotResult = Result<SnapshotMeta, SnapshotError>;
 pub(crate) type TransferResult = Result<(), TransferError>;
 /// The reason why a state machine does not accept an uploaded state.
 pub(crate) type CheckResult = Result<(), String>;
-/// A SHA-256 hash of a snapshot.
-pub(crate) type StateDigest = [u8; 32];
 
 /// A call of a handle, with the receiver of its result.
 #[derive(Debug)]
@@ -595,6 +594,8 @@ pub(super) enum ApplyTask {
     CheckUpload(Responder<CheckResult>),
     /// Captures the state this number of times, for a transfer or a backup.
     Export(SnapshotMeta, usize, UnknownSize),
+    /// Writes the state that the comparison at this position has outvoted to a file.
+    KeepState(u64),
     /// Informs the state machine of the membership changes that have waited for a check.
     ReportChanges,
     Restore(SnapshotMeta),
@@ -622,17 +623,28 @@ pub(super) enum UploadEvent {
     OldStateKept(u64),
 }
 
+/// What the state machine's task reports about comparisons of the states.
+#[derive(Debug)]
+pub(super) enum ComparisonEvent {
+    /// It has begun to compute the fingerprint for the comparison at this position.
+    Began(u64),
+    /// It has computed the report of this server.
+    Computed(Report),
+    /// It has applied entries or loaded a snapshot, and the record has changed.
+    Recorded(Box<ComparisonRecord>),
+    /// It was busy, so the report of this server has no fingerprint.
+    Skipped(Report),
+    /// The attempt to write the outvoted state to a file has ended.
+    StateKept,
+}
+
 /// The result of work outside the event loop.
 #[derive(Debug)]
 pub(super) enum JobDone {
     Applied(AppliedEntries),
     /// The entries to apply were compacted before they were read.
     Compacted(StorageError),
-    /// The digest of the state of this server after the entry `at`.
-    Digested {
-        at: u64,
-        digest: StateDigest,
-    },
+    Comparison(ComparisonEvent),
     /// A task or a job has ended without a result.
     Ended,
     Exported(Captures),
@@ -663,12 +675,6 @@ pub(super) enum JobDone {
     SnapshotTaken(Result<TakenSnapshot, SaveError>),
     /// The state machine's task is free again. Another result reports how its work has ended.
     ApplierIdle,
-    /// The log contains the digest of the state of a server.
-    StateReported {
-        server: RaftId,
-        at: u64,
-        digest: StateDigest,
-    },
     /// Whether the state can be saved. `None` if the test was cancelled.
     StateTested(Option<Result<(), String>>),
     Upload(UploadEvent),
@@ -698,6 +704,8 @@ pub(super) struct AppliedEntries {
     pub(super) count: u64,
     pub(super) cost: Cost,
     pub(super) commands: CommandWork,
+    /// Whether the state has changed since the last comparison.
+    pub(super) has_uncompared_changes: bool,
     pub(super) responses: Option<RecentResponses>,
     /// The upload whose parts the state machine has received, if it is not in force yet, and its
     /// first entry.

@@ -23,6 +23,8 @@ use std::task::{Context, Poll};
 mod catch_up_rounds;
 mod clock;
 mod commands;
+mod comparison;
+mod comparison_record;
 mod context;
 mod directory;
 mod dispatch;
@@ -63,6 +65,8 @@ mod witness;
 use self::clock::Clock;
 use self::commands::Commands;
 use self::commands::group_commit::GroupCommit;
+use self::comparison::Comparisons;
+pub(crate) use self::comparison_record::Plan;
 use self::context::NodeContext;
 use self::directory::Directory;
 use self::early_appends::EarlyAppends;
@@ -115,6 +119,7 @@ use crate::runtime::yield_now;
 struct Driver {
     node: NodeContext,
     commands: Commands,
+    comparisons: Comparisons,
     directory: Directory,
     early_appends: EarlyAppends,
     forming: Forming,

@@ -6,7 +6,6 @@ mod atomic_batches;
 mod autopilot;
 mod changes;
 mod commit_index;
-mod comparisons;
 mod counters;
 mod disk_space;
 mod early_appends;

@@ -43,6 +43,7 @@ impl Raft {
     /// command hangs.
     pub(crate) async fn catch_up(&self) -> Result<u64, ReadError> {
         loop {
+            self.check_fence()?;
             match self.read_barrier().await {
                 Err(ReadError::TimedOut) if self.node_state().stalled_at.is_none() => {}
                 result => return result,
@@ -58,6 +59,7 @@ impl Raft {
         let store = store.ok_or_else(|| BackupError::Read(self.stop_reason().into()))?;
 
         loop {
+            self.check_fence()?;
             let min_position = self.node_state().applied;
             let has_file = match self.snapshot().await {
                 Ok(_) => true,
@@ -87,6 +89,7 @@ impl Raft {
                 }
             };
 
+            self.check_fence()?;
             match open_result {
                 Ok(readers) => {
                     let Ok(readers) = <[ByteReader; N]>::try_from(readers) else {

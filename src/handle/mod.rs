@@ -11,6 +11,7 @@ mod backup;
 pub(crate) mod builder;
 mod cleanup;
 mod commands;
+mod comparison;
 mod database_space;
 mod leadership;
 mod lifecycle;

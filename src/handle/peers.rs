@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::select;
@@ -143,27 +142,11 @@ impl Peers {
         !ids.is_empty() && membership.has_majority(|id| ids.contains(&id))
     }
 
-    /// Returns the current value of
-    /// [`Config::compare_states_every`](crate::Config::compare_states_every). The node leaves
-    /// these comparisons to the companion.
+    /// Returns whether the health is [`Diverged`](crate::Health::Diverged), without the cost of a
+    /// whole status. The database must then serve no reads.
     #[must_use]
-    pub fn compare_states_every(&self) -> Duration {
-        self.raft.shared().with_config(|config| config.compare_states_every)
-    }
-
-    /// Adds a comparison of states to the [counters](crate::Counters) and metrics.
-    pub fn count_comparison(&self, is_different: bool) {
-        self.raft.shared().count(|counters| {
-            counters.state_comparisons += 1;
-            if is_different {
-                counters.state_differences += 1;
-            }
-        });
-    }
-
-    /// Sets whether the health is [`Diverged`](crate::Health::Diverged).
-    pub fn set_diverged(&self, has_diverged: bool) {
-        self.raft.shared().show(|status| status.has_diverged = has_diverged);
+    pub fn has_diverged(&self) -> bool {
+        self.raft.check_fence().is_err()
     }
 
     /// Sets [`Status::migration_error`](crate::Status::migration_error).

@@ -23,13 +23,24 @@ impl Raft {
     ///
     /// See [`ReadError`]. A retry is always safe.
     pub async fn ensure_linearizable(&self) -> Result<u64, ReadError> {
+        self.check_fence()?;
         match self.shared().load.permit_wait() {
-            Ok(_permit) => self.read_barrier().await,
+            Ok(_permit) => {
+                // The read may have waited for the entry that outvotes this server.
+                let applied = self.read_barrier().await;
+                self.check_fence().and(applied)
+            }
             Err(no_leader) => {
                 self.pause_before_refusal().await;
                 self.advise(Err(no_leader.into()))
             }
         }
+    }
+
+    /// Returns an error if a quorum has outvoted the state of this server.
+    #[inline]
+    pub(crate) fn check_fence(&self) -> Result<(), ReadError> {
+        if self.shared().fence.is_closed() { Err(ReadError::Diverged) } else { Ok(()) }
     }
 
     /// Like [`ensure_linearizable`](Self::ensure_linearizable), but waits for a leader however many
@@ -108,6 +119,7 @@ impl Raft {
             if progress.has_stopped {
                 return Err(self.stop_reason().into());
             }
+            self.check_fence()?;
 
             // Find the index to wait for, unless the state is fresh enough already.
             let required_index = match freshness {

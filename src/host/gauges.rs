@@ -6,6 +6,7 @@ use std::time::Duration;
 use metrics::gauge;
 
 use super::shared::{HostState, SharedHost};
+use crate::results::comparison::Comparison;
 use crate::results::status::{Health, Status};
 
 /// Publishes the gauges of a host until it stops.
@@ -42,6 +43,7 @@ impl SharedHost {
             ("raft.groups", counts.total),
             ("raft.groups.asleep", counts.asleep),
             ("raft.groups.corrupt", counts.corrupt),
+            ("raft.groups.different", counts.different),
             ("raft.groups.failed", counts.failed),
             ("raft.groups.led", counts.led),
             ("raft.groups.overloaded", counts.overloaded),
@@ -59,6 +61,7 @@ struct GroupCounts {
     total: u32,
     asleep: u32,
     corrupt: u32,
+    different: u32,
     failed: u32,
     led: u32,
     overloaded: u32,
@@ -78,6 +81,9 @@ impl GroupCounts {
 
         if status.has_corrupt_files {
             self.corrupt += 1;
+        }
+        if status.comparison.as_ref().is_some_and(Comparison::has_difference) {
+            self.different += 1;
         }
         if status.leader == Some(status.id) {
             self.led += 1;

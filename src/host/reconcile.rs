@@ -18,7 +18,7 @@ use crate::common::tree::CollectTree as _;
 use crate::driver::NodeState;
 use crate::error::StopReason;
 use crate::handle::Raft;
-use crate::results::operations::Freshness;
+use crate::results::operations::{Freshness, ReadError};
 use crate::runtime::LONGEST;
 use crate::storage::shared::LogKey;
 
@@ -68,6 +68,11 @@ async fn watch_catalog(shared: Arc<SharedHost>) {
             let local_state = Freshness::AtIndex(0);
             match shared.catalog.wait_until_with(local_state, LONGEST, changed).await {
                 Ok(revision) => seen = revision,
+                // The catalog of this server heals.
+                Err(ReadError::Diverged) if !shared.is_stopping() && !shared.has_failed() => {
+                    let runtime = &shared.runtime;
+                    runtime.timer(runtime.now() + shared.config.election_timeout).await;
+                }
                 Err(_) => return,
             }
             shared.work.set();
@@ -144,6 +149,11 @@ impl OpenReplica {
 impl SharedHost {
     /// Compares the catalog with the replicas once, and starts the work that is due.
     fn reconcile(self: &Arc<Self>, idle_inputs: &mut Option<PlanInputs>) {
+        // An outvoted catalog could have this server delete a replica that is needed.
+        if self.catalog.raft().check_fence().is_err() {
+            return;
+        }
+
         // Read the catalog last, so that it is at least as new as the other two values say.
         let is_current = self.is_current.load(Ordering::Acquire);
         let applied = self.catalog.raft().with_state(|node| node.applied);

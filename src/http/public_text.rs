@@ -108,7 +108,7 @@ impl MayBePrivate for StopReason {
             Self::Engine(_) => Some("the consensus engine failed"),
             Self::StateMachine(_) => Some("the state machine failed"),
             Self::Storage(_) => Some(STORAGE),
-            Self::DataLoss(_) | Self::DifferentState { .. } | Self::Recovered => None,
+            Self::DataLoss(_) | Self::Recovered => None,
             Self::Shutdown | Self::UnsupportedVersion(_) | Self::UsedId => None,
         }
     }

@@ -71,7 +71,7 @@ impl ProposeError {
                 NO_EFFECT
             }
             Self::LogFull { .. } | Self::NotYet { .. } | Self::StateReplaced => NO_EFFECT,
-            Self::Removed(_) | Self::Stopped(_) => NO_EFFECT,
+            Self::Diverged | Self::Removed(_) | Self::Stopped(_) => NO_EFFECT,
             Self::Unknown => UNKNOWN,
             // A retry can never succeed. An earlier request may have had an effect.
             Self::SessionExpired => StatusCode::GONE,
@@ -91,7 +91,7 @@ impl ReadError {
     pub fn http_status(&self) -> StatusCode {
         match self {
             Self::ConditionNotMet | Self::NoLeader(_) | Self::Overloaded { .. } => NO_EFFECT,
-            Self::Removed(_) | Self::Stopped(_) | Self::TimedOut => NO_EFFECT,
+            Self::Diverged | Self::Removed(_) | Self::Stopped(_) | Self::TimedOut => NO_EFFECT,
             Self::InsideApply => FAILED,
         }
     }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::{Member, Membership, Role};
-use crate::common::codec::{Encoder, invalid, read};
+use crate::common::codec::{Encoder, decode, invalid, read};
 use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::tree::CollectTree as _;
 use crate::error::DecodeError;
@@ -32,6 +32,8 @@ pub(crate) struct Introduction {
     pub(crate) addresses: Vec<String>,
     /// The server's cluster. `None` if the server is uninitialized.
     pub(crate) cluster: Option<Cluster>,
+    /// The hash of the initial state of a server without a cluster, if the receiver can compare it.
+    pub(crate) fingerprint: Option<u64>,
 }
 
 /// A cluster, as reported by one of its members.
@@ -59,6 +61,8 @@ impl Introduction {
         out.put(&self.id).put(&self.addresses);
         if let Some(cluster) = &self.cluster {
             out.put(&cluster.id).raw(&cluster.membership.encode());
+        } else if let Some(fingerprint) = &self.fingerprint {
+            out.put(&ClusterId::NIL).put(fingerprint);
         }
         out.into_bytes()
     }
@@ -66,16 +70,21 @@ impl Introduction {
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let (id, addresses) = read(&mut bytes)?;
         if bytes.is_empty() {
-            return Ok(Self { id, addresses, cluster: None });
+            return Ok(Self { id, addresses, cluster: None, fingerprint: None });
         }
 
-        let cluster = Cluster { id: read(&mut bytes)?, membership: Membership::decode(bytes)? };
+        let cluster_id: ClusterId = read(&mut bytes)?;
+        if cluster_id.is_nil() {
+            return Ok(Self { id, addresses, cluster: None, fingerprint: Some(decode(bytes)?) });
+        }
+
+        let cluster = Cluster { id: cluster_id, membership: Membership::decode(bytes)? };
         // The receiver may store this membership and start from it.
         let is_valid = !cluster.membership.is_first() || cluster.membership.is_valid();
-        if cluster.id.is_nil() || !is_valid {
+        if !is_valid {
             return Err(invalid("cluster"));
         }
-        Ok(Self { id, addresses, cluster: Some(cluster) })
+        Ok(Self { id, addresses, cluster: Some(cluster), fingerprint: None })
     }
 }
 
@@ -113,6 +122,17 @@ pub enum FormationProblem {
          start all servers with the same list"
     )]
     DifferentLists {
+        /// The addresses of these servers.
+        addresses: Vec<String>,
+    },
+    /// Some servers have another initial state than this one, so the same commands would have
+    /// different results there.
+    #[error(
+        "the servers at {addresses:?} have another initial state than this one; pass the same \
+         state on all servers, without random values or times; to begin with existing data, start \
+         the server that has it alone, and then let the others join"
+    )]
+    DifferentStates {
         /// The addresses of these servers.
         addresses: Vec<String>,
     },
@@ -231,6 +251,8 @@ pub(crate) struct Formation {
     previous_responses: Option<BTreeMap<String, Introduction>>,
     /// The cluster of this server's old data. The server neither forms nor joins another one.
     former: Option<ClusterId>,
+    /// The hash of this server's initial state, if it has one.
+    pub(crate) fingerprint: Option<u64>,
 }
 
 impl Formation {
@@ -245,6 +267,7 @@ impl Formation {
             asked_again: BTreeSet::new(),
             previous_responses: None,
             former: None,
+            fingerprint: None,
         }
     }
 
@@ -395,7 +418,19 @@ impl Formation {
             return Some(FormationProblem::DifferentLists { addresses: disagreeing });
         }
 
-        self.duplicate_server()
+        self.duplicate_server().or_else(|| self.different_states())
+    }
+
+    /// Returns a problem if a server has another initial state than this one.
+    fn different_states(&self) -> Option<FormationProblem> {
+        let own = self.fingerprint?;
+        let addresses: Vec<String> = self
+            .responses
+            .iter()
+            .filter(|(_, response)| response.fingerprint.is_some_and(|other| other != own))
+            .map(|(address, _)| address.clone())
+            .collect();
+        (!addresses.is_empty()).then_some(FormationProblem::DifferentStates { addresses })
     }
 
     /// Returns a problem if one server responds at several of the listed addresses.
@@ -426,7 +461,12 @@ mod tests {
     }
 
     fn uninitialized(id: u64) -> Introduction {
-        Introduction { id: id.into(), addresses: list(&ADDRESSES), cluster: None }
+        Introduction {
+            id: id.into(),
+            addresses: list(&ADDRESSES),
+            cluster: None,
+            fingerprint: None,
+        }
     }
 
     fn member(id: u64, cluster: u64, membership: Membership) -> Introduction {
@@ -450,7 +490,8 @@ mod tests {
 
     #[test]
     fn introductions_survive_encoding() {
-        for introduction in [uninitialized(2), member(2, 9, founders([1, 2, 3]))] {
+        let founder = Introduction { fingerprint: Some(7), ..uninitialized(2) };
+        for introduction in [uninitialized(2), founder, member(2, 9, founders([1, 2, 3]))] {
             assert_eq!(Introduction::decode(introduction.encode()), Ok(introduction));
         }
     }

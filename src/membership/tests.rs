@@ -67,6 +67,7 @@ fn encoding_of_records_does_not_change() {
 fn encoding_of_introductions_does_not_change() {
     let cluster = Cluster { id: ClusterId::from_random(1, 2), membership: first() };
     let introductions = [None, Some(cluster)].map(|cluster| Introduction {
+        fingerprint: None,
         id: 1.into(),
         addresses: vec!["a1".into(), "a2".into()],
         cluster,

@@ -20,7 +20,8 @@ pub enum Permission {
     NodeRead,
     /// The settings of autopilot and the health of the servers.
     OperatorRead,
-    /// Changes of the settings of autopilot, and the allowance for a cleanup of full disks.
+    /// Changes of the settings of autopilot, the allowance for a cleanup of full disks, and
+    /// comparisons of the states.
     /// Includes [`OperatorRead`](Self::OperatorRead) and [`SnapshotSave`](Self::SnapshotSave), as
     /// in Nomad.
     OperatorWrite,

@@ -38,6 +38,7 @@ pub(crate) enum Operation {
     ChangeGroups,
     ChangeMembers,
     ClusterStatus,
+    CompareStates,
     Configuration,
     Console,
     /// Lists the groups.
@@ -84,7 +85,7 @@ impl Operation {
             Self::MayStop { .. } => Some(Permission::NodeRead),
             Self::AgentSelf => Some(Permission::AgentRead),
             Self::AutopilotHealth | Self::AutopilotSettings => Some(Permission::OperatorRead),
-            Self::AllowCleanup { .. } | Self::SetAutopilot { .. } => {
+            Self::AllowCleanup { .. } | Self::CompareStates | Self::SetAutopilot { .. } => {
                 Some(Permission::OperatorWrite)
             }
             Self::SaveBackup => Some(Permission::SnapshotSave),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::call::ApiReply;
 use super::contacts::PeerContacts;
 use super::nomad::ApiError;
-use super::{OperatorApi, leader_address};
+use super::{OperatorApi, comparison, leader_address};
 use crate::common::error_chain::Chain;
 use crate::common::id::{InvalidId, NodeId};
 use crate::http::Body;
@@ -118,6 +118,8 @@ impl OperatorApi {
         let servers = self.server_states(&status, &contacts, commit);
         let health = status.health();
         let counters = status.counters;
+        let comparison =
+            status.comparison.as_ref().map(|last| comparison::describe(last, &status.membership));
 
         let mut reply = json!({
             "ActiveKontikiVersion": status.membership.version().kontiki,
@@ -127,6 +129,7 @@ impl OperatorApi {
             "CommitIndex": commit,
             "CommitMs": milliseconds(counters.commit_time),
             "Commits": counters.commits,
+            "Comparison": comparison,
             "EntriesApplied": counters.entries_applied,
             "Events": self.events(),
             "HasWitness": status.membership.has_witness(),

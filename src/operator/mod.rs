@@ -19,6 +19,7 @@ mod backup;
 mod call;
 mod cleanup;
 mod cluster;
+mod comparison;
 mod console;
 mod contacts;
 #[cfg_attr(not(all(feature = "storage-file", feature = "typed")), path = "no_groups.rs")]
@@ -160,6 +161,7 @@ impl OperatorApi {
             Operation::ChangeGroups => self.groups()?.change(self, body).await,
             Operation::ChangeMembers => self.change_members(body).await,
             Operation::ClusterStatus => Ok(self.cluster_status(deadline).await),
+            Operation::CompareStates => self.compare_states().await,
             Operation::Configuration => Ok(self.configuration()),
             Operation::Console => Ok(ApiReply::Console),
             Operation::Groups => self.list_groups(deadline).await,

@@ -212,7 +212,7 @@ fn other_positions_cannot_be_skipped() {
     block_on(async {
         let contents = vec![
             command("a"),
-            internal(&InternalEntry::CompareStates),
+            internal(&InternalEntry::Check { upload: 9 }),
             (EntryKind::Change, Bytes::new()),
             command("b"),
             (EntryKind::Session, Bytes::from_static(b"short")),
@@ -296,7 +296,7 @@ fn state_consists_of_the_snapshot_and_later_commands() {
             command("\"a\""),
             command("\"b\""),
             attempt_of(1, "\"c\""),
-            internal(&InternalEntry::CompareStates),
+            internal(&InternalEntry::Check { upload: 9 }),
             attempt_of(1, "\"c\""),
             // The snapshot contains the first attempt.
             attempt_of(2, "\"a\""),

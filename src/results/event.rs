@@ -159,9 +159,15 @@ pub enum EventKind {
         /// The reason.
         reason: String,
     },
-    /// The servers have different states, and no majority has the same one.
+    /// The states of the servers are equal again.
+    StatesAgree {
+        /// The position at which the states were compared.
+        at: u64,
+    },
+    /// The servers have [different states](crate::guide::divergence).
+    /// [`Status::comparison`](crate::Status::comparison) says which.
     StatesDiffer {
-        /// The index of the log entry after which the states were compared.
+        /// The position at which the states were compared.
         at: u64,
     },
     /// This server is not the leader any more.
@@ -387,10 +393,10 @@ impl fmt::Display for EventKind {
             Self::StateNotSaved { reason } => {
                 write!(f, "no snapshot can be taken, so the log grows: {reason}")
             }
-            Self::StatesDiffer { at } => write!(
-                f,
-                "the servers have different states at position {at}, and no majority agrees"
-            ),
+            Self::StatesAgree { at } => write!(f, "the states are equal again at position {at}"),
+            Self::StatesDiffer { at } => {
+                write!(f, "the servers have different states at position {at}")
+            }
             Self::SteppedDown { term, reason } => {
                 write!(f, "stopped leading term {term}, because {reason}")
             }

@@ -1,5 +1,6 @@
 //! What callers learn: the results of operations, the status of a node, and its events.
 
+pub(crate) mod comparison;
 pub(crate) mod database;
 pub(crate) mod event;
 #[cfg(all(feature = "storage-file", feature = "typed"))]

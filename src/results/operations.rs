@@ -13,6 +13,7 @@ use crate::common::version::{UnsupportedVersion, Version};
 use crate::config::ConfigError;
 use crate::error::{MayLackLeader, NoLeader, Removed, StopReason};
 use crate::membership::{FormationProblem, MembershipError};
+use crate::results::comparison::DIVERGED;
 use crate::results::database::DatabaseMismatch;
 use crate::state::machine::BoxError;
 use crate::storage::StorageError;
@@ -298,6 +299,10 @@ pub enum ProposeError {
     /// is not stored any more.
     #[error("the command was applied before, and its response is not stored any more")]
     AlreadyApplied,
+    /// A quorum has [another state](crate::guide::divergence) than this server, which serves again
+    /// when it has loaded that state. Until then, use another server.
+    #[error("{}", DIVERGED)]
+    Diverged,
     /// The typed command cannot be encoded, or could not be decoded afterwards. Every server would
     /// stop when it applies such a command, so it was not proposed.
     #[error("the command cannot be encoded: {reason}")]
@@ -408,9 +413,9 @@ pub enum ProposeError {
 
 debug_with_message! {
     ProposeError:
-    AlreadyApplied, Encoding, InsideApply, LogFull, NoLeader, NotYet, Overloaded, Removed, Response,
-    SessionExpired, Skipped, StateMachine, StateReplaced, Stopped, StorageFull, Superseded,
-    TooLarge, Unknown
+    AlreadyApplied, Diverged, Encoding, InsideApply, LogFull, NoLeader, NotYet, Overloaded, Removed,
+    Response, SessionExpired, Skipped, StateMachine, StateReplaced, Stopped, StorageFull,
+    Superseded, TooLarge, Unknown
 }
 
 impl ProposeError {
@@ -420,7 +425,8 @@ impl ProposeError {
         match self {
             Self::AlreadyApplied | Self::Response { .. } => Outcome::Applied,
             Self::SessionExpired | Self::StateMachine { .. } | Self::Unknown => Outcome::Unknown,
-            Self::Encoding { .. }
+            Self::Diverged
+            | Self::Encoding { .. }
             | Self::InsideApply
             | Self::LogFull { .. }
             | Self::NoLeader(_)
@@ -447,7 +453,11 @@ impl ProposeError {
     pub fn is_retriable(&self) -> bool {
         matches!(
             self,
-            Self::NoLeader(_) | Self::Overloaded { .. } | Self::StorageFull | Self::Superseded
+            Self::Diverged
+                | Self::NoLeader(_)
+                | Self::Overloaded { .. }
+                | Self::StorageFull
+                | Self::Superseded
         )
     }
 
@@ -500,6 +510,10 @@ pub enum ReadError {
     /// The state did not satisfy the condition of the caller before the timeout.
     #[error("the state did not satisfy the condition in time")]
     ConditionNotMet,
+    /// A quorum has [another state](crate::guide::divergence) than this server, which serves again
+    /// when it has loaded that state. Until then, use another server.
+    #[error("{}", DIVERGED)]
+    Diverged,
     /// The state machine called its own node while it applied a command, and would have waited for
     /// itself.
     #[error("a state machine cannot send requests to its own node while it applies a command")]
@@ -526,7 +540,7 @@ pub enum ReadError {
 
 debug_with_message! {
     ReadError:
-    ConditionNotMet, InsideApply, NoLeader, Overloaded, Removed, Stopped, TimedOut
+    ConditionNotMet, Diverged, InsideApply, NoLeader, Overloaded, Removed, Stopped, TimedOut
 }
 
 /// The error of [`Raft::snapshot`](crate::Raft::snapshot).
@@ -573,6 +587,7 @@ impl From<ReadError> for ProposeError {
     /// Converts the error of a check that precedes a proposal. The command was not proposed.
     fn from(error: ReadError) -> Self {
         match error {
+            ReadError::Diverged => Self::Diverged,
             ReadError::InsideApply => Self::InsideApply,
             ReadError::NoLeader(error) => error.into(),
             ReadError::Overloaded { limit } => Self::Overloaded { limit },

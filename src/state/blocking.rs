@@ -95,9 +95,9 @@ pub trait BlockingStateMachine: Send + 'static {
     fn has_existing_data(&mut self) -> Result<bool, BoxError>;
 
     /// Returns whether equal states have equal snapshots; see
-    /// [`StateMachine::has_comparable_snapshots`].
+    /// [`StateMachine::has_comparable_snapshots`]. The default is `false`.
     fn has_comparable_snapshots(&self) -> bool {
-        true
+        false
     }
 
     /// Returns a decoder, with which the node finds commands and states that cannot be read back

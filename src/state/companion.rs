@@ -22,8 +22,6 @@ use crate::state::machine::BoxError;
 /// one, commands are proposed as they are. In a new cluster, the first commands wait until the
 /// servers have announced their versions, for at most four election timeouts after the election.
 ///
-/// The node leaves [comparisons of the states](Peers::compare_states_every) to the companion.
-///
 /// # Implementing
 ///
 /// Any thread may call the methods, concurrently with the state machine, and they must not block.

@@ -119,12 +119,22 @@ pub trait StateMachine: Send + 'static {
     #[doc(alias("has_imported_state", "is_empty"))]
     async fn has_existing_data(&mut self) -> Result<bool, BoxError>;
 
-    /// Returns whether equal states have equal snapshots. The default is `true`. With `false`, the
-    /// node ignores [`Config::compare_states_every`](crate::Config::compare_states_every).
+    /// Returns whether equal states write the same bytes to their snapshots, on every server. The
+    /// default is `false`.
+    ///
+    /// With `true`, the servers [compare their states](crate::guide::divergence) by hashing a
+    /// snapshot, unless there is a [`fingerprinter`](Self::fingerprinter). The node calls this
+    /// method once, after [`attach`](Self::attach).
+    fn has_comparable_snapshots(&self) -> bool {
+        false
+    }
+
+    /// Returns what lets the servers [compare their states](crate::guide::divergence) without
+    /// snapshots. Typed states and `kontiki-sqlite` have one. The default is `None`.
     ///
     /// The node calls this method once, after [`attach`](Self::attach).
-    fn has_comparable_snapshots(&self) -> bool {
-        true
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        None
     }
 
     /// Returns a decoder, with which the node finds commands and states that cannot be read back
@@ -261,6 +271,17 @@ pub trait Decoder: Debug + Send + Sync {
     /// The node calls this method before the snapshot is committed, unless
     /// [`Config::check_snapshots`](crate::Config::check_snapshots) is off.
     async fn check_snapshot(&self, snapshot: ByteReader) -> Result<(), BoxError>;
+}
+
+/// Provides the bytes by which the servers compare the states of a state machine.
+#[async_trait]
+pub trait Fingerprinter: Debug + Send + Sync {
+    /// Captures the state at the position `at`. The result must write the same bytes for equal
+    /// states on every server with this application version, such as a hash of the content.
+    ///
+    /// As for [`StateMachine::snapshot`], no command is applied during this call, and the node
+    /// writes the result later. After an error, this server misses one comparison.
+    async fn capture(&self, at: LogId) -> Result<Box<dyn Snapshot>, BoxError>;
 }
 
 /// A captured state of a state machine.

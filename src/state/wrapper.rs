@@ -55,7 +55,7 @@ use crate::common::id::{LogId, NodeId};
 use crate::membership::Membership;
 use crate::runtime::{ByteReader, Runtime};
 use crate::state::companion::Companion;
-use crate::state::machine::{BoxResult, Command, Decoder, Snapshot, StateMachine};
+use crate::state::machine::{BoxResult, Command, Decoder, Fingerprinter, Snapshot, StateMachine};
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
@@ -109,6 +109,11 @@ pub trait Wrapper: Send + 'static {
     /// Wraps [`StateMachine::has_comparable_snapshots`].
     fn has_comparable_snapshots(&self, inner: &dyn StateMachine) -> bool {
         inner.has_comparable_snapshots()
+    }
+
+    /// Wraps [`StateMachine::fingerprinter`].
+    fn fingerprinter(&self, inner: &dyn StateMachine) -> Option<Arc<dyn Fingerprinter>> {
+        inner.fingerprinter()
     }
 
     /// Wraps [`StateMachine::decoder`].
@@ -305,6 +310,10 @@ impl<W: Wrapper> StateMachine for Wrapped<W> {
 
     fn has_comparable_snapshots(&self) -> bool {
         self.wrapper.has_comparable_snapshots(&*self.inner)
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        self.wrapper.fingerprinter(&*self.inner)
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {

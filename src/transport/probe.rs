@@ -193,6 +193,15 @@ probes! {
         /// The sender will not respond to the requests before `first_queued` any more.
         [26, Extensible] Response { process: u64, last: u64, first_queued: u64 },
     }
+
+    /// Lets a server whose state a quorum has outvoted receive the state of the leader.
+    Healing(HealingMessage) {
+        /// To the leader, once in each election timeout. After an offer, the sender waits for a
+        /// state after the position `paused_at`.
+        [29, Extensible] Request { paused_at: Option<u64> as ZeroIsNone },
+        /// The response of a leader that has a confirmed state.
+        [30, Extensible] Offer,
+    }
 }
 
 /// Says that its sender has no leader in `term`.

@@ -177,8 +177,15 @@ impl<S: State> Captures<S> {
         write(&state)
     }
 
+    /// Returns whether the state is large, and commands wait less for its clone than its encoding.
+    pub(super) fn prefers_clone(&self) -> bool {
+        let findings = self.findings.lock();
+        let must_encode = findings.shares_data || findings.timing.is_encoding_quicker();
+        self.always_clones || (findings.bytes > SMALL_BYTES && !must_encode)
+    }
+
     /// Returns an error if commands may have changed a clone before it was written completely.
-    fn verify_written_clone(&self) -> Result<(), BoxError> {
+    pub(super) fn verify_written_clone(&self) -> Result<(), BoxError> {
         // The lock stays free during the check, because the next capture must not wait for it.
         let trial = self.findings.lock().trial.take();
         let changes = trial.as_ref().map_or(0, |trial| self.changes_during(trial));
@@ -240,8 +247,12 @@ impl<S: State> Captures<S> {
 
         if bytes <= SMALL_BYTES || !findings.timing.is_encoding_quicker() {
             let earlier_changes = self.changes.load(Ordering::SeqCst);
-            findings.trial = hash(&clone, usize::MAX)
-                .map(|(hash, bytes)| Trial { clone, bytes, hash, earlier_changes });
+            findings.trial = hash(&clone, usize::MAX).map(|(hash, bytes)| Trial {
+                clone,
+                bytes,
+                hash,
+                earlier_changes,
+            });
         }
     }
 

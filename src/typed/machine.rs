@@ -11,8 +11,10 @@ use std::vec::IntoIter;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::lock::Mutex;
 
 use super::capture::Captures;
+use super::comparison::TypedFingerprinter;
 use super::compatible::{self, LastSnapshot};
 use super::reader::{Loaded, Reader, check_command};
 use super::{Shared, State, buffer};
@@ -25,7 +27,9 @@ use crate::results::operations::ProposeError;
 use crate::runtime::{ByteReader, Runtime, yield_now};
 use crate::state::applying::{self, Applying};
 use crate::state::blocking::{self, WriteSnapshot};
-use crate::state::machine::{BoxError, Command, Decoder, LocalFailure, Snapshot, StateMachine};
+use crate::state::machine::{
+    BoxError, Command, Decoder, Fingerprinter, LocalFailure, Snapshot, StateMachine,
+};
 use crate::state::offload::{self, Capturer};
 use crate::state::threads::{KeptThread, Threads};
 use crate::state::time::LogTime;
@@ -56,7 +60,7 @@ struct Machine<S> {
     /// The state that `check` has accepted last, until the next command.
     checked: Option<(S, LastSnapshot)>,
     runtime: Option<Arc<dyn Runtime>>,
-    capturer: Capturer,
+    capturer: Arc<Mutex<Capturer>>,
     thread: Arc<KeptThread>,
     /// A command has panicked, so the state may be incomplete. Only readers use it.
     has_panicked: bool,
@@ -78,7 +82,7 @@ impl<S: State> Machine<S> {
             last_snapshot: None,
             checked: None,
             runtime: None,
-            capturer: Capturer::default(),
+            capturer: Arc::default(),
             thread: Arc::default(),
             has_panicked: false,
         };
@@ -229,7 +233,7 @@ fn is_clock_read_due(applied: usize) -> bool {
 #[async_trait]
 impl<S: State> StateMachine for Machine<S> {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
-        self.capturer = Capturer::new(&*runtime);
+        self.capturer = Arc::new(Mutex::new(Capturer::new(&*runtime)));
         self.captures = Arc::new(Captures::new(Some(Arc::clone(&runtime)), self.always_clones));
         self.runtime = Some(runtime);
         self.set_version(Version::FIRST);
@@ -243,6 +247,16 @@ impl<S: State> StateMachine for Machine<S> {
         let runtime = self.runtime.clone();
         let threads = self.threads();
         Some(Arc::new(TypedDecoder { runtime, threads, reader: Arc::clone(&self.reader) }))
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        Some(Arc::new(TypedFingerprinter {
+            state: self.state.clone(),
+            captures: Arc::clone(&self.captures),
+            capturer: Arc::clone(&self.capturer),
+            runtime: self.runtime.clone(),
+            threads: self.threads(),
+        }))
     }
 
     fn keeps_commands(&self) -> bool {
@@ -303,7 +317,7 @@ impl<S: State> StateMachine for Machine<S> {
             })
         };
 
-        let write = self.capturer.run(threads.clone(), Box::new(capture)).await?;
+        let write = self.capturer.lock().await.run(threads.clone(), Box::new(capture)).await?;
         let runtime = self.runtime.clone();
         Ok(Box::new(blocking::Captured { write, size: None, runtime, threads }))
     }

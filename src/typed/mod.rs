@@ -41,8 +41,10 @@ mod capture;
 mod cbor;
 mod changes;
 mod commands;
+mod comparison;
 mod compatible;
 mod events;
+mod fingerprint;
 mod format;
 mod ignored;
 mod json;
@@ -114,7 +116,9 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     ///
     /// A server does not start if it would ignore any other stored field, because its next snapshot
     /// would replace the only copy. `"owner"` matches each field with that name, and
-    /// `"Claim.owner"` only those directly inside a field or variant `Claim`.
+    /// `"Claim.owner"` only those directly inside a field or variant `Claim`. A release that drops
+    /// a field of the state needs a higher [`VERSION`](Self::VERSION), or its state would
+    /// [differ](crate::guide::divergence) from that of the old servers.
     const DROPPED_FIELDS: &'static [&'static str] = &[];
 
     /// Spares a state that overrides [`encode`](Self::encode) the compilation of the default

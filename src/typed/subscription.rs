@@ -13,6 +13,7 @@ use super::changes::ChangeWatch;
 use super::events::Incomplete;
 use super::progress::StateProgress;
 use super::publish::{Publish, of_type};
+use crate::driver::shared::fence::Fence;
 use crate::handle::Raft;
 use crate::results::subscription::SubscriptionError;
 
@@ -36,6 +37,7 @@ pub struct Published<E> {
 pub struct Subscription<E> {
     progress: Arc<StateProgress>,
     watch: ChangeWatch,
+    fence: Arc<Fence>,
     /// The position up to which the subscriber has received all events.
     after: u64,
     /// Whether that position may belong to a command that a recovery has lost.
@@ -105,7 +107,8 @@ impl<E: Clone + 'static> Subscription<E> {
         let may_be_lost = progress.events.complete_after() < after && after < skipped.start();
 
         let watch = progress.events.changes.watch(raft);
-        Self { progress, watch, after, may_be_lost, has_ended: false, event: PhantomData }
+        let fence = Arc::clone(&raft.shared().fence);
+        Self { progress, watch, fence, after, may_be_lost, has_ended: false, event: PhantomData }
     }
 
     /// Waits for the events of the next command that publishes some. Returns `None` after an error.
@@ -125,7 +128,8 @@ impl<E: Clone + 'static> Subscription<E> {
         }
 
         let error = loop {
-            if self.may_be_lost {
+            // The events of a state that a quorum has outvoted may be wrong.
+            if self.may_be_lost || self.fence.is_closed() {
                 break SubscriptionError::MissingEvents { after: self.after };
             }
 

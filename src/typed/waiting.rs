@@ -76,6 +76,8 @@ impl<S: State> Node<S> {
         // Created before the first look at the state, so that no change is missed.
         let mut changes = self.state.progress().changes.watch(&self.raft);
         loop {
+            self.raft.check_fence()?;
+
             // The read fails while a slow command holds the lock. Its end is the next change.
             if let Some(outcome) = self.state.try_read(&mut condition)
                 && let Some(value) = outcome

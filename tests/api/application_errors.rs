@@ -166,22 +166,6 @@ pub(crate) async fn unreadable_state_is_noticed_after_the_first_command(cluster:
     assert_eq!(joiner.read(|shop| shop.prices["tea"].0).await, Ok(1.0));
 }
 
-/// A corrected release may encode such a state differently, and would seem to be wrong.
-pub(crate) async fn unreadable_state_is_not_compared(mut cluster: Cluster) {
-    cluster.config.compare_states_every = Duration::from_millis(100);
-    let node = shop(&cluster).await;
-    let comparisons = || node.raft().status().counters.state_comparisons;
-    cluster.until("the state is compared", |_| comparisons() > 0).await;
-    node.propose(&Order::Divide("tea".into(), 0.0)).await.unwrap();
-    // A comparison that began before the command may still end.
-    cluster.pause(200).await;
-    let before = comparisons();
-    cluster.pause(1_000).await;
-    assert_eq!(comparisons(), before);
-    node.propose(&Order::Set("tea".into(), Price(1.0))).await.unwrap();
-    cluster.until("the state is compared again", |_| comparisons() > before).await;
-}
-
 pub(crate) async fn full_log_rejects_commands_until_a_snapshot_succeeds(mut cluster: Cluster) {
     cluster.config.snapshot_after_entries = 10;
     cluster.config.max_log_bytes = 20_000;

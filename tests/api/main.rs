@@ -27,10 +27,10 @@ mod changes;
 mod changes_under_faults;
 mod client_sessions;
 mod companions;
-mod comparisons;
 mod databases;
 mod disk_faults;
 mod disks;
+mod divergence;
 mod drains;
 #[cfg(feature = "slow-tests")]
 mod dropped_calls;
@@ -216,7 +216,6 @@ mod simulated {
         application_errors::leader_stays_if_all_servers_hang,
         application_errors::request_inside_apply_returns_an_error,
         application_errors::response_that_cannot_be_encoded_stops_no_server,
-        application_errors::unreadable_state_is_not_compared,
         application_errors::unreadable_state_is_noticed_after_the_first_command,
         autopilot::former_leader_gives_failed_servers_time,
         autopilot::leader_that_was_shut_down_has_more_time,
@@ -301,8 +300,6 @@ over_sockets!(http_on_async_std, http_on_smol, http_on_tokio, quic_on_smol);
 on_every_runtime! {
     changes::callers_wait_for_a_state,
     changes::subscribers_receive_all_events_in_order,
-    comparisons::difference_without_a_majority_stops_no_server,
-    comparisons::server_with_another_state_than_a_majority_stops,
     disks::leader_with_stalled_disk_is_replaced,
     joining::join_policy_restricts_joining,
     joining::learner_joins_as_learner,

@@ -35,9 +35,6 @@ fn seats<const DEFECT: u8>() -> TypedState<Seats<DEFECT>> {
 #[test]
 fn hash_collections_fail_only_if_their_order_has_an_effect() {
     assert_eq!(failures(seats::<{ faulty_seats::NONE }>()), BTreeMap::new());
-    let name = "replicas_write_same_snapshot";
-    let text = &failures(seats::<{ faulty_seats::NONE }>().with_equal_snapshots())[name];
-    assert!(text.contains(r#""held":{"#) && !text.contains("\\x"), "{text}");
     let text = &failures(seats::<{ faulty_seats::ANY_FREE_SEAT }>())["deadlines_expire"];
     assert!(text.contains("`free[]` has"), "{text}");
 }

@@ -16,6 +16,7 @@ fn errors_of_commands() -> Vec<ProposeError> {
     let (log_id, version) = (LogId::default(), Version::default());
     vec![
         ProposeError::AlreadyApplied,
+        ProposeError::Diverged,
         ProposeError::Encoding { reason: String::new() },
         ProposeError::InsideApply,
         ProposeError::LogFull { reason: "".into() },

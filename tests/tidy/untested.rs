@@ -111,7 +111,6 @@ const TESTED_THROUGH_CALLERS: &[&str] = &[
     // `kontiki-sqlite`.
     "backup_state",
     "delay_first_commands",
-    "set_diverged",
     "set_migration_error",
     "set_restore_notice",
     // The transports and `ServerOptions`.

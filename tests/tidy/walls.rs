@@ -28,6 +28,7 @@ const STATUS_OUTPUTS: &[&str] = &[
     "src/driver/report/metrics.rs",
     "src/driver/report/stalled.rs",
     "src/driver/shared/status_cell.rs",
+    "src/handle/comparison.rs",
     "src/handle/mod.rs",
     // `ready` and `wait_until` are defined by the status, and errors take advice from it.
     "src/handle/waiting.rs",

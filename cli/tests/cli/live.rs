@@ -30,7 +30,7 @@ impl State for Sum {
 }
 
 /// Runs the CLI. Options have one dash, as with Nomad.
-async fn run(address: &str, arguments: &str) -> (i32, String) {
+pub(crate) async fn run(address: &str, arguments: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
     command.args(arguments.split(' ')).env("NOMAD_ADDR", format!("http://{address}"));
     let Output { status, stdout, stderr } = smol::unblock(move || command.output()).await.unwrap();

@@ -4,6 +4,7 @@
 
 #[path = "../../src/certificates.rs"]
 mod certificates;
+mod compare;
 mod data;
 #[cfg(unix)]
 mod failures;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki::{BoxError, Bytes, Companion, Peers, Starting};
 
-use super::{migrations, outcomes, queries, releases, tables};
+use super::{migrations, outcomes, queries, releases};
 use crate::Error;
 use crate::background::run_blocking;
 use crate::envelope::{MIGRATION_HEAD_BYTES, Operation};
@@ -26,10 +26,6 @@ impl Companion for ServerCompanion {
         let task_server = Arc::clone(&server);
         peers.raft().spawn(|_| async move {
             let _ = outcomes::compare_periodically(&task_server).await;
-        });
-        let task_server = Arc::clone(&server);
-        peers.raft().spawn(|_| async move {
-            let _ = tables::compare_periodically(&task_server).await;
         });
 
         let task_server = Arc::clone(&server);

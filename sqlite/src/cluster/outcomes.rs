@@ -2,17 +2,17 @@
 //!
 //! Each command in an envelope extends the hash with its outcome: whether it was accepted, and the
 //! rows that it has changed. Once the hashes of two servers differ, they differ at all later
-//! positions, so it is enough to compare one recent position.
+//! positions, so it is enough to compare one recent position. That costs almost nothing, whereas
+//! the node reads a large database only rarely. So a difference lets it compare all rows at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kontiki::{NodeId, Peers};
+use kontiki::{NodeId, Peers, ProposeError};
 
 use super::queries::{self, Query, RunningHash};
 use crate::Error;
-use crate::comparison::{Comparison, ComparisonKind};
 use crate::progress::IndexedHash;
 use crate::server::Server;
 
@@ -21,6 +21,7 @@ use crate::server::Server;
 pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, Error> {
     let peers = server.peers()?;
     let mut versions = BTreeMap::new();
+    let mut different = BTreeSet::new();
     let mut compared = None;
     let mut attempts = 0;
     loop {
@@ -32,21 +33,23 @@ pub(super) async fn compare_periodically(server: &Server) -> Result<Infallible, 
         }
 
         if attempts < MAX_ATTEMPTS {
-            let is_complete = compare(server, &peers, &mut versions).await?;
+            let is_complete = compare(server, &peers, &mut versions, &mut different).await?;
             attempts = if is_complete { MAX_ATTEMPTS } else { attempts + 1 };
         }
     }
 }
 
 /// Checks for divergence by comparing the running hash, which covers the effects of the applied
-/// commands, with the peers' hashes at the same log index. Records the result, and warns of peers
-/// with another version of SQLite. `sqlite_versions` has the versions seen so far.
+/// commands, with the peers' hashes at the same log index. Warns of peers with another version of
+/// SQLite. `sqlite_versions` has the versions seen so far, and `different` the peers for whose
+/// difference the node has already compared all rows.
 ///
 /// Returns whether all members were compared at this server's applied index.
 async fn compare(
     server: &Server,
     peers: &Peers,
     sqlite_versions: &mut BTreeMap<NodeId, String>,
+    different: &mut BTreeSet<NodeId>,
 ) -> Result<bool, Error> {
     let applied_index = server.progress().applied;
     let mut index = applied_index;
@@ -71,11 +74,38 @@ async fn compare(
 
     // There is nothing to compare if this server does not know its hash at that index.
     let Some(own_hash) = own_hash else { return Ok(false) };
-    let peer_hashes =
-        responses.iter().filter_map(|(id, response)| Some((*id, response.hash?))).collect();
-    let comparison = Comparison::new(peers, index, own_hash, &peer_hashes);
-    server.record_comparison(peers, ComparisonKind::Outcomes, &comparison);
-    Ok(index == applied_index && comparison.missing.is_empty())
+    let differs = |id: &NodeId| Some(responses.get(id)?.hash? != own_hash);
+    let status = peers.raft().status();
+    different.retain(|id| status.membership.member(*id).is_some() && differs(id) != Some(false));
+
+    let is_new = |id: &&NodeId| differs(id) == Some(true) && !different.contains(id);
+    let new: Vec<NodeId> = responses.keys().filter(is_new).copied().collect();
+    if !new.is_empty() {
+        let is_known = status.comparison.is_some_and(|last| last.has_difference());
+        // All servers see the difference, and their requests would discard each other.
+        if !is_known && !(status.can_serve && request_comparison(peers, index).await) {
+            return Ok(false);
+        }
+        different.extend(new);
+    }
+
+    let mut others = status.membership.members().filter(|member| member.id != status.id);
+    Ok(index == applied_index && others.all(|member| differs(&member.id).is_some()))
+}
+
+/// Lets the node compare all rows, because the running hashes differ at `index`. Returns `false` if
+/// that must be tried again.
+async fn request_comparison(peers: &Peers, index: u64) -> bool {
+    match peers.raft().compare_states().await {
+        Ok(_) => true,
+        Err(error @ ProposeError::NotYet { .. }) => {
+            peers.report(format!(
+                "replicas have diverged at position {index}, and cannot heal yet: {error}"
+            ));
+            true
+        }
+        Err(_) => false,
+    }
 }
 
 /// Returns this server's hash at the position of the slowest peer that is behind `applied`. Skips

@@ -8,7 +8,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::content::{HashState, TableHashes};
 use crate::function_set::FunctionSet;
 use crate::hash::chain;
 use crate::progress::QuorumRejection;
@@ -17,8 +16,6 @@ use crate::server::Server;
 /// A request to a peer. Most variants contain the log index that they refer to.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) enum Query {
-    /// Requests the hashes of all tables. The response is a [`ContentStatus`].
-    Content(u64),
     /// Requests the [`Outcome`] of a command.
     Outcome(u64),
     /// Requests the [`Release`], with so many migrations.
@@ -27,6 +24,8 @@ pub(super) enum Query {
     Room,
     /// Requests the [`RunningHash`].
     RunningHash(u64),
+    /// Requests the short hash of each table at a comparison.
+    Tables(u64),
 }
 
 /// What a server's release brings to migrations and commands.
@@ -70,47 +69,6 @@ pub(super) struct RunningHash {
     pub(super) hash: Option<u64>,
 }
 
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) enum ContentStatus {
-    Computing,
-    /// `hash` covers the whole content. `tables` has a 32-bit hash of the name and rows of each
-    /// table, up to [`MAX_LISTED_TABLES`].
-    Done {
-        hash: u64,
-        tables: Vec<u32>,
-    },
-    /// The server has not reached the position yet.
-    Pending,
-    /// The server is past the position, but has no hashes for it.
-    Skipped,
-}
-
-impl ContentStatus {
-    pub(super) fn at_index(server: &Server, index: u64) -> Self {
-        // The writer registers the computation, and then advances `applied`. Read in the opposite
-        // order, or a computation that starts between the two reads would be reported as skipped.
-        let is_pending = server.progress().applied < index;
-        match server.content.state_at(index) {
-            Some(HashState::Done(hashes)) => Self::Done {
-                hash: table_hashes(&hashes).fold(0, |sum, (_, hash)| sum.wrapping_add(hash)),
-                tables: listed_tables(&hashes).map(|(_, hash)| hash).collect(),
-            },
-            Some(HashState::Computing) => Self::Computing,
-            None if is_pending => Self::Pending,
-            None => Self::Skipped,
-        }
-    }
-}
-
-/// Returns the names and the short hashes of the tables in [`ContentStatus::Done`].
-pub(super) fn listed_tables(hashes: &TableHashes) -> impl Iterator<Item = (&String, u32)> {
-    table_hashes(hashes).take(MAX_LISTED_TABLES).map(|(name, hash)| (name, hash as u32))
-}
-
-fn table_hashes(hashes: &TableHashes) -> impl Iterator<Item = (&String, u64)> {
-    hashes.iter().map(|(name, hash)| (name, chain(*hash, name.as_bytes())))
-}
-
 /// Returns the responses of the other members. Fails if the node stops.
 pub(super) async fn send<T: DeserializeOwned>(
     peers: &Peers,
@@ -123,7 +81,6 @@ pub(super) async fn send<T: DeserializeOwned>(
 
 pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
     let json = match serde_json::from_slice(query).ok()? {
-        Query::Content(index) => serde_json::to_vec(&ContentStatus::at_index(server, index)),
         Query::Outcome(index) => serde_json::to_vec(&outcome(server, index)),
         Query::Release(migrations) => serde_json::to_vec(&Release::of(server, migrations)),
         Query::Room => serde_json::to_vec(&room_bytes(server)),
@@ -135,6 +92,10 @@ pub(super) fn respond(server: &Server, query: &[u8]) -> Option<Bytes> {
                 applied: progress.applied,
                 hash: progress.hash_at(index),
             })
+        }
+        Query::Tables(at) => {
+            let listed = server.content.listed_at(at)?.into_iter();
+            serde_json::to_vec(&listed.map(|(_, hash)| hash).collect::<Vec<_>>())
         }
     };
     json.ok().map(Bytes::from)
@@ -162,16 +123,13 @@ fn outcome(server: &Server, index: u64) -> Outcome {
     }
 }
 
-/// The limit for per-table hashes, so that they fit into one response.
-const MAX_LISTED_TABLES: usize = 2_500;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn encoding_does_not_change() {
-        let queries = [Query::Content(1), Query::Outcome(2), Query::RunningHash(3)];
+        let queries = [Query::Tables(1), Query::Outcome(2), Query::RunningHash(3)];
         let outcomes = [
             Outcome::Ambiguous(267),
             Outcome::Forgotten,
@@ -180,19 +138,12 @@ mod tests {
             Outcome::Rejected,
         ];
         let hash = RunningHash { sqlite: "3".to_owned(), applied: 4, hash: Some(5) };
-        let contents = [
-            ContentStatus::Computing,
-            ContentStatus::Done { hash: 6, tables: vec![7] },
-            ContentStatus::Pending,
-            ContentStatus::Skipped,
-        ];
         let expected = concat!(
-            r#"[[{"Content":1},{"Outcome":2},{"RunningHash":3}],"#,
+            r#"[[{"Tables":1},{"Outcome":2},{"RunningHash":3}],"#,
             r#"[{"Doubtful":267},"Forgotten","Passed","Pending","Rejected"],"#,
-            r#"{"sqlite":"3","applied":4,"hash":5},"#,
-            r#"["Computing",{"Done":{"hash":6,"tables":[7]}},"Pending","Skipped"]]"#
+            r#"{"sqlite":"3","applied":4,"hash":5}]"#
         );
-        assert_eq!(serde_json::to_string(&(queries, outcomes, hash, contents)).unwrap(), expected);
+        assert_eq!(serde_json::to_string(&(queries, outcomes, hash)).unwrap(), expected);
         assert_eq!(serde_json::to_string(&Query::Room).unwrap(), r#""Room""#);
     }
 }

@@ -1,48 +1,100 @@
 //! Computes the hash of the whole content at one position, while later commands are applied.
 
-use std::sync::Arc;
-use std::thread;
+use std::fmt;
+use std::sync::{Arc, Mutex, Weak};
 
-use kontiki::BoxError;
+use async_trait::async_trait;
+use futures::io::{AsyncWrite, AsyncWriteExt as _};
+use kontiki::{BoxError, Fingerprinter, LogId, Snapshot};
 use rusqlite::{Connection, Result};
 
 use super::DatabaseFiles;
 use super::reader::Reader;
 use super::readers::ReaderKind;
+use crate::background::run_blocking;
 use crate::cancel::CancelToken;
 use crate::content::TableHashes;
-use crate::hash::hash_rows;
+use crate::hash::{chain, hash_rows};
+use crate::lock::lock;
 use crate::schema::{self, Schema};
+use crate::server::Server;
+use crate::{Error, position};
 
-/// Starts a thread that hashes all tables as of the log `index`, which was just applied, for a
-/// comparison with the peers. A failure is recorded as a result without hashes.
-///
-/// An earlier computation is cancelled. Otherwise, a server that catches up would be busy with an
-/// old comparison, and miss the one for which its peers wait.
-pub(crate) fn start_hashing(files: &Arc<DatabaseFiles>, index: u64) -> Result<(), BoxError> {
-    let content = &files.server.content;
-    let server = Arc::clone(&files.server);
-    content.cancel();
+/// Lets the node compare the rows. The bytes of equal databases differ, for example in free pages.
+pub(crate) struct RowHasher {
+    files: Weak<DatabaseFiles>,
+    /// The read transaction of the last capture, and the token that interrupts it.
+    last: Mutex<Option<(Weak<PinnedRows>, Arc<CancelToken>)>>,
+}
 
-    let start = || {
+/// A read transaction. Its lock is held while the rows are read.
+type PinnedRows = Mutex<Option<Reader>>;
+
+struct CapturedRows {
+    server: Arc<Server>,
+    at: u64,
+    rows: Arc<PinnedRows>,
+}
+
+impl RowHasher {
+    pub(crate) fn new(files: &Arc<DatabaseFiles>) -> Self {
+        Self { files: Arc::downgrade(files), last: Mutex::default() }
+    }
+
+    /// Interrupts the last computation, and waits until it has released the database.
+    pub(crate) fn cancel(&self) {
+        let Some((rows, cancel_token)) = lock(&self.last).take() else { return };
+        cancel_token.cancel();
+        if let Some(rows) = rows.upgrade() {
+            lock(&rows).take();
+        }
+    }
+}
+
+#[async_trait]
+impl Fingerprinter for RowHasher {
+    async fn capture(&self, at: LogId) -> Result<Box<dyn Snapshot>, BoxError> {
+        let files = self.files.upgrade().ok_or(Error::Closed)?;
+        let server = Arc::clone(&files.server);
+
         let cancel_token = Arc::<CancelToken>::default();
-        let reader = Reader::new(files, ReaderKind::Scan, Arc::clone(&cancel_token))?;
-        let hash = move || {
-            let hashes = reader.run(hash_content);
-            if let Err(error) = &hashes
-                && !reader.cancel_token.is_cancelled()
-            {
-                server.report(format!("the content of this server cannot be compared: {error}"));
-            }
-            drop(reader);
-            server.content.finish(index, hashes.ok());
-        };
+        let reader_token = Arc::clone(&cancel_token);
+        let begin = move |_| Reader::new(&files, ReaderKind::Scan, reader_token);
+        let rows = Arc::new(Mutex::new(Some(run_blocking(&*server.runtime()?, begin).await?)));
 
-        let thread = thread::Builder::new().name("kontiki-sqlite-hash".to_owned()).spawn(hash)?;
-        content.set_running(cancel_token, thread);
-        Ok(())
-    };
-    start().inspect_err(|_| content.finish(index, None))
+        *lock(&self.last) = Some((Arc::downgrade(&rows), cancel_token));
+        Ok(Box::new(CapturedRows { server, at: at.index, rows }))
+    }
+}
+
+#[async_trait]
+impl Snapshot for CapturedRows {
+    /// Writes one hash of all tables and of the running hash. Servers whose running hashes differ
+    /// have given different responses, and would keep requesting comparisons.
+    async fn write_to(
+        self: Box<Self>,
+        sink: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<(), BoxError> {
+        let Self { server, at, rows } = *self;
+        let hash = move |_| {
+            let mut rows = lock(&rows);
+            let reader = rows.take().ok_or(Error::Interrupted)?;
+            reader.run(|connection| Ok((hash_content(connection)?, position::hash(connection)?)))
+        };
+        let (tables, running_hash) = run_blocking(&*server.runtime()?, hash).await?;
+
+        let hash = tables.iter().fold(running_hash, |before, (name, rows)| {
+            chain(chain(before, name.as_bytes()), &rows.to_le_bytes())
+        });
+        server.content.add(at, tables);
+        Ok(sink.write_all(&hash.to_le_bytes()).await?)
+    }
+}
+
+impl fmt::Debug for RowHasher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RowHasher").finish_non_exhaustive()
+    }
 }
 
 pub(crate) fn hash_content(connection: &Connection) -> Result<TableHashes> {

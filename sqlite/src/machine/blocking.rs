@@ -12,9 +12,9 @@ use rusqlite::ffi;
 use super::space::DiskFull;
 use crate::envelope::{Envelope, Operation};
 use crate::error::{extended_code, primary_code};
+use crate::files::DatabaseFiles;
 use crate::files::copy::{self, PinnedSnapshot};
 use crate::files::integrity::is_corruption;
-use crate::files::{DatabaseFiles, hashing};
 use crate::history::History;
 use crate::lock::lock;
 use crate::response::{self, Rejection};
@@ -131,8 +131,8 @@ impl BlockingMachine {
             if self.files.readers.has_scans() { disabled } else { WAL_AUTOCHECKPOINT_PAGES };
         writer.set_wal_autocheckpoint(threshold)?;
 
-        // Maintenance (a vacuum or a divergence check) runs outside a transaction, so it splits the
-        // batch. Only the newer command format, the envelope, can request it.
+        // Maintenance runs outside a transaction, so it splits the batch. Only the newer command
+        // format, the envelope, can request it.
         let maintenance_of =
             |command: &Command| if has_envelopes { Maintenance::decode(command) } else { None };
         for part in commands.split_inclusive(|command| maintenance_of(command).is_some()) {
@@ -156,32 +156,24 @@ impl BlockingMachine {
         Ok(BatchEnd::Complete)
     }
 
-    /// Runs a vacuum, or starts a comparison. Returns the response to its command.
+    /// Runs a vacuum. Returns the response to its command.
     fn run_maintenance(
         &self,
         writer: &Writer,
         command: &Command,
         maintenance: Maintenance,
     ) -> Result<Bytes, BoxError> {
-        let index = command.log_id.index;
         command.started();
-        if maintenance == Maintenance::CompareContent {
-            self.files.server.content.register(index);
-        }
         writer.advance_position(command.log_id)?;
+        if maintenance == Maintenance::CompareContent {
+            return Ok(response::applied(&[]));
+        }
 
-        // Neither operation changes the content, so a local failure causes no divergence.
-        let result = match maintenance {
-            Maintenance::CompareContent => hashing::start_hashing(&self.files, index),
-            Maintenance::Vacuum => {
-                let _work =
-                    self.files.server.begin_long_work("a vacuum".to_owned(), command.log_id);
-                self.files.vacuum(&writer.connection)
-            }
-        };
-        match result {
+        // A vacuum does not change the content, so a local failure causes no divergence.
+        let _work = self.files.server.begin_long_work("a vacuum".to_owned(), command.log_id);
+        match self.files.vacuum(&writer.connection) {
             Ok(()) => Ok(response::applied(&[])),
-            Err(error) => Ok(self.report_maintenance_failure(&*error)),
+            Err(error) => Ok(self.report_vacuum_failure(&*error)),
         }
     }
 
@@ -208,11 +200,8 @@ impl BlockingMachine {
         Ok(())
     }
 
-    fn report_maintenance_failure(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
-        let reason = format!(
-            "a vacuum or a comparison has failed on this server: {}",
-            kontiki::Chain(error)
-        );
+    fn report_vacuum_failure(&self, error: &(dyn std::error::Error + 'static)) -> Bytes {
+        let reason = format!("a vacuum has failed on this server: {}", kontiki::Chain(error));
         self.files.server.report(reason.clone());
         Rejection::new(reason).encode(false)
     }
@@ -334,8 +323,7 @@ impl BlockingStateMachine for BlockingMachine {
             tracing::info!("{notice}");
         }
 
-        // Earlier divergence checks and the last schema check describe the old content.
-        files.server.comparisons.clear(files.server.peers().ok());
+        // The last schema check describes the old content.
         self.checked_version = None;
         self.check_new_schema()
     }
@@ -345,18 +333,10 @@ impl BlockingStateMachine for BlockingMachine {
     }
 }
 
-impl Drop for BlockingMachine {
-    fn drop(&mut self) {
-        // A running hashing thread would keep the database open and locked after the shutdown.
-        if self.ensure_not_superseded().is_ok() {
-            self.files.server.content.cancel();
-        }
-    }
-}
-
 /// An operation that runs outside a transaction.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Maintenance {
+    /// Only stored logs have it. It advances the position, and has no other effect.
     CompareContent,
     Vacuum,
 }

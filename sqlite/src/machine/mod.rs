@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, Bytes, Command, Companion, LogId, Membership, NodeId, Snapshot, StateMachine,
+    BoxError, Bytes, Command, Companion, Fingerprinter, LogId, Membership, NodeId, Snapshot,
+    StateMachine,
 };
 
 mod blocking;
@@ -19,6 +20,7 @@ use self::space::SpaceWait;
 use crate::cluster;
 use crate::cluster::companion::ServerCompanion;
 use crate::files::DatabaseFiles;
+use crate::files::hashing::RowHasher;
 use crate::lock::lock;
 use crate::server::Server;
 use crate::writer::{ApplyFn, Resolution};
@@ -27,12 +29,14 @@ pub(crate) struct SqliteMachine {
     blocking: Box<dyn StateMachine>,
     side_channel: Arc<Mutex<ApplySideChannel>>,
     server: Arc<Server>,
+    hasher: Arc<RowHasher>,
 }
 
 impl SqliteMachine {
     pub(crate) fn new(files: Arc<DatabaseFiles>, apply: Arc<ApplyFn>, is_typed: bool) -> Self {
         let server = Arc::clone(&files.server);
         let side_channel = Arc::default();
+        let hasher = Arc::new(RowHasher::new(&files));
         server.disconnect();
         let blocking = kontiki::blocking::machine(BlockingMachine::new(
             files,
@@ -40,7 +44,7 @@ impl SqliteMachine {
             is_typed,
             Arc::clone(&side_channel),
         ));
-        Self { blocking, side_channel, server }
+        Self { blocking, side_channel, server, hasher }
     }
 
     /// Applies all commands. If one is interrupted, removes the cause, and resumes with it.
@@ -101,6 +105,13 @@ impl SqliteMachine {
     }
 }
 
+impl Drop for SqliteMachine {
+    fn drop(&mut self) {
+        // A running computation would keep the database open and locked after the shutdown.
+        self.hasher.cancel();
+    }
+}
+
 #[async_trait]
 impl StateMachine for SqliteMachine {
     fn attach(&mut self, runtime: Arc<dyn Runtime>) {
@@ -128,9 +139,8 @@ impl StateMachine for SqliteMachine {
         self.blocking.claim(owner).await
     }
 
-    /// Equal databases have different bytes: free pages and the metadata differ between servers.
-    fn has_comparable_snapshots(&self) -> bool {
-        false
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        Some(Arc::clone(&self.hasher) as _)
     }
 
     fn companion(&self) -> Option<Arc<dyn Companion>> {

@@ -176,12 +176,14 @@ impl<C: Command> Sqlite<C> {
     ///
     /// # Errors
     ///
-    /// Returns the error of `read` or of the database.
+    /// Returns the error of `read` or of the database, or [`Error::Read`] while this server has
+    /// [diverged](kontiki::guide::divergence).
     pub async fn read_stale<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let files = Arc::clone(&self.database.files);
+        files.server.check_not_diverged()?;
         let permit = self.read_permits.acquire_arc().await;
         let read = move |cancel_token| {
             let _until_the_query_has_ended = permit;

@@ -1,9 +1,6 @@
-//! Replicas that differ are reported.
+//! Replicas that differ are found, and heal.
 
-use std::time::Duration;
-
-use kontiki::{Change, Health, StopReason};
-use kontiki_sqlite::Options;
+use kontiki::Health;
 
 use crate::plain;
 use crate::run;
@@ -19,51 +16,64 @@ async fn plant(servers: &Servers) {
     plain::execute(&servers.path(2), "UPDATE accounts SET balance = 99");
 }
 
+/// Waits until the last server has been outvoted, and is equal to the others again.
+async fn wait_for_healing(servers: &Servers) {
+    let status = || servers[2].raft().status();
+    servers.until(async || status().counters.state_differences > 0).await;
+    servers.until(async || servers[2].database().divergence().is_none()).await;
+    servers.until(async || status().health() == Health::Ready).await;
+}
+
 #[test]
-fn different_outcome_is_reported_by_default_and_no_server_stops() {
+fn changed_row_is_found_after_the_next_command() {
+    run(async |runtime| {
+        let servers = Servers::start_all(runtime, 3, |options| options).await;
+        plant(&servers).await;
+        servers.execute("INSERT INTO other VALUES (1)").await;
+
+        wait_for_healing(&servers).await;
+        assert_eq!(servers.number(2, "SELECT balance FROM accounts").await, 10);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn different_outcome_is_healed_and_does_not_return_after_a_restart() {
     run(async |runtime| {
         let mut servers = Servers::start_all(runtime, 3, |options| options).await;
         plant(&servers).await;
         servers.execute("UPDATE accounts SET balance = balance + 1").await;
-        servers.problem(2, "this server differs from a quorum").await;
-        servers.problem(0, "replicas have diverged").await;
-        let found = servers[0].database().divergence().unwrap();
-        assert_eq!((found.different, found.is_outvoted), (vec![servers[2].raft().id()], false));
-        assert!(servers[2].raft().status().counters.state_differences > 0);
-        let health = |n: usize| servers[n].raft().status().health();
-        assert_eq!([health(0), health(2)], [Health::Ready, Health::Diverged]);
+        wait_for_healing(&servers).await;
 
-        // The hash is stored, and stays different after the rows have become equal.
-        servers.execute("UPDATE accounts SET balance = 0").await;
-        servers.content().await;
         servers.stop(2).await;
         servers.start(2).await;
-        servers.problem(2, "this server differs from a quorum").await;
-
-        let removal = Change::Remove(servers[2].raft().id());
-        servers[0].raft().change_membership(removal).await.unwrap();
-        assert_eq!(servers[0].database().divergence(), None);
+        servers.execute("UPDATE accounts SET balance = balance + 1").await;
+        assert_eq!(servers.number(2, "SELECT balance FROM accounts").await, 12);
+        assert!(servers[2].database().compare().await.unwrap().is_equal());
         servers.stop_all().await;
     });
 }
 
 #[test]
-fn only_the_outvoted_server_stops_if_the_application_asks_for_it() {
+fn comparison_names_the_table_and_the_outvoted_leader_heals() {
     run(async |runtime| {
-        let servers = Servers::start_all(runtime, 3, Options::stop_on_divergence).await;
+        let servers = Servers::start_all(runtime, 3, |options| options).await;
+        servers.lead(2).await;
         plant(&servers).await;
         let comparison = servers[0].database().compare().await.unwrap();
-        assert_eq!(comparison.tables, ["accounts"]);
-        assert!(matches!(servers[2].raft().stopped().await, StopReason::DifferentState { .. }));
-        assert_eq!(servers.number(1, "SELECT balance FROM accounts").await, 10);
+        assert_eq!(comparison.different, [servers[2].raft().id()]);
+        assert_eq!((comparison.tables, comparison.is_outvoted), (vec!["accounts".into()], false));
+
+        wait_for_healing(&servers).await;
+        assert_eq!(servers.number(2, "SELECT balance FROM accounts").await, 10);
         servers.stop_all().await;
     });
 }
 
 #[test]
-fn no_server_stops_without_a_quorum_against_it() {
+fn all_servers_serve_without_a_quorum_against_one() {
     run(async |runtime| {
-        let servers = Servers::start_all(runtime, 3, Options::stop_on_divergence).await;
+        let servers = Servers::start_all(runtime, 3, |options| options).await;
         plant(&servers).await;
         plain::execute(&servers.path(1), "UPDATE accounts SET balance = 98");
         for n in 0..3 {
@@ -71,26 +81,7 @@ fn no_server_stops_without_a_quorum_against_it() {
             assert_eq!((comparison.different.len(), comparison.is_outvoted), (2, false));
         }
         servers.execute("INSERT INTO other VALUES (1)").await;
-        servers.stop_all().await;
-    });
-}
-
-#[test]
-fn regular_comparison_finds_a_row_that_no_command_changes() {
-    run(async |runtime| {
-        let mut servers = Servers::new(runtime, 3);
-        for n in 0..3 {
-            let builder = servers.builder(n, |options| options).unwrap();
-            let every = Duration::from_secs(1);
-            servers.launch(n, builder.configure(|it| it.compare_states_every = every)).await;
-        }
-        plant(&servers).await;
-        let reason = servers.problem(2, "this server differs from a quorum").await;
-        assert!(reason.contains("in accounts"), "{reason}");
-
-        plain::execute(&servers.path(2), "UPDATE accounts SET balance = 10");
-        servers.until(async || servers[2].database().divergence().is_none()).await;
-        assert_ne!(servers[2].raft().status().health(), Health::Diverged);
+        assert_eq!(servers.number(2, "SELECT balance FROM accounts").await, 99);
         servers.stop_all().await;
     });
 }
@@ -112,7 +103,7 @@ fn equal_servers_with_different_files_are_equal() {
         servers.start(2).await;
         assert!(servers[2].database().compare().await.unwrap().is_equal());
         let count = || servers[0].raft().status().counters;
-        servers.until(async || count().state_comparisons >= 2).await;
+        servers.until(async || count().state_comparisons >= 1).await;
         assert_eq!(count().state_differences, 0);
         servers.stop_all().await;
     });

@@ -92,7 +92,7 @@ impl Commands {
     /// Handles a job whose entries were compacted before the state machine could read them.
     pub(in crate::driver) fn entries_compacted(&mut self) {
         self.admission.job_cancelled();
-        self.own.entries_compacted();
+        self.own.discard_responses();
     }
 
     /// Returns the time before its deadline at which a waiting command is refused.

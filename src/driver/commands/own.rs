@@ -118,8 +118,9 @@ impl OwnCommands {
         self.respond_late(applied);
     }
 
-    /// Discards responses, because entries were compacted before the state machine could read them.
-    pub(crate) fn entries_compacted(&mut self) {
+    /// Discards the kept responses, because entries were compacted before the state machine could
+    /// read them, or because a quorum has outvoted the state.
+    pub(crate) fn discard_responses(&mut self) {
         self.responses.clear();
     }
 

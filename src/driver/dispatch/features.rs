@@ -32,7 +32,7 @@ impl Driver {
             node, leader_watch, snapshots,
             commands: _, directory: _, early_appends: _, event_loop: _, forming: _, health: _,
             leadership: _, log: _, log_time: _, machine: _, members: _, reads: _, sleep: _,
-            skip_ahead: _, space: _, witness: _,
+            comparisons: _, skip_ahead: _, space: _, witness: _,
         } = self;
 
         if let Some(config) = node.shared.take_changed_config() {
@@ -53,6 +53,7 @@ impl Driver {
         self.check_health();
         self.manage_cluster();
         self.append_periodic_entries();
+        self.compare_states();
         self.maintain_own_membership();
         self.report_progress();
         self.consider_sleep();
@@ -90,8 +91,10 @@ impl Driver {
         members.expire(node);
 
         snapshots.expire_transfers(node);
-        // A partly received snapshot is useless once the log has caught up with it.
-        node.shared.reception.discard_up_to(node.core.commit());
+        // A partly received snapshot is useless once the log has caught up with it, unless it
+        // replaces an outvoted state.
+        let needed_after = node.shared.fence.paused_at().unwrap_or_else(|| node.core.commit());
+        node.shared.reception.discard_up_to(needed_after);
     }
 
     /// Checks the disk, the data directory, the read rounds and the state machine of this server.
@@ -128,9 +131,11 @@ impl Driver {
 
     /// Transfers the leadership if this leader's disk is full, or a voter has a higher priority.
     fn transfer_to_better_leader(&mut self) {
-        let Self { node, leadership, machine, members, space, .. } = self;
+        let Self { node, comparisons, leadership, machine, members, space, .. } = self;
         let is_changing = members.is_changing() || machine.replacement.blocks_snapshots();
-        let must_stay = is_changing || Space::is_preferred_leader_full(node);
+        let must_stay = is_changing
+            || Space::is_preferred_leader_full(node)
+            || comparisons.has_outvoted_member(node);
 
         if let Some(successor) = space.successor(node) {
             leadership.hand_over(node, successor);
@@ -145,7 +150,6 @@ impl Driver {
         let Self { node, log_time, machine, .. } = self;
         machine.cancel_upload(node);
         append_time(node, log_time, machine.replacement.blocks_snapshots());
-        machine.compare_states(node);
     }
 
     /// Updates this server's entry in the membership, continues to form or join a cluster, and
@@ -182,7 +186,7 @@ impl Driver {
         #[rustfmt::skip]
         let Self {
             node, commands, forming, leadership, log, machine, members, reads, sleep, snapshots,
-            health, space,
+            comparisons, health, space,
             // A timer wakes the node when it must advance the replicated clock.
             event_loop: _, log_time: _,
             // The multi-group server watches the directory for its groups, which have no witness.
@@ -200,6 +204,7 @@ impl Driver {
             || !node.core.is_settled()
             || !node.requests.is_empty()
             || commands.is_busy()
+            || comparisons.is_busy(node)
             || !forming.is_member()
             || health.is_busy()
             || leadership.is_busy()
@@ -218,7 +223,7 @@ impl Driver {
             node, commands, forming, leader_watch, leadership, members, reads, snapshots,
             // `finish` waits for the log and the state machine. The others have no callers.
             directory: _, event_loop: _, log: _, log_time: _, machine: _, sleep: _, witness: _,
-            early_appends: _, health: _, skip_ahead: _, space: _,
+            comparisons: _, early_appends: _, health: _, skip_ahead: _, space: _,
         } = self;
 
         for call in node.shared.calls.close() {
@@ -267,13 +272,14 @@ impl Driver {
     }
 
     /// Returns the time after which a sleeping node must wake, if there is any: to append time, to
-    /// take a snapshot, or to scrub.
+    /// take a snapshot, to scrub, or to compare a large state.
     pub(crate) fn max_sleep(&self) -> Option<Duration> {
-        let Self { node, log_time, snapshots, .. } = self;
+        let Self { node, comparisons, log_time, snapshots, .. } = self;
         let to_entry = if node.core.is_leader() { log_time.time_to_entry(node.now) } else { None };
         let to_snapshot = snapshots.time_to_snapshot(node);
         let to_scrub = snapshots.time_to_scrub(node);
-        [to_entry, to_snapshot, to_scrub].into_iter().flatten().min()
+        let to_comparison = comparisons.time_to_next(node);
+        [to_entry, to_snapshot, to_scrub, to_comparison].into_iter().flatten().min()
     }
 
     /// Returns whether the node needs no entries before its newest snapshot for a start.

@@ -127,6 +127,7 @@ impl Driver {
             Probe::Shutdown(message) => self.handle_shutdown_probe(from, message),
             Probe::Failover(message) => node.handle_failover_message(from, &message),
             Probe::Forwarding(message) => self.commands.handle_message(node, from, &message),
+            Probe::Healing(message) => self.handle_healing_message(from, &message),
             Probe::Health(message) => {
                 health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
             }

@@ -42,6 +42,7 @@ use super::context::NodeContext;
 use super::messages::{BootstrapResult, JoinResult, Responder, SaveError, TakenSnapshot};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
+use crate::common::version::Version;
 use crate::core::{Core, HeadStart, Start};
 use crate::error::StopReason;
 use crate::membership::{
@@ -541,7 +542,13 @@ impl Forming {
         }
 
         let addresses = self.seed_addresses_to_report(node);
-        let introduction = Introduction { id: node.env.id, addresses, cluster };
+        // An earlier release could not decode the fingerprint, and another application version may
+        // have other fields.
+        let is_comparable = sender.version.kontiki >= Version::EXACT_VALUES
+            && sender.version.application == node.env.config.application_version;
+        let fingerprint = node.env.first_fingerprint.filter(|_| is_comparable);
+
+        let introduction = Introduction { id: node.env.id, addresses, cluster, fingerprint };
         let reply = Reply::Introduced { introduction: introduction.encode() };
         DiscoveryResponse { reply, needs_approval }
     }

@@ -151,6 +151,7 @@ impl Forming {
         // Until it is a member, the server searches at the configured addresses. If it has set its
         // data aside to rejoin, it also asks the members of its former cluster.
         let mut formation = Formation::new(env.id, &env.config.address, &env.config.cluster);
+        formation.fingerprint = env.first_fingerprint;
         if let Some(former) = &env.server.old_cluster {
             formation = formation.with_former(former);
         }

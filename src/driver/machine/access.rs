@@ -10,7 +10,7 @@ use crate::driver::env::Env;
 use crate::driver::jobs::{call_application, spawn_job};
 use crate::driver::messages::JobDone;
 use crate::driver::shared::SharedNode;
-use crate::runtime::Runtime;
+use crate::runtime::{Files, Runtime};
 use crate::state::machine::{BoxError, StateMachine};
 use crate::storage::{LogReader, SnapshotStore};
 
@@ -65,6 +65,8 @@ pub(super) struct NodeAccess {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) snapshots: Arc<dyn SnapshotStore>,
     pub(super) shared: Arc<SharedNode>,
+    /// The directory for a state that a quorum has outvoted.
+    pub(super) directory: Option<Arc<dyn Files>>,
 }
 
 impl NodeAccess {
@@ -74,6 +76,7 @@ impl NodeAccess {
             runtime: Arc::clone(&env.runtime),
             snapshots: Arc::clone(&env.snapshots),
             shared: Arc::clone(shared),
+            directory: env.directory.clone(),
         }
     }
 

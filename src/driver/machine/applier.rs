@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::access::{MachineLock, NodeAccess};
 use super::call_times::CallTimes;
 use super::state_test::StateTests;
-use super::task_state::{Callbacks, Database, Digests, Progress};
+use super::task_state::{Callbacks, Database, Fingerprints, Progress};
 use super::uploads::Uploads;
 use crate::common::position::EntryIndex;
 use crate::core::Core;
@@ -31,7 +31,7 @@ pub(crate) struct Applier {
     pub(super) sessions: SessionTable,
     pub(super) callbacks: Callbacks,
     pub(super) database: Database,
-    pub(super) digests: Digests,
+    pub(super) fingerprints: Fingerprints,
     pub(super) call_times: CallTimes,
     pub(super) state_tests: StateTests,
     pub(super) has_reported_loss: bool,
@@ -43,14 +43,18 @@ impl Applier {
         machine: Box<dyn StateMachine>,
         log: Arc<dyn LogReader>,
         tasks: Arc<Mailbox<ApplyTask>>,
-        sessions: SessionTable,
+        mut sessions: SessionTable,
         core: &Core,
         env: &Env,
         shared: &Arc<SharedNode>,
     ) -> Self {
-        let has_comparable_snapshots = machine.has_comparable_snapshots();
+        let fingerprints = Fingerprints::new(&*machine);
         let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
-        shared.skipped_positions.set_start(core.snapshot().map_or(0, |meta| meta.log_id.index));
+        let snapshot_position = core.snapshot().map_or(0, |meta| meta.log_id.index);
+        shared.skipped_positions.set_start(snapshot_position);
+
+        sessions.comparisons.started(env.id.to_raft(), snapshot_position);
+        shared.fence.set_closed(sessions.comparisons.fenced_since().is_some());
 
         Self {
             machine: MachineLock::new(machine),
@@ -61,7 +65,7 @@ impl Applier {
             sessions,
             callbacks: Callbacks::default(),
             database: Database::default(),
-            digests: Digests::new(has_comparable_snapshots),
+            fingerprints,
             call_times: CallTimes::new(env),
             state_tests: StateTests::new(snapshot_bytes),
             has_reported_loss: false,
@@ -101,6 +105,7 @@ impl Applier {
                     ApplyTask::Export(meta, copies, unknown_size) => {
                         self.export(meta, copies, unknown_size).await
                     }
+                    ApplyTask::KeepState(since) => Ok(self.keep_outvoted_state(since).await),
                     // Deliver the membership changes that were deferred to validate a backup.
                     ApplyTask::ReportChanges => {
                         self.report_or_defer_changes().await.map(|()| JobDone::ApplierIdle)
@@ -111,6 +116,7 @@ impl Applier {
                 self.node.shared.job_done(result.unwrap_or_else(JobDone::Failed));
             }
 
+            self.publish_record();
             self.report_loss();
             self.test_snapshot_if_due().await;
         }

@@ -40,6 +40,7 @@ impl Applier {
         self.call_at(position, "expire", call).await?;
         drop(machine);
 
+        self.fingerprints.has_state_changed |= passed_deadline.is_some();
         self.count_expiration(position, passed_deadline);
         self.keep_old_state_if_changed(old_states).await;
         Ok(())

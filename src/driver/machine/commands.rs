@@ -196,6 +196,7 @@ impl Applier {
         self.state_tests.applied(commands.len());
         self.progress.add_bytes(bytes);
         self.database.last_command = last_position;
+        self.fingerprints.has_state_changed = true;
 
         let stores_responses = kept_responses.is_some() || !command_ids.is_empty();
         let method = self.choose_method(has_envelopes, stores_responses, last_position);
@@ -319,12 +320,33 @@ impl Applier {
         StopReason::StateMachine(format!("{reason}; {advice}").into())
     }
 
+    /// Passes the responses to commands to their callers, unless a quorum has outvoted the state
+    /// that they come from. The other servers have applied the commands, with unknown results.
+    fn respond(
+        &self,
+        positions: &[LogId],
+        responses: Vec<Bytes>,
+        kept_responses: &mut Option<RecentResponses>,
+    ) {
+        let shared = &self.node.shared;
+        if !shared.fence.is_closed() {
+            return self.respond_to_callers(positions, responses, kept_responses);
+        }
+
+        // Without any kept responses, later callers get an unknown outcome too.
+        *kept_responses = None;
+        let last_index = positions.last().map_or(0, |position| position.index);
+        for (_, caller) in shared.applying_callers.take_up_to(last_index) {
+            caller.respond(Err(ProposeError::Unknown));
+        }
+    }
+
     /// Responds to the callers that wait for log positions up to the last of `positions`.
     /// `responses` has one item for each position.
     ///
     /// The responses are also added to `kept_responses`, if given. It serves the callers of
     /// forwarded commands whose positions the leader has not reported yet.
-    pub(super) fn respond(
+    pub(super) fn respond_to_callers(
         &self,
         positions: &[LogId],
         mut responses: Vec<Bytes>,

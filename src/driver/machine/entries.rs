@@ -74,6 +74,7 @@ impl Applier {
             count: work.count,
             cost: work.cost,
             commands: work.commands,
+            has_uncompared_changes: self.fingerprints.has_state_changed,
             responses: kept_responses,
             upload: self.current_upload(),
             has_upload_ended,
@@ -145,7 +146,7 @@ impl Applier {
                     None => {
                         self.flush(&mut buffer, kept_responses).await?;
                         let response = self.apply_internal_timed(&entry, position).await?;
-                        self.respond(&[position], vec![response], kept_responses);
+                        self.respond_to_callers(&[position], vec![response], kept_responses);
                     }
                 },
                 EntryKind::Change => {

@@ -6,8 +6,9 @@ use super::applier::Applier;
 use super::uploads::Upload;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
+use crate::driver::comparison_record::ComparisonRecord;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
-use crate::driver::messages::{JobDone, Responder};
+use crate::driver::messages::Responder;
 use crate::error::StopReason;
 use crate::storage::Entry;
 
@@ -76,10 +77,12 @@ impl Applier {
                 self.sessions.register(session, limits);
             }
 
-            // Divergence checks: each server hashes its state, and reports the digest in the log.
-            InternalEntry::CompareStates => self.start_comparison(index, position).await?,
-            InternalEntry::ReportState { server, at, digest } => {
-                self.node.shared.job_done(JobDone::StateReported { server, at, digest });
+            // Each member computes a fingerprint of its state, and reports it in the log.
+            InternalEntry::CompareStates { plan } => {
+                self.begin_comparison(index, position, plan).await?;
+            }
+            InternalEntry::ReportState { report } => {
+                self.change_record(|record| record.add(report))
             }
         }
         Ok(Bytes::new())
@@ -103,20 +106,11 @@ impl Applier {
     ) -> Result<(), StopReason> {
         self.deliver_membership_changes().await?;
         self.replace_state(upload, index, position).await?;
-        self.claim_database().await
-    }
 
-    /// Starts to hash the state for a divergence check. Does nothing if the entry `index` is
-    /// replayed after a restart, or if equal states can have different digests.
-    async fn start_comparison(
-        &mut self,
-        index: EntryIndex,
-        position: LogId,
-    ) -> Result<(), StopReason> {
-        if self.progress.is_appended_since_start(index) && self.digests.are_comparable() {
-            self.deliver_membership_changes().await?;
-            self.start_digest(position.index).await;
-        }
-        Ok(())
+        // All servers have the same state now, whatever was found in this cluster or the backup's.
+        let owner = self.node.shared.id().to_raft();
+        self.change_record(|record| *record = ComparisonRecord::new(owner));
+        self.fingerprints.has_state_changed = true;
+        self.claim_database().await
     }
 }

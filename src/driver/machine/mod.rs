@@ -9,15 +9,15 @@
 //! - `callbacks.rs` informs the state machine of deadlines and membership changes.
 //! - `snapshots.rs` captures and restores the state. `database.rs` handles a state in a database.
 //!   `counted.rs` finds the size of a state that is streamed.
-//! - `state_replacement.rs` restores a backup, `state_comparison.rs` compares the states of the
-//!   servers, and `state_test.rs` tests whether the state can be saved.
+//! - `state_replacement.rs` restores a backup, and `state_test.rs` tests whether the state can be
+//!   saved.
+//! - `state_comparison.rs` computes fingerprints, and `outvoted_state.rs` keeps a state that
+//!   differs from that of a quorum.
 //! - `replay.rs` rebuilds the sessions when the node starts.
 //! - `disk_failure.rs` classifies the errors of the state machine, `advice.rs` says what helps, and
 //!   `call_times.rs` reports slow calls.
 
 use std::sync::atomic::Ordering;
-
-use bytes::Bytes;
 
 mod access;
 mod advice;
@@ -30,6 +30,7 @@ mod database;
 mod disk_failure;
 mod entries;
 mod internal_entries;
+mod outvoted_state;
 pub(super) mod queue;
 mod replay;
 mod snapshots;
@@ -40,19 +41,13 @@ mod task_state;
 mod uploads;
 
 use self::queue::ApplyQueue;
-use self::state_comparison::{ComparisonResult, StateComparison};
 use self::state_replacement::StateReplacement;
 use super::context::NodeContext;
 use super::internal_entry::InternalEntry;
-use super::messages::{
-    AppliedEntries, ApplyTask, CheckResult, Presence, ProposeCaller, Responder, StateDigest,
-    UploadEvent,
-};
-use crate::common::id::{LogId, RaftId};
+use super::messages::{AppliedEntries, ApplyTask, CheckResult, Responder, UploadEvent};
+use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
-use crate::error::StopReason;
-use crate::results::event::EventKind;
-use crate::storage::{EntryKind, SnapshotMeta, StorageError};
+use crate::storage::{SnapshotMeta, StorageError};
 
 pub(super) struct Machine {
     pub(super) queue: ApplyQueue,
@@ -61,7 +56,6 @@ pub(super) struct Machine {
     upload_checks: Vec<Responder<CheckResult>>,
     /// A check has ended, so the state machine can learn of deferred membership changes.
     has_check_ended: bool,
-    comparison: StateComparison,
 }
 
 impl Machine {
@@ -71,7 +65,6 @@ impl Machine {
             replacement: StateReplacement::default(),
             upload_checks: Vec::new(),
             has_check_ended: false,
-            comparison: StateComparison::default(),
         }
     }
 
@@ -146,77 +139,6 @@ impl Machine {
         let has_timed_out = self.replacement.must_cancel(node.now, node.env.config.request_timeout);
         if has_timed_out {
             node.append_internal(&InternalEntry::Cancel { upload: None });
-        }
-    }
-
-    /// Starts to compare the states of all servers, except during the upload of a backup.
-    pub(super) fn compare_states(&mut self, node: &mut NodeContext) {
-        let may_compare = node.core.can_serve()
-            && node.shared.companion.is_none()
-            && !self.replacement.blocks_snapshots();
-        if !may_compare {
-            return;
-        }
-
-        let is_due = self.comparison.is_due(node.now, node.env.config.compare_states_every);
-        if is_due {
-            node.append_internal(&InternalEntry::CompareStates);
-        }
-    }
-
-    /// Returns the proposal that publishes the digest of this server's state at position `at`, so
-    /// that all servers can check for divergence. Returns `None` if this server skips the check. A
-    /// failed proposal is not retried, because the next check makes up for it.
-    pub(super) fn report_state(
-        node: &NodeContext,
-        at: u64,
-        digest: StateDigest,
-    ) -> Option<(Bytes, ProposeCaller)> {
-        // During an upgrade, this server's version differs from the cluster's, and releases may
-        // encode equal states differently. A version that only adds a witness has the same data.
-        let active = node.core.membership_at(at).version();
-        if node.env.config.version().without_witness() != active.without_witness() {
-            return None;
-        }
-
-        let entry = InternalEntry::ReportState { server: node.core.raft_id(), at, digest };
-        // Each proposal needs a permit for its pending bytes. This small entry counts as none.
-        let permit = node.shared.budget.take(0).ok()?;
-        let caller = ProposeCaller {
-            responder: Responder::None,
-            deadline: Some(node.now + node.env.config.request_timeout),
-            permit,
-            kind: EntryKind::System,
-            may_take_long: false,
-            continues_atomic_batch: false,
-            has_entry_index: false,
-            follows_unknown: false,
-            presence: Presence::default(),
-        };
-        Some((entry.encode(), caller))
-    }
-
-    /// Stops the node if its state differs from that of a majority.
-    pub(super) fn state_reported(
-        &mut self,
-        node: &mut NodeContext,
-        server: RaftId,
-        at: u64,
-        digest: StateDigest,
-    ) {
-        let own_id = node.core.raft_id();
-        let result = self.comparison.add(server, at, digest, own_id, node.core.membership());
-        if server == own_id {
-            node.shared.count(|counters| counters.state_comparisons += 1);
-        }
-
-        match result {
-            ComparisonResult::Consistent => {}
-            ComparisonResult::Undecided => {
-                node.shared.record(EventKind::StatesDiffer { at });
-                node.shared.count(|counters| counters.state_differences += 1);
-            }
-            ComparisonResult::Wrong => node.shutdown.fail(StopReason::DifferentState { at }),
         }
     }
 

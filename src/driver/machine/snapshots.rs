@@ -127,7 +127,10 @@ impl Applier {
         // Make the new state durable. `kind` says whether the file was a copy of a database.
         let kind = self.finish_restore().await?;
 
-        // The log now begins at this snapshot, so older ones are useless. Keep only this one.
+        let owner = self.node.shared.id().to_raft();
+        self.change_record(|record| record.received(owner, meta.log_id.index));
+
+        // Older snapshots are useless: the log begins at this one, or their state was outvoted.
         prune(&*self.node.snapshots, &self.node.shared, meta.log_id, 1).await;
         Ok(JobDone::Restored { log_id: meta.log_id, kind, cost })
     }

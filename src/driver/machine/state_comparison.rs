@@ -1,175 +1,153 @@
-//! Compares the states of the servers at the same position of the log.
-//!
-//! The leader appends an entry. When a server applies it, it computes a digest of its state, and
-//! appends the digest to the log. Every server therefore sees all digests.
+//! Computes the fingerprint of the state for a comparison, and keeps the record of the findings.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures::future::{Either, select};
 use sha2::{Digest as _, Sha256};
 
 use super::applier::Applier;
-use crate::common::id::RaftId;
-use crate::common::tree::CollectTree as _;
-use crate::driver::messages::{JobDone, StateDigest};
+use super::task_state::FingerprintSource;
+use crate::common::error_chain::Chain;
+use crate::common::id::LogId;
+use crate::common::position::EntryIndex;
+use crate::driver::comparison_record::{ComparisonRecord, Fingerprint, Plan, Report};
+use crate::driver::jobs::call_application;
+use crate::driver::messages::{ComparisonEvent, JobDone};
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::status_cell::StatusWatch;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
-use crate::membership::Membership;
+use crate::error::StopReason;
 use crate::state::machine::{Decoder, Snapshot};
 
-/// The digests of the newest comparison.
-#[derive(Debug, Default)]
-pub(crate) struct StateComparison {
-    /// The time of the next comparison that this leader starts.
-    next: Option<Instant>,
-    /// The position of the compared states.
-    position: u64,
-    /// The digests by the [`raft_id`](crate::NodeId::raft_id) of their servers.
-    digests: BTreeMap<RaftId, StateDigest>,
-}
-
-/// The result of a comparison.
-#[derive(Debug, PartialEq)]
-pub(crate) enum ComparisonResult {
-    /// The digests are equal, or some are still missing.
-    Consistent,
-    /// The states differ, and no majority of the voters has the same one.
-    Undecided,
-    /// The state of this server differs from that of a majority.
-    Wrong,
-}
-
-impl StateComparison {
-    /// Returns whether this leader must start a comparison now. Call this once per tick.
-    pub(crate) fn is_due(&mut self, now: Instant, interval: Duration) -> bool {
-        if interval.is_zero() {
-            return false;
-        }
-
-        let due_at = *self.next.get_or_insert(now + interval);
-        let is_due = now >= due_at;
-        if is_due {
-            self.next = Some(now + interval);
-        }
-        is_due
-    }
-
-    /// Adds the digest of the state of `server` at `position`. Returns what the digests so far say
-    /// about the state of this server, `own_id`.
-    pub(crate) fn add(
-        &mut self,
-        server: RaftId,
-        position: u64,
-        digest: StateDigest,
-        own_id: RaftId,
-        membership: &Membership,
-    ) -> ComparisonResult {
-        // Only the newest comparison counts.
-        if position < self.position {
-            return ComparisonResult::Consistent;
-        }
-        if position > self.position {
-            self.position = position;
-            self.digests.clear();
-        }
-
-        self.digests.insert(server, digest);
-        self.evaluate(own_id, membership)
-    }
-
-    /// Checks for divergence by comparing the state digests that the servers have reported so far.
-    ///
-    /// Returns `Wrong` if this server, `own_id`, differs from a majority, and `Undecided` if all
-    /// voters have reported and no majority agrees. `Consistent` means that neither is proven.
-    fn evaluate(&self, own_id: RaftId, membership: &Membership) -> ComparisonResult {
-        let distinct: BTreeSet<&StateDigest> = self.digests.values().collect_tree();
-        if distinct.len() < 2 {
-            return ComparisonResult::Consistent;
-        }
-
-        // If a majority agrees, its state is the right one.
-        let majority_digest = distinct
-            .into_iter()
-            .find(|&digest| membership.has_majority(|id| self.digests.get(&id) == Some(digest)));
-        if let Some(majority_digest) = majority_digest {
-            return match self.digests.get(&own_id) {
-                Some(own_digest) if own_digest != majority_digest => ComparisonResult::Wrong,
-                _ => ComparisonResult::Consistent,
-            };
-        }
-
-        // A majority may still form as long as digests are missing.
-        if self.have_voters_reported(membership) {
-            ComparisonResult::Undecided
-        } else {
-            ComparisonResult::Consistent
-        }
-    }
-
-    /// Returns whether all voters have reported a digest. In joint consensus, that means all new
-    /// voters and a majority of the old ones.
-    fn have_voters_reported(&self, membership: &Membership) -> bool {
-        membership.has_majority(|id| self.digests.contains_key(&id))
-            && membership.voters().all(|voter| self.digests.contains_key(&voter.id.to_raft()))
-    }
-}
+/// Bytes to hash, and the decoder that must accept them.
+type Captured = (Box<dyn Snapshot>, Option<Arc<dyn Decoder>>);
 
 impl Applier {
-    /// Starts to hash the current state, which is at `position`, so that the servers can check for
-    /// divergence. A server that is still computing the previous digest skips this check.
-    ///
-    /// Hashing encodes the state like a snapshot. A failure therefore means that the state cannot
-    /// be saved, and is reported as `StateTested`.
-    pub(super) async fn start_digest(&mut self, position: u64) {
-        if !self.digests.try_begin() {
-            return;
-        }
-        let state = match self.capture_machine().await {
-            Ok(state) => state,
-            Err(reason) => {
-                self.digests.finish();
-                self.node.shared.job_done(JobDone::StateTested(Some(Err(reason))));
-                return;
-            }
-        };
+    pub(in crate::driver) fn has_fingerprints(&self) -> bool {
+        self.fingerprints.source.is_some()
+    }
 
-        // If the encoded state cannot be decoded again, the application has a bug. Such a state
-        // gets no digest, because the release with the fix may encode it differently.
-        let decoder = self.node.shared.snapshot_decoder();
-        let digests = self.digests.clone();
+    pub(in crate::driver) fn comparison_record(&self) -> ComparisonRecord {
+        self.sessions.comparisons.clone()
+    }
+
+    /// Returns the hash of the state before its first command, if it has one.
+    pub(in crate::driver) async fn first_fingerprint(&mut self) -> Option<u64> {
+        let captured = self.capture_for_comparison(LogId::default()).await;
+        hash(captured.ok()??, &self.node.shared).await.ok()
+    }
+
+    /// Begins the comparison of the entry `index`. This server reports its state, unless it only
+    /// replays the entry after a restart.
+    pub(super) async fn begin_comparison(
+        &mut self,
+        index: EntryIndex,
+        position: LogId,
+        plan: Plan,
+    ) -> Result<(), StopReason> {
+        let server = self.node.shared.id().to_raft();
+        let takes_part =
+            plan.contains(server) && !self.progress.was_stored_at_start(index, position.term);
+        self.change_record(|record| record.begin(position.index, plan));
+        self.fingerprints.has_state_changed = false;
+        if !takes_part {
+            return Ok(());
+        }
+
+        let is_copy = self.sessions.comparisons.is_copy();
+        let report =
+            Report { server, at: position.index, fingerprint: None, is_copy, cost: Duration::ZERO };
+        // The check of a backup may use the state machine, and this task must not wait for it.
+        let is_busy =
+            self.uploads.is_active() || self.node.shared.is_fingerprinting.load(Ordering::Relaxed);
+        if is_busy {
+            self.node.shared.job_done(JobDone::Comparison(ComparisonEvent::Skipped(report)));
+            return Ok(());
+        }
+
+        self.deliver_membership_changes().await?;
+        self.start_report(report, position).await;
+        Ok(())
+    }
+
+    /// Changes the record, and closes or opens the fence before any later command is applied.
+    pub(super) fn change_record(&mut self, change: impl FnOnce(&mut ComparisonRecord)) {
+        let record = &mut self.sessions.comparisons;
+        change(record);
+        self.node.shared.fence.set_closed(record.fenced_since().is_some());
+        self.fingerprints.has_record_changed = true;
+    }
+
+    /// Sends the record to the event loop, if it has changed.
+    pub(super) fn publish_record(&mut self) {
+        if std::mem::take(&mut self.fingerprints.has_record_changed) {
+            let record = Box::new(self.comparison_record());
+            self.node.shared.job_done(JobDone::Comparison(ComparisonEvent::Recorded(record)));
+        }
+    }
+
+    /// Captures the state, and starts the job that completes `report` with its fingerprint.
+    async fn start_report(&mut self, mut report: Report, position: LogId) {
         let shared = Arc::clone(&self.node.shared);
+        shared.is_fingerprinting.store(true, Ordering::Relaxed);
+        shared.job_done(JobDone::Comparison(ComparisonEvent::Began(report.at)));
+
+        let began = shared.now();
+        let captured = self.capture_for_comparison(position).await;
         self.node.spawn_job(async move {
-            let result = compute_digest(state, decoder, &shared).await;
-            digests.finish();
-            match result {
-                Ok(digest) => JobDone::Digested { at: position, digest },
-                // The shutdown interrupts the computation, which says nothing about the state.
-                Err(_) if shared.stop_reason().is_some() => JobDone::StateTested(None),
-                Err(reason) => JobDone::StateTested(Some(Err(reason))),
+            let hashed = match captured {
+                Ok(Some(captured)) => hash(captured, &shared).await.map(Some),
+                Ok(None) => Ok(None),
+                Err(reason) => Err(reason),
+            };
+            if let Err(reason) = &hashed
+                && shared.stop_reason().is_none()
+            {
+                tracing::warn!(reason, "the state of this server cannot be compared");
             }
+
+            let version = shared.with_config(|config| config.application_version);
+            report.fingerprint = hashed.ok().flatten().map(|hash| Fingerprint { version, hash });
+            report.cost = shared.now().saturating_duration_since(began);
+            shared.is_fingerprinting.store(false, Ordering::Relaxed);
+            JobDone::Comparison(ComparisonEvent::Computed(report))
         });
+    }
+
+    /// Returns `None` if the state machine takes no part in comparisons.
+    async fn capture_for_comparison(&mut self, at: LogId) -> Result<Option<Captured>, String> {
+        // Another release may have a field that this state lacks. The status reports that already.
+        if self.node.shared.applying.loss.reason().is_some() {
+            return Ok(None);
+        }
+
+        match self.fingerprints.source.clone() {
+            Some(FingerprintSource::Fingerprinter(fingerprinter)) => {
+                let captured = call_application(fingerprinter.capture(at)).await;
+                Ok(Some((captured.map_err(|error| Chain(&*error).to_string())?, None)))
+            }
+            // If a snapshot cannot be decoded again, the application has a bug. Such a state gets
+            // no fingerprint, because the release with the fix may encode it differently.
+            Some(FingerprintSource::Snapshots) => {
+                Ok(Some((self.capture_machine().await?, self.node.shared.snapshot_decoder())))
+            }
+            None => Ok(None),
+        }
     }
 }
 
-/// Hashes the encoding of a captured state. Returns the reason if the state cannot be written, if
-/// `decoder` cannot read it back, or if the node stops.
-async fn compute_digest(
-    state: Box<dyn Snapshot>,
-    decoder: Option<Arc<dyn Decoder>>,
-    shared: &SharedNode,
-) -> Result<StateDigest, String> {
+/// Hashes the bytes of a captured state. A shutdown does not wait for that.
+async fn hash((state, decoder): Captured, shared: &SharedNode) -> Result<u64, String> {
     let mut hash = Sha256::new();
     let mut bytes_since_pause = 0;
 
     // The sink stores nothing, and passes each written chunk to this closure.
-    let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| {
-        if shared.stop_reason().is_some() {
-            return Poll::Ready(Err(io::Error::other("the node is shutting down")));
-        }
-
+    let mut sink = Inspect(|cx: &mut Context<'_>, chunk: &[u8]| -> Poll<io::Result<usize>> {
         // Yield now and then, so that a large state does not starve the other tasks.
         if bytes_since_pause >= MAX_BYTES_PER_POLL {
             bytes_since_pause = 0;
@@ -181,8 +159,21 @@ async fn compute_digest(
         hash.update(chunk);
         Poll::Ready(Ok(chunk.len()))
     });
-    write_checked(state, &mut sink, decoder).await?;
-    Ok(hash.finalize().into())
+    match select(pin!(write_checked(state, &mut sink, decoder)), pin!(stopping(shared))).await {
+        Either::Left((written, _)) => written?,
+        Either::Right(_) => return Err("the node is shutting down".to_owned()),
+    }
+
+    let digest = hash.finalize();
+    Ok(u64::from_le_bytes(*digest.first_chunk().expect("SHA-256 has 32 bytes")))
+}
+
+/// Waits until the node begins to stop.
+async fn stopping(shared: &SharedNode) {
+    let mut watch = StatusWatch::new(Arc::clone(&shared.status));
+    while shared.stop_reason().is_none() {
+        watch.next_state().await;
+    }
 }
 
 /// The number of bytes after which the computation lets other tasks run.

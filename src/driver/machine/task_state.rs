@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::common::id::LogId;
@@ -11,6 +10,7 @@ use crate::core::Core;
 use crate::driver::messages::{CommandWork, Cost};
 use crate::driver::snapshots::save::Checkpoint;
 use crate::membership::Membership;
+use crate::state::machine::{Fingerprinter, StateMachine};
 use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
@@ -20,6 +20,8 @@ pub(super) struct Progress {
     applied: EntryIndex,
     /// The last entry of the log when the node started.
     last_at_start: EntryIndex,
+    /// The term of that entry.
+    last_term_at_start: u64,
     /// The positions whose commands this task applies. A state on disk can contain the beginning of
     /// an entry, which must not be repeated.
     range: Range<u64>,
@@ -44,6 +46,7 @@ impl Progress {
         Self {
             applied: positions.entry(core.applied().index),
             last_at_start: positions.entry(core.last().index),
+            last_term_at_start: core.last().term,
             range: 0..u64::MAX,
             last_empty: None,
             work: Work::default(),
@@ -99,9 +102,14 @@ impl Progress {
     }
 
     /// Returns whether an entry is beyond the log with which the node has started. This server may
-    /// have executed the checks and comparisons of earlier entries before its restart.
+    /// have executed the checks of earlier entries before its restart.
     pub(super) fn is_appended_since_start(&self, entry: EntryIndex) -> bool {
         entry > self.last_at_start
+    }
+
+    /// Returns whether that log may have had this entry. One of a later term has replaced its end.
+    pub(super) fn was_stored_at_start(&self, entry: EntryIndex, term: u64) -> bool {
+        !self.is_appended_since_start(entry) && term <= self.last_term_at_start
     }
 }
 
@@ -170,29 +178,28 @@ pub(super) struct Database {
     pub(super) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
 }
 
-/// Permits one computation of a digest of the state at a time. Clones share this limit.
-#[derive(Clone)]
-pub(super) struct Digests {
-    are_comparable: bool,
-    is_computing: Arc<AtomicBool>,
+/// What the task needs for comparisons, apart from the record, which is stored with the sessions.
+pub(super) struct Fingerprints {
+    pub(super) source: Option<FingerprintSource>,
+    /// Whether the state has changed since the last comparison.
+    pub(super) has_state_changed: bool,
+    /// Whether the event loop has an outdated copy of the record.
+    pub(super) has_record_changed: bool,
 }
 
-impl Digests {
-    pub(super) fn new(are_comparable: bool) -> Self {
-        Self { are_comparable, is_computing: Arc::default() }
-    }
+/// What provides the bytes that are equal for equal states.
+#[derive(Clone)]
+pub(super) enum FingerprintSource {
+    Fingerprinter(Arc<dyn Fingerprinter>),
+    Snapshots,
+}
 
-    /// Returns whether equal states have equal snapshots, and therefore equal digests.
-    pub(super) fn are_comparable(&self) -> bool {
-        self.are_comparable
-    }
-
-    /// Begins a computation. Returns `false` if the last one has not finished.
-    pub(super) fn try_begin(&self) -> bool {
-        !self.is_computing.swap(true, Ordering::Relaxed)
-    }
-
-    pub(super) fn finish(&self) {
-        self.is_computing.store(false, Ordering::Relaxed);
+impl Fingerprints {
+    pub(super) fn new(machine: &dyn StateMachine) -> Self {
+        let source = match machine.fingerprinter() {
+            Some(fingerprinter) => Some(FingerprintSource::Fingerprinter(fingerprinter)),
+            None => machine.has_comparable_snapshots().then_some(FingerprintSource::Snapshots),
+        };
+        Self { source, has_state_changed: false, has_record_changed: false }
     }
 }

@@ -55,12 +55,10 @@ impl Inbox for SharedNode {
             return Err(StreamRejected::NotNeeded);
         }
 
-        // Only a snapshot beyond the commit index is of any use.
         let from = head.from;
         let MessageBody::Raft(message) = head.body else { return Err(StreamRejected::NotNeeded) };
         let Some(meta) = message.snapshot.clone() else { return Err(StreamRejected::NotNeeded) };
-        let is_newer = meta.log_id.index > self.with_state(|node| node.commit);
-        if message.kind != RaftKind::Snapshot || !is_newer {
+        if message.kind != RaftKind::Snapshot || !self.needs_snapshot(meta.log_id.index) {
             return Err(StreamRejected::NotNeeded);
         }
 
@@ -116,6 +114,12 @@ impl Inbox for SharedNode {
 }
 
 impl SharedNode {
+    /// Returns whether a snapshot at `position` is beyond the commit index, or can replace a state
+    /// that a quorum has outvoted.
+    fn needs_snapshot(&self, position: u64) -> bool {
+        position > self.fence.paused_at().unwrap_or_else(|| self.with_state(|node| node.commit))
+    }
+
     /// Records a removal that this server finds in its own log. A removal by autopilot counts only
     /// when a member reports it, because the log does not show whether a quorum knows of it.
     pub(in crate::driver) fn record_stored_removal(&self) {

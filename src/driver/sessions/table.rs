@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::responses::Responses;
 use crate::common::codec::{Encoder, Field, fields, read};
 use crate::common::id::SessionId;
+use crate::driver::comparison_record::ComparisonRecord;
 use crate::error::DecodeError;
 use crate::state::sessions::{CommandId, Outcome, SessionLimits};
 use crate::state::time::LogTime;
@@ -18,6 +19,8 @@ use crate::state::time::LogTime;
 pub(crate) struct SessionTable {
     /// The time of the state. It is stored and restored with the sessions.
     pub(crate) state_time: LogTime,
+    /// What comparisons have found about the state. It is stored with the sessions, too.
+    pub(crate) comparisons: ComparisonRecord,
     limits: SessionLimits,
     /// The log time. Only entries of the leader advance it, because the clocks of the servers
     /// differ.
@@ -127,6 +130,9 @@ impl SessionTable {
 
     fn encode_sessions(&self) -> Encoder {
         let mut out = Encoder::default();
+        if self.comparisons.at > 0 {
+            out.raw(&HAS_COMPARISONS).put(&self.comparisons);
+        }
         if self.state_time > LogTime::ZERO {
             out.raw(&HAS_TIME).put(&self.state_time.as_nanos());
         }
@@ -141,12 +147,15 @@ impl SessionTable {
         out
     }
 
-    /// Decodes the table of client sessions, with which each snapshot begins. It has three optional
-    /// sections: the replicated clock of the state machine, the sessions, and the responses that
-    /// are stored for retries.
+    /// Decodes the table of client sessions, with which each snapshot begins. It has four optional
+    /// sections: the record of comparisons, the replicated clock of the state machine, the
+    /// sessions, and the responses that are stored for retries.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let mut table = Self::default();
 
+        if bytes.starts_with(&HAS_COMPARISONS) {
+            (_, table.comparisons) = read::<([u8; HAS_COMPARISONS.len()], _)>(&mut bytes)?;
+        }
         // The marker `HAS_TIME`, a `u64` of zero, precedes the clock.
         if bytes.starts_with(&HAS_TIME) {
             let (_marker, nanos): (u64, u64) = read(&mut bytes)?;
@@ -305,6 +314,8 @@ impl Field for AppliedNumbers {
     }
 }
 
+/// Precedes the record of comparisons. It looks like the time zero, which is never stored.
+const HAS_COMPARISONS: [u8; 16] = [0; 16];
 /// Precedes the time of the state. Sessions begin with their timeout instead, which is never zero.
 const HAS_TIME: [u8; 8] = [0; 8];
 /// A session remembers the numbers of this many times 64 commands after its first unapplied one.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tracing::Span;
 
 pub(super) mod applying_callers;
+pub(crate) mod fence;
 pub(super) mod host_share;
 pub(crate) mod load;
 pub(super) mod mailbox;
@@ -19,6 +20,7 @@ pub(super) mod status_cell;
 pub(super) mod time_estimate;
 
 use self::applying_callers::ApplyingCallers;
+use self::fence::Fence;
 use self::load::Load;
 use self::mailbox::Mailbox;
 use self::node_state::NodeState;
@@ -67,6 +69,9 @@ pub(crate) struct SharedNode {
     pub(super) stragglers: Stragglers,
     pub(super) applying_callers: Arc<ApplyingCallers>,
     pub(crate) applying: Arc<Applying>,
+    pub(crate) fence: Arc<Fence>,
+    /// Set while the state is hashed for a comparison, which happens only once at a time.
+    pub(crate) is_fingerprinting: AtomicBool,
     pub(crate) log_time: TimeEstimate,
     /// Decodes commands before they are proposed, and snapshots.
     decoder: Option<Arc<dyn Decoder>>,
@@ -161,6 +166,8 @@ impl SharedNode {
             stragglers: Stragglers::default(),
             applying_callers: Arc::default(),
             applying: Arc::default(),
+            fence: Arc::default(),
+            is_fingerprinting: AtomicBool::new(false),
             log_time: TimeEstimate::default(),
             decoder,
             companion: None,

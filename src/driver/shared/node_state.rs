@@ -52,6 +52,7 @@ pub(crate) struct NodeState {
     pub(crate) is_asleep: bool,
     pub(crate) is_disk_full: bool,
     pub(crate) has_corrupt_files: bool,
+    pub(in crate::driver) has_diverged: bool,
     pub(crate) stop_reason: Option<StopReason>,
 }
 
@@ -84,6 +85,7 @@ impl NodeState {
             is_asleep: false,
             is_disk_full: false,
             has_corrupt_files: false,
+            has_diverged: false,
             stop_reason: None,
         }
     }
@@ -161,6 +163,7 @@ impl NodeState {
         status.removed = self.removed;
         status.has_joined = self.has_joined;
         status.is_catching_up = self.is_catching_up;
+        status.has_diverged = self.has_diverged;
         status.is_asleep = self.is_asleep;
         status.stop_reason.clone_from(&self.stop_reason);
     }

@@ -9,6 +9,7 @@
 //! here, so it must not permit a log compaction.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Snapshots;
 use super::pending_exports::Request;
@@ -16,6 +17,7 @@ use super::send::{TransferBody, send_snapshot};
 use super::source::Source;
 use crate::common::id::{LogId, RaftId};
 use crate::driver::context::NodeContext;
+use crate::driver::internal_entry::InternalEntry;
 use crate::driver::jobs::spawn_job;
 use crate::driver::messages::{
     ApplyTask, Captures, Export, ExportResult, JobDone, Responder, UnknownSize,
@@ -41,6 +43,49 @@ impl Snapshots {
     /// state machine has kept that state, because the database has changed since.
     pub(in crate::driver) fn request_file(&mut self) {
         self.exports.add(Request::File);
+    }
+
+    /// Sends a state after the position `paused_at` to a follower that a quorum has outvoted, or
+    /// prepares that for its next request.
+    pub(in crate::driver) fn send_for_healing(
+        &mut self,
+        node: &mut NodeContext,
+        to: RaftId,
+        paused_at: u64,
+    ) {
+        self.live.keep_for_healing(to);
+        if self.transfers.receivers().any(|receiver| receiver == to) {
+            return;
+        }
+        if node.core.applied().index <= paused_at {
+            // In an idle cluster, only an entry without an effect leads to a later position.
+            if node.core.last().index <= paused_at {
+                node.append_internal(&InternalEntry::AdvanceTime { step: Duration::ZERO });
+            }
+            return;
+        }
+
+        if !self.source.has_state_in_file(node) || self.upkeep.lacks_space() {
+            return self.send_database(node, to);
+        }
+        match node.core.snapshot().cloned() {
+            Some(meta) if meta.log_id.index > paused_at && !self.schedule.must_replace() => {
+                let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
+                self.start_transfer(node, to, meta, body);
+            }
+            _ if self.callers.is_empty() => self.request(node, Responder::None),
+            _ => {}
+        }
+    }
+
+    /// Ends all transfers, because a quorum has outvoted the state of this server.
+    pub(in crate::driver) fn withhold_state(&mut self, node: &mut NodeContext) {
+        let waiting = self.exports.followers();
+        let receivers: Vec<RaftId> = self.transfers.receivers().chain(waiting).collect();
+        self.cancel_transfers();
+        for peer in receivers {
+            node.core.handle_snapshot_sent(peer, false);
+        }
     }
 
     /// Returns the task that captures the state for the next request, if one can begin.
@@ -148,7 +193,7 @@ impl Snapshots {
     ) {
         for (to, meta) in sends {
             // Raft requests the snapshot again after the next heartbeat.
-            if self.backoff.must_wait(node, to) {
+            if self.backoff.must_wait(node, to) || node.shared.fence.is_closed() {
                 node.core.handle_snapshot_sent(to, false);
                 self.live.keep_log(node, to);
                 continue;
@@ -169,7 +214,7 @@ impl Snapshots {
     /// Streams the state to the new members, if the snapshot file that would list them does not
     /// fit on the disk. Call this once per tick.
     pub(in crate::driver) fn stream_to_new_members(&mut self, node: &mut NodeContext) {
-        if !self.upkeep.lacks_space() {
+        if !self.upkeep.lacks_space() || node.shared.fence.is_closed() {
             return;
         }
         let Some(newest) = node.core.snapshot().cloned() else { return };
@@ -207,9 +252,10 @@ impl Snapshots {
         meta: SnapshotMeta,
         body: TransferBody,
     ) {
-        // If the follower's address is unknown, drop any view of the live database kept for it, and
-        // report the transfer as failed.
-        let Some(peer) = node.network.peers.find(node.core.membership(), to) else {
+        // If the follower's address is unknown, or this state is outvoted, drop any view of the
+        // live database kept for the follower, and report the transfer as failed.
+        let peer = node.network.peers.find(node.core.membership(), to);
+        let Some(peer) = peer.filter(|_| !node.shared.fence.is_closed()) else {
             self.live.cancel(to);
             let arrived = false;
             node.core.handle_snapshot_sent(to, arrived);

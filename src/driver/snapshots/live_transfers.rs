@@ -23,6 +23,8 @@ pub(super) struct LiveTransfers {
 struct LiveTransfer {
     meta: SnapshotMeta,
     state: LiveState,
+    /// Whether the follower needs the state although its log has all entries.
+    is_for_healing: bool,
     /// Whether the next attempt has yet to begin.
     is_paused: bool,
     /// The bytes that the database had delivered at the end of the last attempt with progress.
@@ -45,6 +47,7 @@ impl LiveTransfers {
         let transfer = LiveTransfer {
             meta,
             state: LiveState::new(state, node.shared.limits.clone()),
+            is_for_healing: false,
             is_paused: true,
             delivered_bytes: 0,
             expires_at: node.now + RESUME_TIMEOUT,
@@ -122,8 +125,8 @@ impl LiveTransfers {
 
             // An interrupted transfer is paused until the next attempt. Give it up at its deadline,
             // or if the follower has caught up, and stop retaining log entries for it.
-            let is_needed =
-                node.core.progress(to).is_some_and(|progress| progress.matched < at.index);
+            let is_needed = transfer.is_for_healing
+                || node.core.progress(to).is_some_and(|progress| progress.matched < at.index);
             let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);
             if is_unused {
                 node.core.release_log(to);
@@ -131,6 +134,13 @@ impl LiveTransfers {
 
             !is_log_compacted && !is_unused
         });
+    }
+
+    /// Keeps the state that is captured for `to` after an interruption, whatever its log has.
+    pub(super) fn keep_for_healing(&mut self, to: RaftId) {
+        if let Some(transfer) = self.transfers.get_mut(&to) {
+            transfer.is_for_healing = true;
+        }
     }
 
     pub(super) fn cancel(&mut self, to: RaftId) {

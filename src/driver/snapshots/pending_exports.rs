@@ -81,6 +81,14 @@ impl PendingExports {
         self.is_capturing_first = false;
     }
 
+    /// Returns the followers for which Raft has requested the state.
+    pub(super) fn followers(&self) -> impl Iterator<Item = RaftId> {
+        self.requests.iter().filter_map(|request| match request {
+            Request::Transfer { to } => Some(*to),
+            _ => None,
+        })
+    }
+
     /// Fails all backups, and returns the followers that wait for the state.
     pub(super) fn fail_all(&mut self, error: &SnapshotError) -> Vec<RaftId> {
         let mut receivers = Vec::new();

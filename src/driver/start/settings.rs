@@ -27,13 +27,6 @@ impl Settings {
     pub(super) fn ignored(&self, parts: &Parts) -> Vec<String> {
         let mut warnings = parts.config.ignored(self.requested_inflight_appends);
 
-        let compares_snapshots =
-            !parts.config.compare_states_every.is_zero() && self.companion.is_none();
-        if compares_snapshots && !parts.state_machine.has_comparable_snapshots() {
-            let reason = "equal states of this state machine have different snapshots";
-            warnings.push(format!("Config::compare_states_every is ignored: {reason}"));
-        }
-
         if parts.config.fsync_watermark && parts.log.maintenance().is_none() {
             let reason = "the log is not in files, or its wrapper does not forward `maintenance`";
             warnings.push(format!("Config::fsync_watermark is ignored: {reason}"));

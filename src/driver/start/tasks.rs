@@ -9,6 +9,7 @@ use super::settings::Settings;
 use crate::common::id::LogId;
 use crate::core::witness::WitnessVote;
 use crate::core::{ApplyJob, Core};
+use crate::driver::comparison_record::ComparisonRecord;
 use crate::driver::context::Shutdown;
 use crate::driver::env::Env;
 use crate::driver::forming::permit::Permit;
@@ -22,10 +23,10 @@ use crate::driver::report::reporter::{Reporter, Source};
 use crate::driver::snapshots::restore::Restored;
 use crate::driver::witness::numbers::RecordNumbers;
 use crate::driver::{
-    Clock, Commands, Directory, Driver, EarlyAppends, EventLoop, Forming, GroupCommit,
-    HealthExchange, LeaderWatch, Leadership, LogClock, LogWriter, Machine, Members, NodeContext,
-    Reads, RequestDeduplicator, SharedNode, SkipAhead, Sleep, Snapshots, Space, Timings,
-    Witnessing,
+    Clock, Commands, Comparisons, Directory, Driver, EarlyAppends, EventLoop, FIRST_LOG_ID,
+    Forming, GroupCommit, HealthExchange, LeaderWatch, Leadership, LogClock, LogWriter, Machine,
+    Members, NodeContext, Reads, RequestDeduplicator, SharedNode, SkipAhead, Sleep, Snapshots,
+    Space, Timings, Witnessing,
 };
 use crate::parts::Parts;
 use crate::results::operations::StartError;
@@ -41,7 +42,7 @@ pub(super) async fn spawn_tasks(
     node: StartingNode,
 ) -> Result<Arc<SharedNode>, StartError> {
     let StartingNode { mut core, shared, seed, restored, log_directory } = node;
-    let summary = RestoreSummary::of(&restored);
+    let mut summary = RestoreSummary::of(&restored);
 
     // Collect what both tasks need.
     let maintenance = parts.log.maintenance().map(|wrapper| wrapper.0);
@@ -51,7 +52,8 @@ pub(super) async fn spawn_tasks(
     let now = parts.runtime.now();
     // Identifies this start, so that responses to the requests of an earlier one are ignored.
     let incarnation = parts.runtime.random();
-    let env = Env {
+    let directory = data_directory(&settings)?.or_else(|| log_directory.clone());
+    let mut env = Env {
         config: parts.config,
         ticks: settings.ticks,
         group: parts.group,
@@ -60,6 +62,8 @@ pub(super) async fn spawn_tasks(
         incarnation,
         runtime: parts.runtime,
         snapshots: parts.snapshots,
+        directory,
+        first_fingerprint: None,
         maintenance,
         host: settings.host,
         server: settings.server,
@@ -80,6 +84,12 @@ pub(super) async fn spawn_tasks(
     );
     replay_sessions(&mut applier, &mut core, restored.replayed).await?;
 
+    if may_found_with_others(&env, &shared) && summary.database_without_log.is_none() {
+        env.first_fingerprint = applier.first_fingerprint().await;
+    }
+    summary.has_fingerprints = applier.has_fingerprints();
+    summary.comparisons = applier.comparison_record();
+
     // Prepare the event loop. From here on, other servers can reach this node.
     let context = connect(parts.transport, core, env, &shared, now);
     let permit = Permit::new(settings.permit);
@@ -99,6 +109,8 @@ struct RestoreSummary {
     cost: Cost,
     /// The position of a database whose log is lost.
     database_without_log: Option<LogId>,
+    has_fingerprints: bool,
+    comparisons: ComparisonRecord,
 }
 
 impl RestoreSummary {
@@ -108,8 +120,24 @@ impl RestoreSummary {
             kind: restored.kind,
             cost: restored.cost,
             database_without_log: restored.orphan,
+            has_fingerprints: false,
+            comparisons: ComparisonRecord::default(),
         }
     }
+}
+
+/// Returns the data directory of the server, which the groups of a `Host` share.
+fn data_directory(settings: &Settings) -> Result<Option<Arc<dyn Files>>, StorageError> {
+    let data_dir = settings.server.data_dir.as_ref();
+    #[cfg(all(feature = "storage-file", feature = "typed"))]
+    let data_dir = data_dir.or_else(|| settings.host.as_ref()?.data_dir.get());
+    data_dir.map(|data_dir| data_dir.files("")).transpose()
+}
+
+/// Returns whether this server may form a cluster with other listed servers.
+fn may_found_with_others(env: &Env, shared: &SharedNode) -> bool {
+    let listed = env.config.cluster.len();
+    shared.local().cluster.is_nil() && listed > 1 && env.existing_data.may_found(listed)
 }
 
 /// Creates the component for the witness, with the stored numbers of its records.
@@ -199,6 +227,12 @@ fn new_driver(
     let NodeContext { core, env, now, shared, .. } = &node;
     Box::new(Driver {
         commands: Commands::new(&node),
+        comparisons: Comparisons::new(
+            &node,
+            summary.comparisons,
+            summary.has_fingerprints,
+            core.last().index > FIRST_LOG_ID.index,
+        ),
         directory,
         early_appends: EarlyAppends::default(),
         forming: Forming::new(

@@ -31,8 +31,12 @@ fn run_until(
     joined: &Result<Reply, Rejection>,
     holds: impl Fn(&Status) -> bool,
 ) -> bool {
-    let introduction =
-        Introduction { id: 2.into(), addresses: addresses(), cluster: cluster.cloned() };
+    let introduction = Introduction {
+        id: 2.into(),
+        addresses: addresses(),
+        cluster: cluster.cloned(),
+        fingerprint: None,
+    };
     (0..100).any(|_| {
         server.ticks(1);
         for request in server.requests() {
@@ -199,7 +203,12 @@ fn introduce(server: &TestServer, address: &str, introduction: &Introduction) {
 #[test]
 fn cluster_is_formed_with_a_server_that_starts_late() {
     let addresses = ["a1", "a2"].map(str::to_owned).to_vec();
-    let introduction = Introduction { id: 2.into(), addresses: addresses.clone(), cluster: None };
+    let introduction = Introduction {
+        id: 2.into(),
+        addresses: addresses.clone(),
+        cluster: None,
+        fingerprint: None,
+    };
     let server = TestServer::uninitialized(|parts| {
         (parts.config.id, parts.config.cluster) = (None, addresses);
     });
@@ -226,7 +235,8 @@ fn member_is_found_at_a_listed_address() {
     });
     let status = server.raft.status();
     let cluster = Some(Cluster { id: status.cluster, membership: status.membership });
-    let introduction = Introduction { id: 2.into(), addresses: Vec::new(), cluster };
+    let introduction =
+        Introduction { id: 2.into(), addresses: Vec::new(), cluster, fingerprint: None };
     // A server that receives nothing for 30 ticks contacts the listed addresses.
     for _ in 0..40 {
         server.ticks(1);

@@ -451,7 +451,12 @@ impl TestServer {
             let MessageBody::Request(request) = &message.body else { continue };
             let number = peer.address.strip_prefix('a').and_then(|number| number.parse().ok());
             let Some(n) = number.filter(|_: &u64| peer.id.is_none()) else { continue };
-            let introduction = Introduction { id: n.into(), addresses: Vec::new(), cluster: None };
+            let introduction = Introduction {
+                id: n.into(),
+                addresses: Vec::new(),
+                cluster: None,
+                fingerprint: None,
+            };
             let reply = Reply::Introduced { introduction: introduction.encode() };
             let response = Response { id: request.id, result: Ok(reply) };
             let message = self.message(n, MessageBody::Response(response));

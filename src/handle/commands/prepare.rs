@@ -87,12 +87,16 @@ impl Raft {
     }
 
     /// Counts a call as pending until the result is dropped. Returns an error if the node
-    /// [drains](Self::run_until), or if too many calls wait for a leader.
+    /// [drains](Self::run_until), if its state is outvoted, or if too many calls wait for a leader.
     #[inline]
     pub(in crate::handle) fn admit(&self) -> Result<Admitted<'_>, Refusal> {
         let Some(pass) = self.shared().commands.enter() else {
             return Err(ProposeError::from(self.stop_reason()).into());
         };
+        if let Err(error) = self.check_fence() {
+            let pause = Some(self.pause_before_refusal());
+            return Err(Refusal { pause, ..ProposeError::from(error).into() });
+        }
 
         match self.advise(self.shared().load.permit_wait().map_err(ProposeError::from)) {
             Ok(wait) => Ok(Admitted { _pass: pass, _wait: wait }),

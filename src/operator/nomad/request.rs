@@ -80,6 +80,7 @@ fn allows_stale(operation: &Operation, query: &QueryParameters) -> Result<bool, 
         // Changes always need a leader.
         Operation::ChangeGroups
         | Operation::ChangeMembers
+        | Operation::CompareStates
         | Operation::RemovePeer(_)
         | Operation::RestoreBackup
         | Operation::SetAutopilot { .. }
@@ -117,6 +118,7 @@ fn operation(path: &str, method: &Method, query: &QueryParameters) -> Result<Ope
         (ALLOW_CLEANUP, "POST" | "PUT") => {
             Operation::AllowCleanup { max_bytes: query.bytes()?, duration: query.duration()? }
         }
+        (COMPARE, "POST" | "PUT") => Operation::CompareStates,
         (CONSOLE, "GET" | "HEAD") => Operation::Console,
         (GROUPS, "GET") => Operation::Groups,
         (GROUPS, "POST" | "PUT") => Operation::ChangeGroups,
@@ -302,10 +304,11 @@ impl QueryParameters {
 /// The limit of blocking queries in Nomad.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 const ROOT: &str = "/v1/operator/raft/";
-const ENDPOINTS: [&str; 19] = [
+const ENDPOINTS: [&str; 20] = [
     ALLOW_CLEANUP,
     AUTOPILOT,
     AUTOPILOT_HEALTH,
+    COMPARE,
     CONSOLE,
     GROUPS,
     MAY_STOP,
@@ -326,6 +329,7 @@ const ENDPOINTS: [&str; 19] = [
 const ALLOW_CLEANUP: &str = "/v1/kontiki/allow-cleanup";
 const AUTOPILOT: &str = "/v1/operator/autopilot/configuration";
 const AUTOPILOT_HEALTH: &str = "/v1/operator/autopilot/health";
+const COMPARE: &str = "/v1/kontiki/compare";
 const CONSOLE: &str = "/ui/raft";
 const GROUPS: &str = "/v1/kontiki/groups";
 const MAY_STOP: &str = "/v1/kontiki/may-stop";

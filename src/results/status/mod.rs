@@ -13,6 +13,7 @@ use crate::common::id::{ClusterId, LogId, NodeId};
 use crate::common::position::Positions;
 use crate::error::{EXECUTOR_STALLED, Removed, StopReason};
 use crate::membership::{LostDisk, Member, Membership, ServerHealth, WitnessStatus};
+use crate::results::comparison::{Comparison, DIVERGED};
 use crate::results::operations::JoinError;
 
 /// A snapshot of a node's state.
@@ -72,6 +73,8 @@ pub struct Status {
     /// continues to serve, but its log grows. A leader accepts commands up to
     /// [`Config::max_log_bytes`](crate::Config::max_log_bytes).
     pub snapshot_error: Option<String>,
+    /// The last [comparison](crate::guide::divergence) of the members' states, if there was one.
+    pub comparison: Option<Comparison>,
     /// The reason why the next [migration](crate::guide::databases#migrations) of the database has
     /// failed or is refused. The old schema stays in service.
     pub migration_error: Option<String>,
@@ -156,6 +159,7 @@ impl Status {
             applied: 0,
             snapshot: LogId::default(),
             snapshot_error: None,
+            comparison: None,
             migration_error: None,
             pending_migration: None,
             pending_expiry: None,
@@ -345,8 +349,8 @@ pub enum Health {
     /// The task of the node has not run for an election timeout, and for at least a second. No
     /// thread runs its executor, or other tasks block all threads.
     ExecutorStalled,
-    /// A quorum agrees on a database that
-    /// [differs](crate::guide::databases#divergence-and-corruption) from that of this server.
+    /// A quorum has [another state](crate::guide::divergence) than this server. It serves no reads,
+    /// commands and backups until it has loaded that state.
     Diverged,
     /// The state machine has been [busy](Status::busy_with) with one command for
     /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout). Do not restart the
@@ -363,7 +367,7 @@ impl fmt::Display for Health {
             Self::Busy { work } => f.write_str(work),
             Self::CatchingUp => f.write_str("catching up with the leader"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
-            Self::Diverged => f.write_str("the database differs from that of a quorum"),
+            Self::Diverged => f.write_str(DIVERGED),
             Self::ExecutorStalled => f.write_str(EXECUTOR_STALLED),
             Self::Joining(None) => f.write_str(
                 "not part of a cluster yet; unless the server has just started, \
@@ -470,11 +474,9 @@ pub struct Counters {
     pub commit_time: Duration,
     /// Commands and other log entries applied.
     pub entries_applied: u64,
-    /// Comparisons that included the state of this server. See
-    /// [`Config::compare_states_every`](crate::Config::compare_states_every).
+    /// [Comparisons](crate::guide::divergence) of this server's state with that of another server.
     pub state_comparisons: u64,
-    /// Comparisons in which the states of the servers differed, and no majority had the same one.
-    /// With `kontiki-sqlite`, each difference counts.
+    /// Those comparisons in which any states differed.
     pub state_differences: u64,
     /// Reads that this leader confirmed without messages, because
     /// [`Config::lease_reads`](crate::Config::lease_reads) is set.

@@ -1,19 +1,25 @@
 //! The names of the values in a status, for metrics. Values that hashicorp/raft has, too, have the
 //! same names.
 
+use std::time::UNIX_EPOCH;
+
 use super::{Counters, DiskSpace, Health, Status};
 use crate::membership::LostDiskStep::{KeepsOldData, Vacant};
 use crate::membership::WitnessStatus::Ready;
+use crate::results::comparison::Comparison;
 
 impl Status {
     /// Returns the names and values of the gauges. The status numbers single commands (positions),
     /// but the gauges have log indexes, so that their differences count entries.
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 20] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 23] {
         let flag = |is_set: bool| f64::from(u8::from(is_set));
         let log_index = |position| self.positions.entry(position).0 as f64;
         let disk_steps = || self.lost_disks.iter().map(|lost| lost.step);
         let waiting_disks = disk_steps().filter(|step| !matches!(step, KeepsOldData | Vacant));
         let witness_is_not_ready = self.witness.as_ref().is_some_and(|status| *status != Ready);
+
+        let comparison = self.comparison.as_ref();
+        let compared_at = comparison.and_then(|last| last.began.duration_since(UNIX_EPOCH).ok());
 
         [
             (IS_READY, flag(self.health() == Health::Ready)),
@@ -28,6 +34,9 @@ impl Status {
             ("raft.migration.hasFailed", flag(self.migration_error.is_some())),
             ("raft.scrub.isCorrupt", flag(self.has_corrupt_files)),
             ("raft.snapshots.areFailing", flag(self.snapshot_error.is_some())),
+            ("raft.states.areDifferent", flag(comparison.is_some_and(Comparison::has_difference))),
+            ("raft.states.lastComparison", compared_at.unwrap_or_default().as_secs_f64()),
+            ("raft.states.missing", comparison.map_or(0, |last| last.missing.len()) as f64),
             ("raft.witness.isAlone", flag(self.alone_since.is_some())),
             ("raft.witness.isNotReady", flag(witness_is_not_ready)),
             ("raft.appliedIndex", log_index(self.applied)),

@@ -12,8 +12,8 @@ use crate::membership::LostDiskStep;
 use crate::transport::health::{Finding, MemberHealth, Report, Storing, Survey, SurveyRequest};
 use crate::transport::probe::{
     Announcement, AppliedMessage, CheckMessage, CleanupRequest, FailoverMessage, ForwardingMessage,
-    HealthMessage, Probe, QueryMessage, ReplacementMessage, ShutdownMessage, SleepMessage,
-    SpaceMessage, TestMessage, WitnessMessage,
+    HealingMessage, HealthMessage, Probe, QueryMessage, ReplacementMessage, ShutdownMessage,
+    SleepMessage, SpaceMessage, TestMessage, WitnessMessage,
 };
 
 fn all_probes() -> Vec<Probe> {
@@ -79,6 +79,8 @@ fn all_probes() -> Vec<Probe> {
             request: CleanupRequest { number: 1, max_bytes: 2, duration: Duration::from_nanos(3) },
         }),
         Probe::Space(SpaceMessage::Discarded { replicas: vec![old] }),
+        Probe::Healing(HealingMessage::Request { paused_at: Some(1) }),
+        Probe::Healing(HealingMessage::Offer),
     ]
 }
 
@@ -110,7 +112,9 @@ fn encoding_of_probes_does_not_change() {
         19 0100000000000000 0200000000000000;
         1a 0100000000000000 0200000000000000 0300000000000000;
         1b 0100000000000000 0200000000000000 0300000000000000;
-        1c 01000000 00000000000000030000000000000000;";
+        1c 01000000 00000000000000030000000000000000;
+        1d 0100000000000000;
+        1e;";
     fixture::check(fixtures, &all_probes(), Probe::encode, Probe::decode);
 }
 
@@ -163,7 +167,7 @@ fn only_extensible_probes_accept_further_fields() {
     let numbers = all_probes().into_iter().filter(is_extensible).map(|probe| probe.encode()[0]);
     assert_eq!(
         Vec::from_iter(numbers),
-        [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28]
+        [3, 4, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30]
     );
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::FutureExt as _;
-use futures::future::{join, join_all};
+use futures::future::join;
 use futures::io::Cursor;
 use http::StatusCode;
 use kontiki::http::{Body, Handler as _};
@@ -118,9 +118,7 @@ fn companion_reports_problems_and_stops_its_node() {
         let servers = three(&machines, Database::default).await;
         let (raft, peers) = (&servers[0].raft, servers[0].peers());
         assert!(!peers.is_quorum(|id| id == raft.id()) && peers.is_quorum(|id| id != raft.id()));
-        [false, true].into_iter().for_each(|is_different| peers.count_comparison(is_different));
-        let counters = raft.status().counters;
-        assert_eq!((counters.state_comparisons, counters.state_differences), (2, 1));
+        assert!(!peers.has_diverged());
 
         peers.report("the replicas differ".to_owned());
         let mut events = raft.events();
@@ -130,19 +128,6 @@ fn companion_reports_problems_and_stops_its_node() {
         let reason = StopReason::StateMachine("this replica is wrong".into());
         peers.stop(reason.clone());
         assert_eq!(raft.stopped().await, reason);
-    });
-}
-
-#[test]
-fn node_leaves_comparisons_to_the_companion() {
-    run(|machines| async move {
-        let member = |n| member(&machines, n, Database::default());
-        let compares = |n| start(member(n).configure(|it| it.compare_states_every = SECOND));
-        let servers = join_all((1..=3).map(compares)).await;
-        servers[0].write("x").await;
-        machines.pause(10 * SECOND).await;
-        assert_eq!(servers[0].peers().compare_states_every(), SECOND);
-        assert_eq!(servers[0].raft.status().counters.state_comparisons, 0);
     });
 }
 

@@ -61,10 +61,6 @@ impl BlockingStateMachine for Database {
         Ok(*self.disk().owner.get_or_insert(owner))
     }
 
-    fn has_comparable_snapshots(&self) -> bool {
-        false
-    }
-
     fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError> {
         let mut disk = self.disk();
         for command in &commands {

@@ -397,15 +397,14 @@ fn failed_sync_stops_the_node_until_a_restart() {
 }
 
 #[test]
-fn states_are_not_compared() {
+fn states_are_not_compared_without_a_promise() {
     run(|machines| async move {
-        let (database, compare) =
-            (Database::default(), |c: &mut Config| c.compare_states_every = SECOND);
-        let raft =
-            machines.with(1, &database).configure(compare).single_server().start().await.unwrap();
-        write(&raft, 1).await;
-        machines.pause(10 * SECOND).await;
-        assert_eq!((raft.status().counters.state_comparisons, database.disk().captures), (0, 1));
+        let [first, second] = [(); 2].map(|()| Database::default());
+        let leader = machines.alone(&first).await;
+        let _follower = machines.joined(2, &second).await;
+        write(&leader, 1).await;
+        machines.pause(200 * SECOND).await;
+        assert_eq!(leader.status().comparison, None);
     });
 }
 

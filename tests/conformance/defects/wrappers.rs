@@ -7,8 +7,8 @@ use futures::io::AsyncWrite;
 use kontiki::runtime::{ByteReader, Runtime, Smol};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxResult, Bytes, Command, Companion, Decoder, LogId, LogTime, Membership, NodeId, Snapshot,
-    StateMachine,
+    BoxResult, Bytes, Command, Companion, Decoder, Fingerprinter, LogId, LogTime, Membership,
+    NodeId, Snapshot, StateMachine,
 };
 use kontiki_conformance::wrapper::{CASES, Mock};
 use kontiki_conformance::{Fixture, WrapperFixture};
@@ -124,6 +124,11 @@ impl StateMachine for Defective {
     fn has_comparable_snapshots(&self) -> bool {
         let result = self.target("has_comparable_snapshots").has_comparable_snapshots();
         self.result("has_comparable_snapshots", result, false)
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        let result = self.target("fingerprinter").fingerprinter();
+        self.result("fingerprinter", result, None)
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {

@@ -200,6 +200,8 @@ tests:
         values: '0x9 1x50'
       - series: 'raft_states_different{job="db", group="0", node="a"}'
         values: '0x9 1x50'
+      - series: 'raft_states_areDifferent{job="db", group="0", node="a"}'
+        values: '0x9 1x50'
       - series: 'raft_messages_misdirected{job="db", group="0", node="a"}'
         values: '0+1x60'
       - series: 'raft_messages_malformed{job="db", group="0", node="a"}'
@@ -217,11 +219,18 @@ tests:
             exp_annotations:
               summary: "a cannot write or read snapshots, so its log grows."
       - eval_time: 10m
+        alertname: RaftStatesHaveDiffered
+        exp_alerts:
+          - exp_labels: { severity: warning, job: db, group: "0", node: a }
+            exp_annotations:
+              summary: "A comparison has found different states in db. Find the cause."
+      - { eval_time: 8m, alertname: RaftStatesDiffer }
+      - eval_time: 12m
         alertname: RaftStatesDiffer
         exp_alerts:
           - exp_labels: { severity: critical, job: db, group: "0", node: a }
             exp_annotations:
-              summary: "The servers of db have different states, and no majority agrees."
+              summary: "The servers of db have different states. Run `kontiki compare`."
       - eval_time: 20m
         alertname: RaftForeignMessages
         exp_alerts:

@@ -236,7 +236,7 @@ async fn replicas_write_same_snapshot(fixture: Arc<dyn StateMachineFixture>) -> 
     if snapshots.iter().any(|snapshot| snapshot != first) {
         return not_applicable(
             "the states are equal, but their snapshots have different bytes, as with a `HashMap`; \
-             do not enable `Config::compare_states_every`",
+             `has_comparable_snapshots` must return `false`",
         );
     }
     PASSED

@@ -55,7 +55,7 @@ where
 {
     initial.restored();
     let command = Box::new(command);
-    TypedState { initial, command, has_new_commands: true, has_equal_snapshots: false }
+    TypedState { initial, command, has_new_commands: true }
 }
 
 /// The fixture that [`typed_state()`] returns.
@@ -63,7 +63,6 @@ pub struct TypedState<S: State> {
     initial: S,
     command: Box<dyn Fn(u64) -> S::Command + Send + Sync>,
     has_new_commands: bool,
-    has_equal_snapshots: bool,
 }
 
 impl<S> TypedState<S>
@@ -85,13 +84,6 @@ where
     #[must_use]
     pub fn without_new_commands(self) -> Self {
         Self { has_new_commands: false, ..self }
-    }
-
-    /// Also requires that equal states have snapshots with the same bytes, as
-    /// [`Config::compare_states_every`](kontiki::Config::compare_states_every) does.
-    #[must_use]
-    pub fn with_equal_snapshots(self) -> Self {
-        Self { has_equal_snapshots: true, ..self }
     }
 
     /// Returns whether `membership_changed` has another effect at the newest version than before.
@@ -173,11 +165,7 @@ where
     }
 
     fn state_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {
-        let difference = difference::<S, S>(found, wanted);
-        if difference.is_none() && self.has_equal_snapshots {
-            return byte_difference(found, wanted);
-        }
-        difference
+        difference::<S, S>(found, wanted)
     }
 
     fn response_difference(&self, found: &[u8], wanted: &[u8]) -> Option<String> {

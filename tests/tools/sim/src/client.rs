@@ -358,7 +358,7 @@ impl Client {
         let client = self.number;
         let checker = &self.cluster.checker;
         checker.note(|| format!("client {client} reads key {key} at server {}", raft.id()));
-        let read = raft.ensure_linearizable();
+        let read = self.cluster.unless_outvoted(raft, raft.ensure_linearizable());
         let result = self.cluster.call(raft.id(), "read", read).await;
         checker.note(|| format!("client {client} receives the result of its read: {result:?}"));
 

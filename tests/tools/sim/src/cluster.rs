@@ -32,6 +32,7 @@ use crate::checker::Checker;
 use crate::database::Database;
 use crate::directory::{EACH_ID, address};
 use crate::failing_disk::DiskFailures;
+use crate::features::divergence::Divergence;
 use crate::features::lost_disks::Losses;
 use crate::features::witness::Objects;
 use crate::groups::Groups;
@@ -72,6 +73,7 @@ pub(crate) struct Cluster {
     pub(crate) callers: AtomicU64,
     /// The other groups of the servers, if each server has many.
     pub(crate) groups: Groups,
+    divergence: Mutex<Divergence>,
     losses: Mutex<Losses>,
     /// The store of the witness.
     objects: Mutex<Objects>,
@@ -210,6 +212,7 @@ impl Cluster {
             holds_clients: AtomicBool::new(false),
             callers: AtomicU64::new(0),
             groups: Groups::default(),
+            divergence: Mutex::default(),
             losses: Mutex::default(),
             objects: Mutex::new(Objects::new(&options)),
             network: None,
@@ -586,6 +589,10 @@ impl Cluster {
     /// Returns the network of whole messages, unless the servers use connections.
     pub(crate) fn network(&self) -> Option<&Network> {
         self.network.as_ref()
+    }
+
+    pub(crate) fn divergence(&self) -> MutexGuard<'_, Divergence> {
+        self.divergence.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn losses(&self) -> MutexGuard<'_, Losses> {

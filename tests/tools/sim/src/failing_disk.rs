@@ -95,4 +95,8 @@ impl StateMachine for RegistersOnDisk {
     async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
         Ok(false)
     }
+
+    fn has_comparable_snapshots(&self) -> bool {
+        self.registers.has_comparable_snapshots()
+    }
 }

@@ -12,8 +12,8 @@ use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, BoxResult, Command, Companion, Decoder, LogId, LogTime, Membership, NodeId, Snapshot,
-    StateMachine,
+    BoxError, BoxResult, Command, Companion, Decoder, Fingerprinter, LogId, LogTime, Membership,
+    NodeId, Snapshot, StateMachine,
 };
 
 pub(crate) use self::registers::{BALLAST_KEY, Registers, Values, Write, previous_value};
@@ -32,6 +32,8 @@ pub(crate) struct WatchedMachine {
     pub(crate) inner: Box<dyn StateMachine>,
     /// Whether `inner` is a user's state machine, and not the simulator's own.
     pub(crate) is_from_user: bool,
+    /// Whether the state takes part in comparisons, if `inner` can.
+    pub(crate) is_compared: bool,
     pub(crate) watch: Watch,
     /// The index of the last applied command.
     pub(crate) last_command: u64,
@@ -519,7 +521,11 @@ impl StateMachine for WatchedMachine {
     }
 
     fn has_comparable_snapshots(&self) -> bool {
-        self.inner.has_comparable_snapshots()
+        self.is_compared && self.inner.has_comparable_snapshots()
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        self.inner.fingerprinter().filter(|_| self.is_compared)
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {

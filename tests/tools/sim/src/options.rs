@@ -118,8 +118,10 @@ pub struct Options {
     pub lease_every: u64,
     /// The maximum duration of these leases, in milliseconds.
     pub max_lease_ms: u64,
-    /// `true` if the servers compare their states.
+    /// `true` if the state machines take part in comparisons of their states.
     pub compare_states: bool,
+    /// `true` if a fault corrupts the state of one server. Only with `compare_states`.
+    pub corrupts_state: bool,
     /// `true` if leaders confirm reads without messages.
     pub lease_reads: bool,
     /// `true` if evidence that the leader is gone shortens the wait for an election.
@@ -246,6 +248,7 @@ impl Default for Options {
             lease_every: 0,
             max_lease_ms: 25_000,
             compare_states: false,
+            corrupts_state: false,
             lease_reads: false,
             fast_elections: false,
             drains: false,
@@ -478,9 +481,6 @@ impl Options {
         config.request_timeout = self.request_timeout();
         config.check_witness_every = witness::TIMEOUTS_PER_CHECK * self.election_timeout();
 
-        if self.compare_states {
-            config.compare_states_every = 20 * self.election_timeout();
-        }
         if self.has(Kind::Application) {
             config.apply_stall_timeout = 2 * self.election_timeout();
         }

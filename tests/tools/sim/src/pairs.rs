@@ -68,7 +68,7 @@ impl Feature {
     fn is_on(self, options: &Options) -> bool {
         match self {
             Self::Autopilot => options.min_quorum.is_some(),
-            Self::Comparisons => options.compare_states,
+            Self::Comparisons => options.corrupts_state,
             Self::ExactlyOnce => options.sessions.is_some(),
             Self::LargeSnapshots => options.state_bytes >= LARGE && options.bytes_per_second > 0,
             Self::Leases => options.lease_reads,
@@ -89,7 +89,10 @@ impl Feature {
                 // Let autopilot remove failed servers, down to this number of voters.
                 options.min_quorum = Some(rng.u64(0..=options.voters));
             }
-            Self::Comparisons => options.compare_states = true,
+            Self::Comparisons => {
+                options.compare_states = true;
+                options.corrupts_state = true;
+            }
             Self::ExactlyOnce => options.sessions = Some(SessionOptions::draw_limits(rng)),
             Self::LargeSnapshots => {
                 // Sending a snapshot takes time, because it is large and the links are slow.

@@ -167,6 +167,9 @@ pub enum Fault {
     Bridge { a: u64, c: u64, ms: u64 },
     /// Delays all messages from `from` to `to`, and then delivers them at once.
     Clog { from: u64, to: u64, ms: u64 },
+    /// Changes the state of a server without a command. An operator may compare the states at once.
+    /// The fault `after_finding` follows when the server learns that it is outvoted.
+    CorruptState { target: Target, compares: bool, after_finding: Option<Box<Timed>> },
     /// Crashes a server repeatedly, soon after each start.
     CrashLoop { server: u64, times: u64, period_ms: u64 },
     /// Makes the clock of a server run fast or slow from now on.

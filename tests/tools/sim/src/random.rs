@@ -59,6 +59,7 @@ pub(crate) enum Stream {
     LostResponses = 66,
     MachineLosses = 67,
     Outgrowth = 68,
+    CorruptStates = 69,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

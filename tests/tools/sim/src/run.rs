@@ -531,6 +531,7 @@ impl Cluster {
             let Some(raft) = self.raft(n) else { continue };
             let status = raft.status();
             self.record_situations(&status);
+            self.check_comparison(n, &status);
             if status.can_serve && machines.log_exceeds_room(n, &status) {
                 self.checker.leader_lacks_room(status.log_bytes);
             }

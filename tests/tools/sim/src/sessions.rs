@@ -135,7 +135,8 @@ impl Client {
                 Err(error) => Some(Err(error)),
             }
         } else {
-            cluster.call(raft.id(), "propose", raft.propose(command)).await
+            let proposed = cluster.unless_outvoted(raft, raft.propose(command));
+            cluster.call(raft.id(), "propose", proposed).await
         };
         self.check_result(number, result)
     }
@@ -185,7 +186,7 @@ impl Client {
         let mut may_be_applied = false;
         let mut result = None;
         for raft in std::iter::once(first.clone()).chain(running_nodes).take(MAX_ATTEMPTS) {
-            let proposed = raft.propose_once(id, command.clone());
+            let proposed = cluster.unless_outvoted(&raft, raft.propose_once(id, command.clone()));
             result = cluster.call(raft.id(), "propose once", proposed).await;
             match &result {
                 Some(Ok(applied)) => {

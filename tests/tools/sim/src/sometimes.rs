@@ -217,7 +217,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 174] = [
+const SOMETIMES: [Sometimes; 180] = [
     entry("a command without an envelope followed an envelope", Companions),
     entry("a query got a response", Companions),
     entry("a state machine waited for a query", Companions),
@@ -380,6 +380,12 @@ const SOMETIMES: [Sometimes; 174] = [
     entry("only the response to a command was lost", Kinds(&[Message])),
     entry("servers reached only their neighbours", Kinds(&[Partition])),
     entry("states were compared", Comparisons),
+    entry("a state was corrupted", Comparisons),
+    entry("the state of a leader was corrupted", Comparisons),
+    entry("a corrupt state has spread", Comparisons),
+    entry("a corrupt state was replaced", Comparisons),
+    entry("a healing was disturbed", Comparisons),
+    entry("no quorum agreed on a state", Comparisons),
     entry("the active version has risen", Kinds(&[Upgrade])),
     entry("the limit on pending requests was reached", Queues),
     entry("the membership changed while the state machines hung", Kinds(&[Application])),

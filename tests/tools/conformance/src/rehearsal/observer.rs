@@ -13,8 +13,8 @@ use futures::lock::{Mutex, MutexGuard};
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxError, Chain, Command, Companion, Decoder, GroupId, LogId, LogTime, Membership, NodeId,
-    Peers, Snapshot, StateMachine,
+    BoxError, Chain, Command, Companion, Decoder, Fingerprinter, GroupId, LogId, LogTime,
+    Membership, NodeId, Peers, Snapshot, StateMachine,
 };
 use kontiki_values::{excerpt, of_bytes};
 
@@ -190,6 +190,10 @@ impl StateMachine for Observer {
 
     fn has_comparable_snapshots(&self) -> bool {
         self.lock_now().machine().has_comparable_snapshots()
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        self.lock_now().machine().fingerprinter()
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {

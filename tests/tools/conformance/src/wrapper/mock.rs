@@ -9,8 +9,8 @@ use futures::io::{AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
 use kontiki::{
-    BoxResult, Command, Companion, Decoder, LogId, LogTime, Membership, NodeId, Peers, Snapshot,
-    StateMachine,
+    BoxResult, Command, Companion, Decoder, Fingerprinter, LogId, LogTime, Membership, NodeId,
+    Peers, Snapshot, StateMachine,
 };
 
 use crate::{lock, read_all};
@@ -111,7 +111,12 @@ impl StateMachine for Mock {
 
     fn has_comparable_snapshots(&self) -> bool {
         self.record("has_comparable_snapshots", ());
-        self.choose(false, true)
+        self.choose(true, false)
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        self.record("fingerprinter", ());
+        self.choose(Some(Arc::new(Part(self.clone())) as _), None)
     }
 
     fn decoder(&self) -> Option<Arc<dyn Decoder>> {
@@ -201,6 +206,13 @@ impl Decoder for Part {
 
     async fn check_snapshot(&self, snapshot: ByteReader) -> BoxResult<()> {
         self.0.call("decoder", read(snapshot).await?)
+    }
+}
+
+#[async_trait]
+impl Fingerprinter for Part {
+    async fn capture(&self, _: LogId) -> BoxResult<Box<dyn Snapshot>> {
+        Err("the mock has no state".into())
     }
 }
 

@@ -88,9 +88,11 @@ suite! {
         forwards_claim,
         /// `has_existing_data` must be forwarded. Otherwise, data from before kontiki can be lost.
         forwards_has_existing_data,
-        /// `has_comparable_snapshots` must be forwarded. Otherwise, the node can report equal
-        /// states as different.
+        /// `has_comparable_snapshots` must be forwarded. Otherwise, the node misses different
+        /// states, or reports equal ones as different.
         forwards_has_comparable_snapshots,
+        /// `fingerprinter` must be forwarded. Otherwise, the servers do not compare their states.
+        forwards_fingerprinter,
         /// `decoder` must be forwarded. Otherwise, the node accepts commands and snapshots that
         /// cannot be decoded.
         forwards_decoder,
@@ -160,6 +162,13 @@ async fn forwards_has_existing_data(fixture: Arc<dyn WrapperFixture>) -> CaseRes
 async fn forwards_has_comparable_snapshots(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
     compare(&*fixture, "has_comparable_snapshots", |machine, _| {
         Box::pin(async move { Ok(machine.has_comparable_snapshots()) })
+    })
+    .await
+}
+
+async fn forwards_fingerprinter(fixture: Arc<dyn WrapperFixture>) -> CaseResult {
+    compare(&*fixture, "fingerprinter", |machine, _| {
+        Box::pin(async move { Ok(machine.fingerprinter().is_some()) })
     })
     .await
 }

@@ -198,6 +198,9 @@ pub enum Invariant {
     /// A cluster with full disks returns to normal after its operator has deleted data, removed or
     /// moved a group, or replaced the servers. No disk has to grow.
     WayOut = 51,
+    /// A comparison accuses no healthy server. A corrupt server that a quorum has outvoted serves
+    /// nobody, and gets a healthy state. If no quorum can outvote it, the difference is reported.
+    StatesHeal = 52,
 }
 
 /// A violation of an invariant.

@@ -120,6 +120,7 @@ impl Cluster {
         WatchedMachine {
             inner,
             is_from_user: self.workload.is_some(),
+            is_compared: self.options.compare_states,
             watch,
             last_command: 0,
             commands_hash: 0,

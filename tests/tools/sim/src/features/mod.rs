@@ -4,6 +4,7 @@
 mod combinations;
 pub(crate) mod companions;
 mod databases;
+pub(crate) mod divergence;
 mod groups;
 pub(crate) mod lost_disks;
 mod restores;
@@ -51,11 +52,13 @@ pub enum Feature {
     Upgrades,
     /// State machines with a companion: envelopes, and queries between the servers.
     Companions,
+    /// A corrupt state on one server, which comparisons find.
+    Divergence,
 }
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Groups,
         Self::Witness,
         Self::LostDisks,
@@ -68,15 +71,17 @@ impl Feature {
         Self::Time,
         Self::Upgrades,
         Self::Companions,
+        Self::Divergence,
     ];
     /// The features that add no servers and no kind of faults. Every preset draws them.
-    pub(crate) const OF_STATE: [Self; 6] = [
+    pub(crate) const OF_STATE: [Self; 7] = [
         Self::Databases,
         Self::Leases,
         Self::Sessions,
         Self::Snapshots,
         Self::Time,
         Self::Companions,
+        Self::Divergence,
     ];
 
     /// Returns whether kontiki rejects two features together. No other pair is left out.
@@ -106,6 +111,7 @@ impl Feature {
             Self::Time => &time::PLUGIN,
             Self::Upgrades => &upgrades::PLUGIN,
             Self::Companions => &companions::PLUGIN,
+            Self::Divergence => &divergence::PLUGIN,
         }
     }
 }
@@ -180,6 +186,7 @@ impl Options {
 
         self.database &= self.batches;
         self.companions &= self.batches;
+        self.corrupts_state &= self.batches && self.compare_states;
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::io::{AsyncReadExt as _, Cursor};
 use kontiki::runtime::{ByteReader, Runtime};
 use kontiki::storage::SnapshotMeta;
-use kontiki::{BoxError, Command, Snapshot, StateMachine};
+use kontiki::{BoxError, Command, Fingerprinter, Snapshot, StateMachine};
 
 use crate::machine::{WatchedMachine, with_number};
 
@@ -41,6 +41,10 @@ impl StateMachine for Numbered {
 
     async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
         Ok(false)
+    }
+
+    fn fingerprinter(&self) -> Option<Arc<dyn Fingerprinter>> {
+        self.0.fingerprinter()
     }
 }
 

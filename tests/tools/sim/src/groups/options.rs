@@ -71,6 +71,7 @@ impl Options {
             // While a lease is open, the leader periodically appends the time. Only long leases
             // make this so rare that an idle group can stop its heartbeats in between.
             max_lease_ms: 80_000,
+            compare_states: true,
             // The library prefers one server of each group as its leader.
             priorities: true,
             limits: draw_limits(&mut stream(seed, Stream::Limits)),

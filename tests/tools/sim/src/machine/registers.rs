@@ -109,10 +109,23 @@ impl Registers {
         Self(Arc::new(Mutex::new(stored.values.clone())))
     }
 
-    /// Returns whether two servers have the same state.
+    /// Returns whether two servers have the same state, apart from a planned corruption.
     pub(crate) fn is_equal(&self, other: &Self) -> bool {
-        let other = other.lock().clone();
-        *self.lock() == other
+        let without_corruption = |registers: &Self| {
+            let mut values = registers.lock().clone();
+            values.values.remove(&CORRUPT_KEY);
+            values
+        };
+        without_corruption(self) == without_corruption(other)
+    }
+
+    /// Changes the state without a command.
+    pub(crate) fn corrupt(&self) {
+        self.lock().values.insert(CORRUPT_KEY, 0);
+    }
+
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.lock().values.contains_key(&CORRUPT_KEY)
     }
 
     pub(crate) fn ballast_bytes(&self) -> u64 {
@@ -193,6 +206,10 @@ impl StateMachine for Registers {
     async fn has_existing_data(&mut self) -> Result<bool, BoxError> {
         Ok(false)
     }
+
+    fn has_comparable_snapshots(&self) -> bool {
+        true
+    }
 }
 
 #[async_trait]
@@ -216,3 +233,5 @@ impl Snapshot for Values {
 /// The value of this register is a number of bytes that each snapshot has in addition. The state
 /// can thus grow and shrink on the disks without taking memory.
 pub(crate) const BALLAST_KEY: u64 = u64::MAX - 1;
+/// No client uses this register, so a state that has it is corrupt.
+const CORRUPT_KEY: u64 = u64::MAX - 2;

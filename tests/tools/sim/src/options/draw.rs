@@ -55,7 +55,7 @@ impl Options {
         }
 
         options.draw_unknown_peers(&mut stream(seed, Stream::UnknownPeers));
-        options.compare_states = one_in(&mut stream(seed, Stream::Comparisons), 8);
+        options.compare_states = !one_in(&mut stream(seed, Stream::Comparisons), 8);
         options.priorities = one_in(&mut stream(seed, Stream::Priorities), 6);
         options.draw_snapshots(&mut stream(seed, Stream::Snapshots));
 
@@ -131,6 +131,7 @@ impl Options {
             limits: limits.into(),
             faults_ms: 3_000,
             is_overloaded: true,
+            compare_states: true,
             batches: !one_in(&mut rng, 8),
             unit_commands: pick(&mut rng, &[0, 3, 20]),
             ..Self::default()

@@ -347,11 +347,8 @@ impl Run {
     fn stop_changes(&self) {
         let up = self.cluster.numbers(|state| state == State::Up);
         for raft in up.into_iter().filter_map(|n| self.cluster.raft(n)) {
-            let result = raft.configure(|settings| {
-                settings.compare_states_every = Duration::ZERO;
-                // A preferred server may wait for a while before it leads.
-                settings.priority = 0;
-            });
+            // A preferred server may wait for a while before it leads.
+            let result = raft.configure(|settings| settings.priority = 0);
             result.expect("the settings are valid");
         }
     }
@@ -385,7 +382,7 @@ impl Run {
     }
 
     /// Waits for the end of everything that may still append entries: pending requests, removals
-    /// by autopilot, leases and sessions.
+    /// by autopilot, leases, sessions and comparisons.
     fn wait_until_idle(&mut self) {
         let options = self.cluster.options.clone();
         let autopilot_removes_servers = options.min_quorum.is_some();
@@ -409,6 +406,7 @@ impl Run {
             // The leader appends entries with the time until the last client session has expired.
             self.run_for(2 * Duration::from_millis(sessions.timeout_ms));
         }
+        self.finish_comparisons(&Arc::clone(&self.cluster));
     }
 
     /// Waits until no member is down, at most for autopilot's timeout for dead servers.
@@ -428,9 +426,7 @@ impl Run {
         let options = &self.cluster.options;
         let pause =
             options.max_message_delay().max(10 * options.election_timeout()).max(IDLE_TIMEOUT);
-        // A comparison of the states may be in progress, and takes as long as a snapshot.
-        let comparison = Duration::from_millis(options.snapshot_ms);
-        self.run_for(pause + comparison);
+        self.run_for(pause + Duration::from_millis(options.snapshot_ms));
     }
 
     /// Checks that the entries of all running members are current, that those which have joined

@@ -124,6 +124,9 @@ impl Run {
             | Fault::StateDiskFull { .. }
             | Fault::SyncFails { .. }
             | Fault::Wipe { .. } => self.disk_fault(&fault, now),
+            Fault::CorruptState { target, compares, after_finding } => {
+                self.corrupt_state(target, compares, after_finding.map(|timed| *timed));
+            }
             Fault::Database { server, fault } => self.database_fault(server, fault, now),
             // A server loses its disk or its address.
             Fault::Loss { server, loss, step, disturbance } => {

@@ -251,7 +251,7 @@ impl Run {
     }
 
     /// Returns the clusters that accept the commands of clients.
-    pub(super) fn client_groups(&self) -> Vec<Arc<Cluster>> {
+    pub(crate) fn client_groups(&self) -> Vec<Arc<Cluster>> {
         match self.cluster.options.groups {
             0 => vec![Arc::clone(&self.cluster)],
             _ => self.cluster.current_groups().into_iter().map(|group| group.cluster).collect(),

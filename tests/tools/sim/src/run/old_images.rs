@@ -4,7 +4,6 @@
 //! This violates the invariants of the checker, so it uses a new cluster that reports nothing.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use fastrand::Rng;
 use kontiki::runtime::Runtime as _;
@@ -23,7 +22,7 @@ impl Run {
         let cluster = &self.cluster;
         let process = cluster.sim.process(0);
         let rng = stream(cluster.options.seed, Stream::Images);
-        let config = Config { compare_states_every: Duration::ZERO, ..cluster.options.config() };
+        let config = cluster.options.config();
         let within = 2_000 * config.election_timeout;
         let servers = Servers { network: Network::new(process.clone()), process, config, rng };
 

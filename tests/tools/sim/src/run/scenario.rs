@@ -52,6 +52,11 @@ impl Run {
         self.is_in_scenario
     }
 
+    /// Returns whether any fault may occur now.
+    pub(crate) fn has_random_faults(&self) -> bool {
+        !self.is_in_scenario && self.now_ms() < self.end_ms
+    }
+
     /// Ends all faults, runs `steps`, ends their faults, and continues with the plan. Does nothing
     /// during another sequence.
     pub(crate) fn without_other_faults(&mut self, steps: impl FnOnce(&mut Self)) {

@@ -237,9 +237,10 @@ impl Run {
     /// `record`.
     fn has_pair_stayed_idle(&self, term: u64, record: Option<Record>) -> bool {
         let cluster = &self.cluster;
-        // A server with a higher priority may take over, and comparisons of the states may block a
-        // server.
-        if cluster.checker.newest_term() != term || cluster.options.compare_states {
+        // A server with a higher priority may take over, and a comparison may block a thread.
+        let options = &cluster.options;
+        let may_block = options.compare_states && options.threads > 0 && options.snapshot_ms > 0;
+        if cluster.checker.newest_term() != term || may_block {
             return false;
         }
 
