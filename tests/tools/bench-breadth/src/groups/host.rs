@@ -1,8 +1,10 @@
 //! The group `groups`: a [`Host`] with few and with many Raft groups.
 
+use std::time::Duration;
+
 use futures::stream::{self, StreamExt as _};
 use kontiki::host::{GroupError, Kind};
-use kontiki::{BoxError, GroupId, Host, Node, Raft};
+use kontiki::{BoxError, BoxResult, GroupId, Host, Node, Raft};
 use kontiki_transport_tcp::Tcp;
 
 use crate::closed_loop::ClosedLoop;
@@ -28,6 +30,13 @@ pub(super) async fn run() -> Result<(), BoxError> {
             let name = format!("{count} groups: read, {clients} clients");
             ClosedLoop::new(name, clients).run(groups.clone(), Groups::read).await;
         }
+
+        runtime::sleep(TIME_TO_SLEEP).await;
+        let idle = async {
+            runtime::sleep(IDLE_TIME).await;
+            BoxResult::Ok(())
+        };
+        timed::once(&format!("{count} groups: idle"), idle).await?;
 
         cluster.stop().await?;
     }
@@ -98,5 +107,8 @@ impl Server for Host {
     }
 }
 
+/// The time in which all groups fall asleep after their last request.
+const TIME_TO_SLEEP: Duration = Duration::from_secs(15);
+const IDLE_TIME: Duration = Duration::from_secs(15);
 const KIND: &str = "store";
 const MAX_CONCURRENT_CREATIONS: usize = 100;

@@ -2,6 +2,7 @@
 
 mod cli;
 mod commands;
+mod comparisons;
 mod full_load;
 mod host;
 mod http;
@@ -24,6 +25,7 @@ use kontiki::BoxError;
 pub(crate) enum Group {
     Cli,
     Commands,
+    Comparisons,
     Host,
     Http,
     Large,
@@ -48,6 +50,7 @@ impl Group {
         match self {
             Self::Cli => cli::run(cli.expect("`Options::parse` requires the path")).await,
             Self::Commands => commands::run().await,
+            Self::Comparisons => comparisons::run().await,
             Self::Host => host::run().await,
             Self::Http => http::run().await,
             Self::Large => {
@@ -78,7 +81,7 @@ impl FromStr for Group {
     }
 }
 
-const NAMES: [(&str, Group); 13] = [
+const NAMES: [(&str, Group); 14] = [
     ("commands", Group::Commands),
     ("reads", Group::Reads),
     ("sessions", Group::Sessions),
@@ -88,6 +91,7 @@ const NAMES: [(&str, Group); 13] = [
     ("http", Group::Http),
     ("small", Group::Small),
     ("large", Group::Large),
+    ("comparisons", Group::Comparisons),
     ("types", Group::Types),
     ("sqlite", Group::Sqlite),
     ("groups", Group::Host),
