@@ -123,7 +123,7 @@ impl Database {
     /// # Errors
     ///
     /// Returns the error of `read` or of the database, [`Error::Interrupted`], or [`Error::Read`]
-    /// while this server has [diverged](kontiki::guide::divergence).
+    /// while this server has [diverged](kontiki::Health::Diverged).
     pub fn read<T>(
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
@@ -156,7 +156,7 @@ impl Database {
         migrations::migrate(&self.files.server).await
     }
 
-    /// Returns the last [comparison](kontiki::guide::divergence) while the databases of any members
+    /// Returns the last [comparison](kontiki::Comparison) while the databases of any members
     /// differ.
     #[must_use]
     pub fn divergence(&self) -> Option<Comparison> {

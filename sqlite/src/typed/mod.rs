@@ -177,7 +177,7 @@ impl<C: Command> Sqlite<C> {
     /// # Errors
     ///
     /// Returns the error of `read` or of the database, or [`Error::Read`] while this server has
-    /// [diverged](kontiki::guide::divergence).
+    /// [diverged](kontiki::Health::Diverged).
     pub async fn read_stale<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::io::Cursor;
 use kontiki::runtime::Runtime as _;
 use kontiki::transport::Bound;
-use kontiki::{BoxResult, Chain, LogId, Raft};
+use kontiki::{BoxResult, Chain, LogId, Raft, Status};
 use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::rusqlite::functions::FunctionFlags;
 use kontiki_sqlite::rusqlite::{self, Connection, Row};
@@ -246,6 +246,10 @@ fn released_server_replays_a_new_function_and_a_failed_migration() {
             let steps = vec![Step::Sql("DELETE FROM tags WHERE name = 'twice'".to_owned())];
             servers[1].propose(&Change::Steps { needs: 0, steps }).await.unwrap();
             assert_eq!(servers[1].database().migrate().await.unwrap(), 4);
+
+            // Comparisons need the newest data version.
+            let is_active = |status: &Status| status.membership.version().kontiki >= 11;
+            servers[0].raft().wait_until(Duration::from_secs(60), is_active).await.unwrap();
             assert!(servers[0].database().compare().await.unwrap().is_equal());
             shut_down(servers).await;
         });

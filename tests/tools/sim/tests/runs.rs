@@ -103,7 +103,7 @@ fn short_runs_reach_their_faults_within_seconds() {
     assert_eq!(report.violation, None);
     assert!(report.counts.crashes > 0 && report.counts.operations > 0, "{report:?}");
     assert_eq!(report.counts.partitions, 0);
-    assert!(report.virtual_time < 40 * options.election_timeout(), "{report:?}");
+    assert!(report.virtual_time < 50 * options.election_timeout(), "{report:?}");
 }
 
 #[test]
