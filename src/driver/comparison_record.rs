@@ -41,6 +41,9 @@ pub(crate) struct ComparisonRecord {
 pub(crate) struct Plan {
     /// The wall clock of the server that has begun the comparison, for display.
     pub(crate) unix_seconds: u64,
+    /// The plan is void if a comparison has begun after this position. Several members may propose
+    /// one at the same time, and the second would discard the first, which all are busy with.
+    unless_after: u64,
     /// The number of voters that must agree. A witness has no state, so it counts against them.
     quorum: u32,
     voters: Vec<RaftId>,
@@ -82,10 +85,20 @@ impl Plan {
 
         Self {
             unix_seconds: now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+            unless_after: u64::MAX,
             quorum: u32::try_from(votes / 2 + 1).unwrap_or(u32::MAX),
             voters: voters.into_iter().map(|id| id.to_raft()).collect(),
             learners: learners.into_iter().map(|id| id.to_raft()).collect(),
         }
+    }
+
+    /// Makes the plan void if another comparison follows the newest one in `record` first.
+    pub(crate) fn directly_after(self, record: &ComparisonRecord) -> Self {
+        Self { unless_after: record.at, ..self }
+    }
+
+    pub(crate) fn is_void(&self, record: &ComparisonRecord) -> bool {
+        record.at > self.unless_after
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = RaftId> {
@@ -138,7 +151,7 @@ impl ComparisonRecord {
         // A report from before the owner has received its state says nothing about that state.
         let own = self.owner.and_then(|owner| self.fingerprint(owner));
         let own = own.filter(|_| self.at > self.received_at);
-        if own.is_some_and(|own| self.agreed() == Some(own) || self.is_unanimous(own)) {
+        if own.is_some_and(|own| self.agreed() == Some(own) || self.is_unopposed(own)) {
             self.confirmed_at = self.at;
         }
     }
@@ -235,6 +248,16 @@ impl ComparisonRecord {
         self.plan.members().all(|member| self.fingerprint(member) == Some(fingerprint))
     }
 
+    /// Returns whether only outvoted members lack this fingerprint. That confirms copies, which
+    /// must heal these members if all original states are gone.
+    fn is_unopposed(&self, fingerprint: Fingerprint) -> bool {
+        let has_no_objection = |member| {
+            self.fingerprint(member) == Some(fingerprint) || self.outvoted_since(member).is_some()
+        };
+        self.is_unanimous(fingerprint)
+            || (self.has_quorum(fingerprint) && self.plan.members().all(has_no_objection))
+    }
+
     /// Returns whether all voters have reported with the version of `own`, and no quorum agrees.
     fn is_split(&self, own: Fingerprint) -> bool {
         let has_reported =
@@ -265,7 +288,7 @@ fields! {
         at, plan, reports, earlier, cost as Nanos, owner as ZeroIsNone, received_at, confirmed_at
     }
 }
-fields! { Plan { unix_seconds, quorum, voters, learners } }
+fields! { Plan { unix_seconds, unless_after, quorum, voters, learners } }
 fields! { Report { server, at, fingerprint, is_copy, cost as Nanos } }
 
 variants! { Finding, "finding" {

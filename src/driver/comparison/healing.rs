@@ -55,9 +55,9 @@ impl Healing {
         &mut self,
         node: &mut NodeContext,
         fenced_since: Option<u64>,
-        is_disk_full: bool,
+        must_apply: bool,
     ) -> bool {
-        let may_pause = fenced_since.is_some() && has_room(node, is_disk_full);
+        let may_pause = fenced_since.is_some() && may_wait(node, must_apply);
         let cannot_request =
             matches!(self.step, Step::MustKeep(_) | Step::Keeping) || node.core.leader().is_none();
         if may_pause && self.is_paused() && cannot_request {
@@ -98,9 +98,9 @@ impl Healing {
     }
 
     /// Pauses the state machine, or extends its pause.
-    pub(super) fn handle_offer(&mut self, node: &mut NodeContext, from: NodeId, is_full: bool) {
+    pub(super) fn handle_offer(&mut self, node: &mut NodeContext, from: NodeId, must_apply: bool) {
         let is_wanted = matches!(self.step, Step::Requesting(_)) && node.shared.fence.is_closed();
-        if !is_wanted || !has_room(node, is_full) || node.core.leader() != Some(from.to_raft()) {
+        if !is_wanted || !may_wait(node, must_apply) || node.core.leader() != Some(from.to_raft()) {
             return;
         }
 
@@ -168,9 +168,9 @@ impl Healing {
     }
 }
 
-/// Returns whether the entries that wait for a paused state machine leave room on the disk.
-fn has_room(node: &NodeContext, is_disk_full: bool) -> bool {
-    !is_disk_full && node.core.unapplied_bytes() < node.env.config.max_log_bytes
+/// Returns whether entries may wait for a paused state machine, without filling the disk.
+fn may_wait(node: &NodeContext, must_apply: bool) -> bool {
+    !must_apply && node.core.unapplied_bytes() < node.env.config.max_log_bytes
 }
 
 /// The number of election timeouts for which an offer pauses the state machine.

@@ -90,7 +90,7 @@ impl Comparisons {
                 self.published.took_part(at);
             }
             ComparisonEvent::Computed(report) => {
-                self.schedule.computed(node.now);
+                self.schedule.computed(node.now, report.cost);
                 self.keep_report(report, node.now);
             }
             ComparisonEvent::Recorded(record) => {
@@ -116,10 +116,11 @@ impl Comparisons {
     }
 
     /// Shows the findings, and continues a healing. Returns whether a snapshot is needed, so that
-    /// this server knows of its fence as soon as it starts again.
-    pub(super) fn tick(&mut self, node: &mut NodeContext, is_disk_full: bool) -> bool {
+    /// this server knows of its fence as soon as it starts again. `must_apply` forbids a pause of
+    /// the state machine.
+    pub(super) fn tick(&mut self, node: &mut NodeContext, must_apply: bool) -> bool {
         self.publish(node);
-        self.healing.tick(node, self.record.fenced_since(), is_disk_full)
+        self.healing.tick(node, self.record.fenced_since(), must_apply)
     }
 
     /// Returns the report of this server, or a new comparison, if either is due. `may_begin` says
@@ -136,7 +137,7 @@ impl Comparisons {
             None if may_begin && self.is_due(node, sleeps_soon) => {
                 self.schedule.proposed(node.now + node.env.config.request_timeout);
                 let plan = Plan::new(node.core.membership(), node.env.runtime.wall_clock());
-                InternalEntry::CompareStates { plan }
+                InternalEntry::CompareStates { plan: plan.directly_after(&self.record) }
             }
             None => return None,
         };
@@ -155,11 +156,11 @@ impl Comparisons {
         node: &mut NodeContext,
         from: NodeId,
         message: &HealingMessage,
-        is_disk_full: bool,
+        must_apply: bool,
     ) -> Option<u64> {
         match *message {
             HealingMessage::Offer => {
-                self.healing.handle_offer(node, from, is_disk_full);
+                self.healing.handle_offer(node, from, must_apply);
                 None
             }
             HealingMessage::Request { paused_at } => {

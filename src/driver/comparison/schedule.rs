@@ -13,8 +13,10 @@ pub(super) struct Schedule {
     /// The time since which this server has a state that no comparison has seen.
     requested_at: Option<Instant>,
     is_computing: bool,
-    /// The time that a fingerprint takes.
+    /// The time that a fingerprint takes on the quickest member.
     cost: Duration,
+    /// The time that the last one has taken on this server.
+    own_cost: Duration,
     /// The number of fingerprints since the start.
     count: u32,
     /// The last time at which a comparison has begun, or has got a report.
@@ -32,6 +34,7 @@ impl Schedule {
             requested_at: has_stored_state.then_some(now),
             is_computing: false,
             cost,
+            own_cost: Duration::ZERO,
             count: 0,
             active_at: now,
             retry_at: None,
@@ -59,8 +62,9 @@ impl Schedule {
         self.retry_at = None;
     }
 
-    pub(super) fn computed(&mut self, now: Instant) {
+    pub(super) fn computed(&mut self, now: Instant, own_cost: Duration) {
         self.is_computing = false;
+        self.own_cost = own_cost;
         self.count = self.count.saturating_add(1);
         self.active_at = now;
     }
@@ -103,11 +107,13 @@ impl Schedule {
         // The leader comes first, so that members which start together share one comparison.
         let delay = if is_leader { DELAY } else { 2 * DELAY };
         let for_request = self.requested_at.map(|at| {
-            (at + delay).max(self.active_at + delay.max(self.costs(COSTS_BEFORE_REQUEST)))
+            // Two slow members would otherwise each begin a comparison while the other one is busy.
+            let pause = times(self.cost.max(self.own_cost), COSTS_BEFORE_REQUEST);
+            (at + delay).max(self.active_at + delay.max(pause))
         });
 
         // A sleeping group stays asleep, so its last changes are compared before the sleep.
-        let mut pause = self.costs(COSTS_BEFORE_CHANGE);
+        let mut pause = times(self.cost, COSTS_BEFORE_CHANGE);
         if !sleeps_soon {
             // A new comparison would discard the report of a slow member.
             let growing = DELAY * (1 << self.count.min(MAX_DOUBLINGS));
@@ -124,17 +130,17 @@ impl Schedule {
 
     /// Returns whether the missing reports have had enough time.
     pub(super) fn has_waited(&self, node: &NodeContext) -> bool {
-        let patience = node.env.config.request_timeout + 2 * self.cost;
+        let patience = node.env.config.request_timeout + self.cost.max(self.own_cost);
         !self.is_computing && node.now >= self.active_at + patience
     }
 
     pub(super) fn is_computing(&self) -> bool {
         self.is_computing
     }
+}
 
-    fn costs(&self, factor: u32) -> Duration {
-        self.cost.saturating_mul(factor).min(MAX_INTERVAL)
-    }
+fn times(cost: Duration, factor: u32) -> Duration {
+    cost.saturating_mul(factor).min(MAX_INTERVAL)
 }
 
 /// The time from a change or a start to its comparison. It is also the first pause between two

@@ -9,7 +9,7 @@ fn compare(record: &mut ComparisonRecord, reports: &str) {
     let members: Vec<RaftId> = (1..=reports.split(' ').count() as u64).map(RaftId).collect();
     let (voters, learners) = members.split_at(3);
     let plan =
-        Plan { unix_seconds: 0, quorum: 2, voters: voters.to_vec(), learners: learners.to_vec() };
+        Plan { quorum: 2, voters: voters.to_vec(), learners: learners.to_vec(), ..Plan::default() };
     let at = record.at + 10;
     record.begin(at, plan);
 
@@ -99,6 +99,19 @@ fn only_a_state_that_was_confirmed_since_the_finding_heals() {
 
     compare(&mut record, "- 1 1 1");
     assert!(record.can_heal(RaftId(1)) && !record.can_heal(RaftId(2)));
+}
+
+#[test]
+fn copies_heal_an_outvoted_server_after_all_originals_are_gone() {
+    let mut record = ComparisonRecord::new(RaftId(2));
+    compare(&mut record, "2 1 1");
+    record.received(RaftId(3), 15);
+    record.confirmed_at = 0;
+
+    compare(&mut record, "2 - 1c");
+    assert!(!record.can_heal(RaftId(1)));
+    compare(&mut record, "2 1c 1c");
+    assert!(record.can_heal(RaftId(1)));
 }
 
 /// Otherwise, a correct server would be outvoted after a command has changed the state.

@@ -18,8 +18,9 @@ impl Driver {
 
     /// Begins comparisons, and continues the healing of this server. Call this once per tick.
     pub(super) fn compare_states(&mut self) {
-        let Self { node, comparisons, leadership, snapshots, space, .. } = self;
-        let needs_snapshot = comparisons.tick(node, space.is_full());
+        let must_apply = self.must_apply();
+        let Self { node, comparisons, leadership, snapshots, .. } = self;
+        let needs_snapshot = comparisons.tick(node, must_apply);
         if needs_snapshot {
             snapshots.request(node, Responder::None);
         }
@@ -30,13 +31,14 @@ impl Driver {
     }
 
     pub(super) fn handle_healing_message(&mut self, from: NodeId, message: &HealingMessage) {
-        let Self { node, comparisons, machine, snapshots, space, .. } = self;
+        let must_apply = self.must_apply();
+        let Self { node, comparisons, machine, snapshots, .. } = self;
         // No state can be sent during the upload of a backup, whose end heals all servers.
         if machine.replacement.blocks_snapshots() && node.core.is_leader() {
             return;
         }
 
-        if let Some(paused_at) = comparisons.handle_message(node, from, message, space.is_full()) {
+        if let Some(paused_at) = comparisons.handle_message(node, from, message, must_apply) {
             snapshots.send_for_healing(node, from.to_raft(), paused_at);
         }
     }
@@ -55,6 +57,12 @@ impl Driver {
             self.machine.queue.keep_until_restored(permit);
             self.restore_newest_snapshot();
         }
+    }
+
+    /// Returns whether an outvoted server must keep applying entries: a full disk needs the
+    /// compaction, and the upload of a backup must end before the state can be written to a file.
+    fn must_apply(&self) -> bool {
+        self.space.is_full() || self.machine.replacement.blocks_snapshots()
     }
 
     fn propose_for_comparison(&mut self) {

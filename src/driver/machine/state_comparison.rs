@@ -50,6 +50,10 @@ impl Applier {
         position: LogId,
         plan: Plan,
     ) -> Result<(), StopReason> {
+        if plan.is_void(&self.sessions.comparisons) {
+            return Ok(());
+        }
+
         let server = self.node.shared.id().to_raft();
         let takes_part =
             plan.contains(server) && !self.progress.was_stored_at_start(index, position.term);

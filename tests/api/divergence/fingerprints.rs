@@ -100,6 +100,19 @@ fn restarted_server_knows_the_cost_of_a_comparison() {
 }
 
 #[test]
+fn servers_that_start_together_share_one_comparison() {
+    run(|machines| async move {
+        let nodes = comparing_servers(&machines).await;
+        machines.pause(COST).await;
+        join_all(nodes.into_iter().map(Node::shutdown)).await;
+
+        let nodes = join_all((1..=3).map(|n| start(with_delay(&machines, n, Some(COST))))).await;
+        machines.pause(25 * COST).await;
+        assert!(nodes.iter().all(|node| node.status().counters.state_comparisons == 1));
+    });
+}
+
+#[test]
 fn leader_without_a_fingerprint_lets_another_one_heal_a_server() {
     run(|machines| async move {
         let member = |n| {

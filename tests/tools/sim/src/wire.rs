@@ -487,6 +487,11 @@ impl WatchedTransport {
         message: Message,
         effect: Option<Effect>,
     ) -> Result<(), TransportError> {
+        // The status may show a full disk too briefly for the supervisor to see it.
+        if message.probe_payload().is_some_and(|payload| payload.first() == Some(&FULL_PROBE)) {
+            self.checker.disk_is_full(self.id.get());
+        }
+
         let moment = match message.summary() {
             Some(summary) => self.checker.sending(self.id.get(), message.to(), &summary),
             None => None,
@@ -773,6 +778,8 @@ impl Transport for WatchedTransport {
 
 /// The kinds of the probes about health; see `docs/formats.md`.
 const HEALTH_PROBES: RangeInclusive<u8> = 19..=23;
+/// The probe with which a follower says that it has no space for entries.
+const FULL_PROBE: u8 = 16;
 /// The maximum number of characters of a request or response in the trace.
 const MAX_TRACED: usize = 400;
 /// The delay of a disturbed message. Many later ones overtake it.

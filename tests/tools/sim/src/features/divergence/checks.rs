@@ -57,10 +57,10 @@ impl Cluster {
         });
     }
 
-    fn record_corrupt_server(&self, id: NodeId) {
+    pub(super) fn record_corrupt_server(&self, id: NodeId) {
         let membership = self.checker.membership();
         let mut divergence = self.divergence();
-        if divergence.corrupt.insert(id) {
+        if divergence.corrupt.insert(id) && divergence.corrupt.len() > 1 {
             self.checker.sometimes("a corrupt state has spread");
         }
         let are_all_corrupt = membership.voters().all(|it| divergence.corrupt.contains(&it.id));

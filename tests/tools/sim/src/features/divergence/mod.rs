@@ -108,10 +108,8 @@ impl Run {
             group.checker.sometimes("the state of a leader was corrupted");
         }
 
-        let mut divergence = group.divergence();
-        divergence.corrupt.insert(group.id(n));
-        divergence.disturbance = then;
-        drop(divergence);
+        group.record_corrupt_server(group.id(n));
+        group.divergence().disturbance = then;
         if compares {
             group.request_comparison();
         }
