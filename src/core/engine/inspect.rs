@@ -120,13 +120,20 @@ impl Engine {
     /// Detects that this server has lost entries. If it has a configured id, and was bootstrapped
     /// again with the first members and the old token, nothing else reveals the loss.
     fn inspect_heartbeat(&self, message: &RaftMessage) -> Inspection {
-        let last = self.raw.raft.raft_log.last_index();
-        if message.term < self.raw.raft.term || message.commit <= last {
+        let raft = &self.raw.raft;
+        let last = raft.raft_log.last_index();
+        let contradiction = if message.term >= raft.term && message.commit > last {
+            format!("its log ends at {last}")
+        } else if message.term > raft.term && message.commit > raft.raft_log.committed {
+            // A leader names only entries that this server has acknowledged in the leader's term.
+            // After forgetting that term, the server may have other entries, and would commit them.
+            format!("it has returned to term {}", raft.term)
+        } else {
             return Inspection::Valid;
-        }
+        };
 
         let evidence = format!(
-            "the leader of term {} knows that this server had entry {}, but its log ends at {last}",
+            "the leader of term {} knows that this server had entry {}, but {contradiction}",
             message.term, message.commit
         );
         Inspection::DataLoss(DataLoss::Own, Some(evidence))

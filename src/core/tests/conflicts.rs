@@ -50,6 +50,28 @@ fn server_with_lost_commands_stops_and_is_not_counted() {
     }
 }
 
+/// The image is as long as the leader's log, but ends with an entry that was never committed.
+#[test]
+fn heartbeat_commits_no_replaced_entry_of_an_image() {
+    let config = Config::default();
+    let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
+    let old = cluster.elect();
+    cluster.tick(4);
+    cluster.isolated.insert(old);
+    cluster.propose(old, "replaced");
+    let image = cluster.server(old).disk.clone();
+    let commit = cluster.node(old).commit();
+
+    cluster.tick(100);
+    cluster.isolated.clear();
+    cluster.tick(20);
+    assert_eq!(cluster.node(old).commit(), commit + 1);
+
+    cluster.servers.insert(old, Server::new(old, image, &config));
+    cluster.tick(4);
+    assert!(matches!(cluster.node(old).stop_reason(), Some(StopReason::DataLoss(_))));
+}
+
 /// The leader's log begins after the first conflict, and its snapshot is beyond the other log.
 #[test]
 fn lost_commands_are_not_replaced_by_a_snapshot() {

@@ -3,7 +3,7 @@
 
 use super::cluster::Server;
 use crate::common::id::RaftId;
-use crate::core::{Outgoing, take_won_term};
+use crate::core::{DataLoss, Outgoing, take_won_term};
 use crate::storage::{HardState, WriteBatch};
 use crate::transport::{RaftKind, RaftMessage};
 
@@ -27,7 +27,8 @@ impl Server {
         let old = self.plain(self.disk.hard_state);
         let new = batch.hard_state.map_or(old, |state| self.plain(state));
         assert!(new.term >= old.term && new.commit >= old.commit, "{new:?} follows {old:?}");
-        if new.term == old.term && old.vote != 0 {
+        // The mark of a data loss replaces the vote, and the server never starts again.
+        if new.term == old.term && old.vote != 0 && DataLoss::stored_in(new).is_none() {
             assert_eq!(new.vote, old.vote, "a second vote in term {}", old.term);
         }
         if let Some(first) = batch.entries.first() {
