@@ -155,7 +155,13 @@ impl LogStore for MemoryLogStore {
 #[async_trait]
 impl LogReader for MemoryLogStore {
     async fn read(&self, indexes: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        self.lock_usable()?.log.read(indexes, max_bytes)
+        // Reads continue after a failed write. Their error could overtake that of the write, and
+        // the node would then stop without naming the cause.
+        let disk = lock(&self.disk);
+        if disk.generation != self.generation {
+            return Err(StorageError::Poisoned);
+        }
+        disk.log.read(indexes, max_bytes)
     }
 }
 
@@ -323,6 +329,16 @@ mod tests {
         store.fail_next_write();
         assert!(block_on(store.write(batch(1, 1, true))).is_err());
         assert!(matches!(block_on(store.write(batch(1, 1, true))), Err(StorageError::Poisoned)));
+    }
+
+    #[test]
+    fn reads_do_not_hide_the_cause_of_a_failed_write() {
+        let mut store = MemoryLogStore::new();
+        block_on(store.write(batch(1, 3, true))).unwrap();
+        store.fail_next_write();
+        block_on(store.write(batch(4, 1, true))).unwrap_err();
+
+        assert_eq!(block_on(store.read(1..4, u64::MAX)).unwrap().len(), 3);
     }
 
     /// P55.
