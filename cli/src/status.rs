@@ -43,6 +43,7 @@ struct Status {
     ready: bool,
     servers: Vec<Server>,
     snapshot_error: Option<String>,
+    transport_error: Option<String>,
     migration_error: Option<String>,
     pending_migration: Option<String>,
     pending_expiry: Option<String>,
@@ -146,6 +147,9 @@ fn print_text(status: &Status) {
     }
     if let Some(reason) = &status.snapshot_error {
         println!("The server cannot take snapshots, so its log grows: {reason}");
+    }
+    if let Some(reason) = &status.transport_error {
+        println!("The transport fails: {reason}");
     }
     if let Some(work) = &status.busy_with {
         println!("Commands wait: {work}");

@@ -76,6 +76,9 @@ fn is_ignored(pragma_name: &str, pragma_value: Option<&str>, ignored: &[&str]) -
     match (pragma_name.to_ascii_lowercase().as_str(), pragma_value) {
         // It would change the statistics, and so the query plans, on this server only.
         ("optimize", _) => true,
+        // Servers differ in their number of pages, so they could not reject a command alike. They
+        // would take this limit for a full disk instead, and wait forever.
+        ("max_page_count", Some(_)) => true,
         ("journal_mode", Some(mode)) => !mode.eq_ignore_ascii_case("wal"),
         ("locking_mode", Some(mode)) => mode.eq_ignore_ascii_case("exclusive"),
         (name, value) => value.is_some() && ignored.contains(&name),

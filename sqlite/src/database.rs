@@ -178,11 +178,11 @@ impl Database {
 
     /// Returns the unused space of the file to the file system, on all servers. Rowids stay the
     /// same. Commands wait in the meantime, and each server needs room for two more copies.
+    /// The call takes as long as the work on this server.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Rejected`] if it has failed on this server, which then keeps its file. With
-    /// a large database, the call may end with an unknown outcome while the servers continue.
+    /// Returns [`Error::Rejected`] if it has failed on this server, which then keeps its file.
     pub async fn vacuum(&self) -> Result<(), Error> {
         self.files.server.propose(Operation::Vacuum).await.map(drop)
     }

@@ -33,6 +33,7 @@ pub(crate) struct Pages {
     pub(crate) total_bytes: u64,
     /// The part that deleted rows have left, and that new ones use first.
     pub(crate) free_bytes: u64,
+    pub(crate) page_bytes: u64,
 }
 
 /// One measurement of the disk.
@@ -50,7 +51,7 @@ impl Disk {
         let page_bytes = unsigned_pragma(writer, "page_size")?;
         let total_bytes = page_bytes * unsigned_pragma(writer, "page_count")?;
         let free_bytes = page_bytes * unsigned_pragma(writer, "freelist_count")?;
-        lock(&self.state).pages = Pages { total_bytes, free_bytes };
+        lock(&self.state).pages = Pages { total_bytes, free_bytes, page_bytes };
         Ok(())
     }
 
@@ -85,8 +86,29 @@ impl Disk {
         lock(&self.state).last
     }
 
+    /// Returns how many scattered rows and index entries a command may change on full disks. Their
+    /// pages must fit into the reserve, which is all that a follower may have.
+    pub(crate) fn max_cleanup_rows(&self) -> u32 {
+        let State { pages, last, .. } = *lock(&self.state);
+        let room_bytes = last.map_or(u64::MAX, |usage| usage.room_bytes());
+        let bytes = pages.wal_reserve_bytes().min(room_bytes);
+        let rows = bytes / (PAGES_PER_ROW * pages.page_bytes).max(1);
+        u32::try_from(rows).unwrap_or(u32::MAX)
+    }
+
     pub(crate) fn pages(&self) -> Pages {
         lock(&self.state).pages
+    }
+}
+
+impl Pages {
+    /// Returns the part of the reserve that must be free on the disk.
+    fn wal_reserve_bytes(self) -> u64 {
+        let reserve = (self.total_bytes / 8).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES);
+
+        // A deletion does not shrink the file, so its free pages must end the shortage. The WAL
+        // cannot use them, and keeps a quarter of the reserve.
+        reserve - self.free_bytes.min(reserve / 4 * 3)
     }
 }
 
@@ -119,12 +141,7 @@ impl Usage {
     }
 
     fn reserved_bytes(&self) -> u64 {
-        let reserve = (self.pages.total_bytes / 8).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES);
-
-        // A deletion does not shrink the file, so its free pages must end the shortage. The WAL
-        // cannot use them, and keeps a quarter of the reserve.
-        let in_free_pages = self.pages.free_bytes.min(reserve / 4 * 3);
-        self.owed_bytes() + reserve - in_free_pages
+        self.owed_bytes() + self.pages.wal_reserve_bytes()
     }
 
     /// Returns the bytes by which the next WAL checkpoint will enlarge the file.
@@ -136,6 +153,8 @@ impl Usage {
 /// The guide states both limits of the reserve.
 pub(crate) const MIN_RESERVE_BYTES: u64 = 2 << 20;
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
+/// The page of a row, the two neighbours with which SQLite may balance it, and its journal.
+const PAGES_PER_ROW: u64 = 4;
 /// A truncation needs an fsync, and pauses reads. A smaller WAL is not worth that.
 const MIN_TRUNCATED_BYTES: u64 = 128 << 10;
 /// File systems refuse writes before their last block is used.
@@ -148,7 +167,8 @@ mod tests {
     #[test]
     fn reserve_grows_with_the_database_and_counts_its_free_pages() {
         let reserved_mib = |total: u64, in_file: u64, free: u64| {
-            let pages = Pages { total_bytes: total << 20, free_bytes: free << 20 };
+            let pages =
+                Pages { total_bytes: total << 20, free_bytes: free << 20, page_bytes: 4096 };
             let file_bytes = in_file << 20;
             Usage { available_bytes: 0, wal_bytes: 0, file_bytes, pages }.reserved_bytes() >> 20
         };

@@ -34,7 +34,8 @@ pub struct CheckedMigration {
     /// The size of the database after it.
     pub database_bytes: u64,
     /// The largest size of the database together with its WAL, during the migration. Each server
-    /// needs that much disk space for these files. Temporary files for sorting are not included.
+    /// needs that much disk space for these files. Temporary files are not included: add the size
+    /// of the largest table that the script updates, deletes from or sorts.
     pub peak_bytes: u64,
     /// The time that it has taken here. In a cluster, commands and linearizable reads wait so long.
     pub duration: Duration,

@@ -4,6 +4,8 @@
 //! The proposer decides these values, so servers with different clocks and options still get the
 //! same result. `docs/formats.md` describes the bytes.
 
+use std::ops::Range;
+
 use kontiki::Bytes;
 
 /// What a server does for an envelope.
@@ -41,6 +43,8 @@ pub(crate) struct ProposerInputs {
     /// The schema version without which a command is rejected, or 0 for any. The proposer sets it
     /// only if data version 9 is active.
     pub(crate) needs: u32,
+    /// The rows that a command may change. Only [`limit_rows`] sets it, on the leader.
+    pub(crate) max_rows: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -72,7 +76,7 @@ impl<'a> Envelope<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (&[kind, flags], rest) = bytes.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk::<8>()?;
-        let (seed, rest) = rest.split_first_chunk()?;
+        let (seed, rest) = rest.split_first_chunk::<32>()?;
         let (max_steps, rest) = rest.split_first_chunk::<8>()?;
 
         if flags & !KNOWN_FLAGS != 0 {
@@ -82,6 +86,7 @@ impl<'a> Envelope<'a> {
         let is_version_8 = flags & FLAG_VERSION_8 != 0;
         let is_version_11 = flags & FLAG_VERSION_11 != 0;
 
+        let has_row_limit = flags & FLAG_ROW_LIMIT != 0;
         let has_needs = flags & FLAG_NEEDS != 0;
         let (needs, rest) = if has_needs { rest.split_first_chunk()? } else { (&[0; 4], rest) };
 
@@ -113,6 +118,7 @@ impl<'a> Envelope<'a> {
             seed: *seed,
             max_steps: u64::from_le_bytes(*max_steps),
             needs: u32::from_le_bytes(*needs),
+            max_rows: seed.last_chunk().filter(|_| has_row_limit).copied().map(u32::from_le_bytes),
         };
         Some(Self { operation, inputs })
     }
@@ -128,6 +134,7 @@ impl<'a> Envelope<'a> {
             seed,
             max_steps,
             needs,
+            max_rows: _,
         } = &self.inputs;
 
         let no_content: &[u8] = &[];
@@ -173,6 +180,19 @@ impl<'a> Envelope<'a> {
     }
 }
 
+/// Limits the rows that the command in an encoded envelope may change. Other operations stay as
+/// they are. The limit replaces the end of the seed, because the envelope may have no room.
+pub(crate) fn limit_rows(envelope: &mut [u8], max_rows: u32) {
+    if let [KIND_COMMAND, flags, rest @ ..] = envelope
+        && let Some(seed_end) = rest.get_mut(ROW_LIMIT_BYTES)
+    {
+        *flags |= FLAG_ROW_LIMIT;
+        seed_end.copy_from_slice(&max_rows.to_le_bytes());
+    }
+}
+
+/// The place of the limit after the flags: the last four bytes of the seed, which follows the time.
+const ROW_LIMIT_BYTES: Range<usize> = 36..40;
 /// The bytes of an envelope before the script of a migration.
 pub(crate) const MIGRATION_HEAD_BYTES: usize = 58;
 
@@ -188,7 +208,9 @@ const FLAG_FOREIGN_KEYS: u8 = 1;
 const FLAG_VERSION_8: u8 = 2;
 const FLAG_NEEDS: u8 = 4;
 const FLAG_VERSION_11: u8 = 8;
-const KNOWN_FLAGS: u8 = FLAG_FOREIGN_KEYS | FLAG_VERSION_8 | FLAG_NEEDS | FLAG_VERSION_11;
+const FLAG_ROW_LIMIT: u8 = 16;
+const KNOWN_FLAGS: u8 =
+    FLAG_FOREIGN_KEYS | FLAG_VERSION_8 | FLAG_NEEDS | FLAG_VERSION_11 | FLAG_ROW_LIMIT;
 
 #[cfg(test)]
 mod tests {
@@ -212,6 +234,7 @@ mod tests {
             seed: [3; 32],
             max_steps: 4,
             needs: 0,
+            max_rows: None,
         };
         let fields =
             [&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &[3; 32], &[4, 0, 0, 0, 0, 0, 0, 0]].concat();
@@ -256,6 +279,11 @@ mod tests {
         let bytes = [&[0, 15], &bytes[2..]].concat();
         assert_eq!(envelope.encode(), bytes);
         assert_eq!(Envelope::decode(&bytes), Some(envelope));
-        assert_eq!(Envelope::decode(&[&[0, 31], &bytes[2..]].concat()), None);
+        assert_eq!(Envelope::decode(&[&[0, 47], &bytes[2..]].concat()), None);
+
+        let mut limited = bytes.clone();
+        limit_rows(&mut limited, 9);
+        assert_eq!(limited, [&[0, 31], &bytes[2..38], &[9, 0, 0, 0], &bytes[42..]].concat());
+        assert_eq!(Envelope::decode(&limited).unwrap().inputs.max_rows, Some(9));
     }
 }

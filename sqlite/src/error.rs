@@ -80,6 +80,17 @@ pub enum Error {
     /// An error of SQLite.
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
+    /// During a [cleanup](kontiki::Raft::allow_cleanup), a command has changed more rows than the
+    /// full disks can take at once. It has changed nothing.
+    #[error(
+        "the command was rejected, because the disks are nearly full: change at most {max_rows} \
+         rows at once, where each row also counts for each index of its table"
+    )]
+    #[non_exhaustive]
+    TooManyRows {
+        /// The limit. A row counts once for its table, and once for each index of that table.
+        max_rows: u32,
+    },
     /// The list of migrations contradicts the history of the database. Nothing has run.
     #[error(
         "migration {number} of this release differs from the one that has run; restore its script \

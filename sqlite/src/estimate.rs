@@ -1,7 +1,9 @@
 //! Estimates the disk space that a migration needs, from the tables that its script names.
 //!
-//! A transaction keeps each page that it changes in the WAL. After the commit, the new pages also
-//! enlarge the file. So a change of a table needs its size once, and a copy needs it twice.
+//! A transaction keeps each page that it changes in the WAL, and a statement may also keep the old
+//! page in its journal. After the commit, the new pages enlarge the file. So a copy of a table
+//! needs its size twice, and so does a deletion. An update needs it four times, because it may
+//! double the size of each row, as when it fills a new column.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,10 +24,12 @@ pub(crate) struct Writes {
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Write {
-    /// Changes the rows of a table.
-    Change,
     /// Adds rows or an index, which may be as large as the table that it reads.
     Copy,
+    /// Rewrites the pages of a table, which does not grow.
+    Change,
+    /// Changes the rows of a table, which may grow.
+    Update,
 }
 
 impl Writes {
@@ -61,11 +65,7 @@ impl Writes {
     /// Returns the estimate for the case that the script names all tables.
     pub(crate) fn max_bytes(&self, pages: Pages) -> u64 {
         let used_bytes = pages.total_bytes.saturating_sub(pages.free_bytes);
-        match self.by_word.values().max() {
-            Some(Write::Change) => used_bytes,
-            Some(Write::Copy) => peak_bytes(0, used_bytes, pages),
-            None => 0,
-        }
+        self.by_word.values().max().map_or(0, |write| peak_bytes([(*write, used_bytes)], pages))
     }
 
     /// Returns the estimate. Reads all pages of the tables that the script names.
@@ -78,8 +78,7 @@ impl Writes {
             return Ok(self.max_bytes(pages));
         };
 
-        let mut changed_bytes = 0;
-        let mut copied_bytes = 0;
+        let mut written = Vec::new();
         let mut objects = db.prepare(
             "SELECT name, tbl_name, type = 'view' OR type = 'table' AND rootpage = 0
              FROM main.sqlite_schema",
@@ -95,20 +94,26 @@ impl Writes {
             }
 
             let sizes = page_sizes.query_map([name], |row| row.get::<_, u32>(0).map(u64::from))?;
-            let bytes = sizes.sum::<Result<u64>>()?;
-            match write {
-                Write::Change => changed_bytes += bytes,
-                Write::Copy => copied_bytes += bytes,
-            }
+            written.push((*write, sizes.sum::<Result<u64>>()?));
         }
-        Ok(peak_bytes(changed_bytes, copied_bytes, pages))
+        Ok(peak_bytes(written, pages))
     }
 }
 
-fn peak_bytes(changed_bytes: u64, copied_bytes: u64, pages: Pages) -> u64 {
-    let wal_bytes = changed_bytes + copied_bytes;
-    let growth_bytes = copied_bytes.saturating_sub(pages.free_bytes);
-    wal_bytes + growth_bytes
+/// Returns the space for these writes to tables and indexes of these sizes.
+fn peak_bytes(written: impl IntoIterator<Item = (Write, u64)>, pages: Pages) -> u64 {
+    let mut wal_and_journal_bytes = 0;
+    let mut added_bytes = 0;
+    for (write, bytes) in written {
+        let (logged_copies, added_copies) = match write {
+            Write::Copy => (1, 1),
+            Write::Change => (2, 0),
+            Write::Update => (3, 1),
+        };
+        wal_and_journal_bytes += logged_copies * bytes;
+        added_bytes += added_copies * bytes;
+    }
+    wal_and_journal_bytes + added_bytes.saturating_sub(pages.free_bytes)
 }
 
 /// Returns the tokens of a statement in lower case, and without quotes.
@@ -122,12 +127,15 @@ fn classify(words: &[String]) -> Option<Write> {
     let words: Vec<&str> = words.iter().map(|word| word.trim_start_matches('\u{feff}')).collect();
     let has_query = words.contains(&"select");
     match words[..] {
+        ["update", ..] => Some(Write::Update),
+        // An upsert, or an update after a common table expression.
+        ["insert" | "with", ..] if has_query && words.contains(&"update") => Some(Write::Update),
         ["create", "table", ..] | ["insert" | "replace" | "with", ..] if has_query => {
             Some(Write::Copy)
         }
         ["create", "index", ..] | ["create", "unique", "index", ..] => Some(Write::Copy),
         ["insert", ..] if words.contains(&"rebuild") => Some(Write::Copy),
-        ["delete" | "reindex" | "update", ..] => Some(Write::Change),
+        ["delete" | "reindex", ..] => Some(Write::Change),
         ["alter", ..] if words.contains(&"drop") => Some(Write::Change),
         _ => None,
     }
@@ -161,20 +169,20 @@ mod tests {
              INSERT INTO large VALUES (zeroblob(1050000))",
         )
         .unwrap();
-        let pages = Pages { total_bytes: 5_000_000, free_bytes: 0 };
+        let pages = Pages { total_bytes: 5_000_000, free_bytes: 0, page_bytes: 4096 };
 
         let cases = [
             ("ALTER TABLE large ADD m; INSERT INTO large VALUES (1, 2); DROP TABLE large", 0),
             ("CREATE TRIGGER t AFTER INSERT ON small BEGIN SELECT 1; DELETE FROM large; END", 0),
             ("UPDATE small SET n = 1 -- large", 0),
-            ("UPDATE main.\"LARGE\" SET n = 1", 1),
+            ("UPDATE main.\"LARGE\" SET n = 1", 4),
             ("CREATE UNIQUE INDEX i ON large (n)", 2),
             ("ALTER TABLE large RENAME TO old; INSERT INTO small SELECT * FROM old", 2),
             ("CREATE VIEW w AS SELECT * FROM large; CREATE TABLE t AS SELECT * FROM w", 2),
             ("ALTER TABLE small RENAME TO old; CREATE TABLE small AS SELECT * FROM old", 0),
-            ("REINDEX", 5),
+            ("REINDEX", 10),
             ("INSERT INTO search (search) VALUES ('rebuild')", 10),
-            ("\u{feff}DELETE FROM large; ALTER TABLE [large] DROP COLUMN n", 1),
+            ("\u{feff}DELETE FROM large; ALTER TABLE [large] DROP COLUMN n", 2),
             ("DELETE FROM large WHERE n; CREATE TABLE new AS SELECT * FROM large", 2),
             ("INSERT INTO small SELECT * FROM v", 10),
         ];

@@ -26,12 +26,19 @@ impl Rejection {
         Self { reason, code: OLD_SCHEMA_CODE }
     }
 
+    /// Creates the rejection of a command that changes more than `max_rows` during a cleanup.
+    pub(crate) fn for_too_many_rows(max_rows: u32) -> Self {
+        Self { reason: max_rows.to_string(), code: TOO_MANY_ROWS_CODE }
+    }
+
     /// Encodes the response. Only the typed API gets [`Error::Constraint`]: applications of the
     /// byte API expect [`Error::Rejected`] for a violated constraint, too.
     pub(crate) fn encode(&self, is_typed: bool) -> Bytes {
         let reason = self.reason.as_bytes();
         if self.code == OLD_SCHEMA_CODE {
             [&[OLD_SCHEMA], reason].concat().into()
+        } else if self.code == TOO_MANY_ROWS_CODE {
+            [&[TOO_MANY_ROWS], reason].concat().into()
         } else if is_typed && Constraint::from_code(self.code).is_some() {
             [&[CONSTRAINT], &self.code.to_le_bytes()[..], reason].concat().into()
         } else {
@@ -57,6 +64,9 @@ pub fn response(response: Bytes) -> Result<Bytes, Error> {
     match &response[..] {
         [APPLIED, ..] => Ok(response.slice(1..)),
         [OLD_SCHEMA | REJECTED, reason @ ..] => Err(Error::Rejected(text(reason))),
+        [TOO_MANY_ROWS, digits @ ..] if let Ok(max_rows) = text(digits).parse() => {
+            Err(Error::TooManyRows { max_rows })
+        }
         &[CONSTRAINT, a, b, c, d, ref message @ ..] => {
             let kind = Constraint::from_code(i32::from_le_bytes([a, b, c, d]));
             Err(Error::Constraint {
@@ -78,6 +88,8 @@ const APPLIED: u8 = 0;
 const REJECTED: u8 = 1;
 const CONSTRAINT: u8 = 2;
 const OLD_SCHEMA: u8 = 3;
+const TOO_MANY_ROWS: u8 = 4;
 
-/// Follows the codes in `writer/failure.rs`.
+/// These follow the codes in `writer/failure.rs`.
 const OLD_SCHEMA_CODE: i32 = -4;
+const TOO_MANY_ROWS_CODE: i32 = -5;

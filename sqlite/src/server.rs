@@ -283,6 +283,7 @@ impl Server {
             seed,
             max_steps,
             needs,
+            max_rows: None,
         };
         Ok(Envelope { operation, inputs }.encode())
     }

@@ -7,6 +7,7 @@
 use std::io::{self, Write as _};
 use std::time::SystemTime;
 
+use bytes::BytesMut;
 use flate2::Compression;
 use flate2::write::{GzDecoder, GzEncoder};
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -150,7 +151,8 @@ pub(crate) struct ArchiveReader {
 impl ArchiveReader {
     /// Reads the beginning of a backup.
     pub(crate) async fn new(from: ByteReader) -> Result<Self, ArchiveError> {
-        let mut input = Decompressor { from, gzip: GzDecoder::new(Vec::new()), bytes: Vec::new() };
+        let gzip = GzDecoder::new(Vec::new());
+        let mut input = Decompressor { from, gzip, bytes: BytesMut::new() };
         let text = input.file(META).await?;
         let meta_sum = sum_line(Sha256::new_with_prefix(&text), META);
         let description: Description = serde_json::from_slice(&text)
@@ -195,7 +197,7 @@ impl ArchiveReader {
 
         let head = self.state(CHUNK_HEAD).await?;
         let len = u32::from_be_bytes([head[2], head[3], head[4], head[5]]) as usize;
-        if head[..2] != [RECORD_TYPE, BINARY] || len > CHUNK_BYTES {
+        if head[..2] != [RECORD_TYPE, BINARY] || !(1..=CHUNK_BYTES).contains(&len) {
             return Err(ArchiveError::invalid(format!("{STATE} has an unknown record")));
         }
         self.state(len).await.map(Some)
@@ -234,7 +236,7 @@ struct Decompressor {
     from: ByteReader,
     gzip: GzDecoder<Vec<u8>>,
     /// Decompressed bytes that were not used yet.
-    bytes: Vec<u8>,
+    bytes: BytesMut,
 }
 
 impl Decompressor {
@@ -278,8 +280,7 @@ impl Decompressor {
                 return Err(ArchiveError::invalid("the file is truncated"));
             }
         }
-        let rest = self.bytes.split_off(len);
-        Ok(std::mem::replace(&mut self.bytes, rest))
+        Ok(self.bytes.split_to(len).to_vec())
     }
 
     /// Decompresses the next bytes of the file. Returns `false` at its end.
@@ -288,9 +289,14 @@ impl Decompressor {
         let mut compressed = vec![0; READ_BYTES];
         let read = self.from.read(&mut compressed).await?;
 
-        self.gzip.write_all(&compressed[..read]).map_err(corrupt)?;
+        self.gzip.write_all(&compressed[..read]).map_err(|error| match error.kind() {
+            // The decoder accepts no bytes after the end of its stream.
+            io::ErrorKind::WriteZero => ArchiveError::invalid("there is data after its end"),
+            _ => corrupt(error),
+        })?;
         self.gzip.flush().map_err(corrupt)?;
-        self.bytes.append(self.gzip.get_mut());
+        self.bytes.extend_from_slice(self.gzip.get_ref());
+        self.gzip.get_mut().clear();
         yield_now().await;
         Ok(read > 0)
     }
@@ -340,9 +346,7 @@ mod tests {
     use super::*;
     use crate::membership::Member;
 
-    /// Other tools can read the archive.
-    #[test]
-    fn archive_is_a_compressed_tar_file() {
+    fn archive() -> Vec<u8> {
         let system = Membership::first([Member::voter(1.into(), "a1")]).encode();
         let state = vec![7; 100_000];
         let log_id = LogId { term: 2, index: 9 };
@@ -350,7 +354,43 @@ mod tests {
         let mut archive = Cursor::new(Vec::new());
         let now = SystemTime::UNIX_EPOCH;
         block_on(write(&meta, Box::pin(Cursor::new(state)), now, &mut archive)).unwrap();
-        let bytes = archive.into_inner();
+        archive.into_inner()
+    }
+
+    fn error_of(archive: Vec<u8>) -> String {
+        let read = async {
+            let mut reader = ArchiveReader::new(Box::pin(Cursor::new(archive))).await?;
+            while reader.next().await?.is_some() {}
+            Ok::<_, ArchiveError>(())
+        };
+        block_on(read).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn data_after_the_end_is_named() {
+        let error = error_of([archive(), b"\n".to_vec()].concat());
+        assert!(error.contains("there is data after its end"), "{error}");
+    }
+
+    #[test]
+    fn empty_record_is_refused() {
+        let mut tar = Vec::new();
+        flate2::read::GzDecoder::new(&archive()[..]).read_to_end(&mut tar).unwrap();
+        let is_first_record = |bytes: &[u8]| bytes == [EMPTY_MAP, RECORD_TYPE, BINARY];
+        let length_at = tar.windows(3).position(is_first_record).unwrap() + 3;
+        tar[length_at..length_at + 4].fill(0);
+
+        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+        gzip.write_all(&tar).unwrap();
+        let mut reader =
+            block_on(ArchiveReader::new(Box::pin(Cursor::new(gzip.finish().unwrap())))).unwrap();
+        block_on(reader.next()).unwrap_err();
+    }
+
+    /// Other tools can read the archive.
+    #[test]
+    fn archive_is_a_compressed_tar_file() {
+        let bytes = archive();
         let mut tar = tar::Archive::new(flate2::read::GzDecoder::new(&bytes[..]));
         let mut files = Vec::new();
         for entry in tar.entries().unwrap() {

@@ -15,15 +15,6 @@ pub(super) struct Confirmations {
     /// The entry of the membership.
     index: u64,
     members: Vec<RaftId>,
-    followed: Followed,
-}
-
-/// For how long this server has had a leader without a change of the term or the membership.
-#[derive(Debug, Default)]
-struct Followed {
-    term: u64,
-    membership_index: u64,
-    ticks: u64,
 }
 
 impl Core {
@@ -38,7 +29,7 @@ impl Core {
 
         // Confirmations of an earlier membership no longer count.
         if self.confirmations.index != index {
-            self.confirmations = Confirmations { index, ..Confirmations::default() };
+            self.confirmations = Confirmations { index, members: Vec::new() };
         }
         let members = &mut self.confirmations.members;
         if !members.contains(&from) && self.engine.progress(from).is_some() {
@@ -61,34 +52,6 @@ impl Core {
         self.is_membership_durable() && membership.has_majority(has_confirmed)
     }
 
-    /// Counts a tick for [`Self::is_membership_known_to_quorum`].
-    pub(super) fn tick_confirmations(&mut self) {
-        let term = self.term();
-        let membership_index = self.membership().index;
-        let has_leader = self.leader().is_some();
-
-        let followed = &mut self.confirmations.followed;
-        if has_leader && followed.term == term && followed.membership_index == membership_index {
-            followed.ticks = followed.ticks.saturating_add(1);
-        } else {
-            *followed = Followed { term, membership_index, ticks: 0 };
-        }
-    }
-
-    /// Like [`Self::is_membership_confirmed`], but also works on a follower.
-    pub(crate) fn is_membership_known_to_quorum(&self) -> bool {
-        if self.is_leader() {
-            return self.is_membership_confirmed();
-        }
-
-        // A follower does not learn who has stored the commit. Even the leader may not have, since
-        // it announces a commit before it writes it. So wait until the leader must have had a
-        // quorum after the commit.
-        let followed = &self.confirmations.followed;
-        followed.membership_index == self.membership().index
-            && followed.ticks > TIMEOUTS_OF_CUT_LEADER * self.health().election_ticks()
-    }
-
     /// Returns whether every voter has stored the commit of the membership, so that none returns to
     /// an earlier one.
     pub(crate) fn is_membership_confirmed_by_all(&self) -> bool {
@@ -106,7 +69,3 @@ impl Core {
         id == self.raft_id() || (*index == membership_index && members.contains(&id))
     }
 }
-
-/// A leader without a quorum steps down within two election timeouts, and its followers notice that
-/// within two more.
-const TIMEOUTS_OF_CUT_LEADER: u64 = 4;

@@ -162,7 +162,6 @@ impl Core {
 
     /// Advances the time by one tick.
     pub(crate) fn handle_tick(&mut self) {
-        self.tick_confirmations();
         self.step(Engine::tick);
     }
 
@@ -204,12 +203,12 @@ impl Core {
 
     /// Passes entries that were read from the log to the engine.
     pub(crate) fn handle_fetched(&mut self, fetch: Fetch, entries: Vec<Entry>) {
-        self.step(|engine| engine.handle_fetched(Some((fetch, entries))));
+        self.step(|engine| engine.handle_fetched(fetch, Some(entries)));
     }
 
     /// Records that a read failed. The engine requests the entries again at the next heartbeat.
-    pub(crate) fn handle_fetch_failed(&mut self) {
-        self.engine.handle_fetched(None);
+    pub(crate) fn handle_fetch_failed(&mut self, fetch: Fetch) {
+        self.engine.handle_fetched(fetch, None);
     }
 
     /// Records that the last messages to `peer` may be lost.

@@ -383,9 +383,10 @@ impl Driver {
         let is_log_at_limit = self.snapshots.is_log_full_for_lack_of_space(&self.node);
         let mut allowance = self.space.allowance(&self.node, is_log_at_limit);
         let is_cleanup = allowance.cleanup_bytes.is_some();
+        let is_restricted = self.space.is_cleaning_up(&self.node);
         let mut is_first_proposal = true;
 
-        while let Some(proposal) = self.commands.next_proposal(&mut self.node, &mut allowance) {
+        while let Some(mut proposal) = self.commands.next_proposal(&mut self.node, &mut allowance) {
             if proposal.kind.is_command()
                 && let Some((error, rejection)) = self.reason_to_reject_commands(is_cleanup)
             {
@@ -393,6 +394,9 @@ impl Driver {
                 continue;
             }
             self.track_backup_restore(&proposal);
+            if is_restricted && let Some(companion) = &self.node.shared.companion {
+                proposal.restrict(&**companion);
+            }
 
             // TTLs run on a replicated clock, which only log entries advance. Bring it up to date
             // before the commands, or the TTLs that they set would start in the past.
@@ -410,6 +414,11 @@ impl Driver {
             && let Some((error, _)) = self.reason_to_reject_commands(is_cleanup)
         {
             self.commands.own.queue.reject_commands(&error);
+        }
+
+        // A database that waits for space also ends the admission, but that is no overload.
+        if allowance.bytes == 0 && !is_cleanup && self.commands.has_queued() {
+            self.commands.note_space(&self.node, false);
         }
 
         self.space.proposals_ended(&mut self.node, &allowance);

@@ -13,8 +13,8 @@ use super::context::NodeContext;
 use crate::common::id::RaftId;
 use crate::membership::Role;
 use crate::runtime::BoxFuture;
-use crate::transport::MachineState;
 use crate::transport::probe::AppliedMessage;
+use crate::transport::{MachineState, MessageBody, RaftKind};
 
 pub(super) struct LeaderWatch {
     /// `None` unless this server is a voter that could use evidence.
@@ -23,6 +23,10 @@ pub(super) struct LeaderWatch {
     /// Until then, a lost connection is a reason for a test. Late messages may follow such a loss.
     suspect_until: Instant,
     silence: Option<Box<Silence>>,
+    /// Whether a test may restart the election timer, which it does once after each heartbeat. A
+    /// leader that has stepped down still sends other messages. Each of them begins a new silence,
+    /// whose slow test would put off the election again.
+    may_restart_timer: bool,
 }
 
 /// What has happened since the leader became suspect. Its next message ends this.
@@ -46,13 +50,20 @@ struct Test {
 
 impl LeaderWatch {
     pub(super) fn new(now: Instant) -> Self {
-        Self { leader: None, heard_at: now, suspect_until: now, silence: None }
+        Self {
+            leader: None,
+            heard_at: now,
+            suspect_until: now,
+            silence: None,
+            may_restart_timer: true,
+        }
     }
 
-    pub(super) fn handle_message(&mut self, node: &NodeContext, from: RaftId) {
+    pub(super) fn handle_message(&mut self, node: &NodeContext, from: RaftId, body: &MessageBody) {
         if self.leader == Some(from) {
             self.heard_at = node.now;
             self.silence = None;
+            self.may_restart_timer |= proves_leadership(body);
         } else if let Some(silence) = &mut self.silence
             && node.core.membership().by_raft_id(from).is_some()
         {
@@ -96,7 +107,9 @@ impl LeaderWatch {
 
         // The next tick repeats the test.
         match result {
-            MachineState::Responds => silence.handle_response(node, began),
+            MachineState::Responds => {
+                silence.handle_response(node, began, &mut self.may_restart_timer);
+            }
             MachineState::Unknown => silence.handle_no_evidence(node),
             MachineState::Vanished => silence.handle_vanished(node, leader, began),
         }
@@ -150,19 +163,24 @@ impl Silence {
         node.core.withdraw_vanished();
     }
 
-    fn handle_response(&mut self, node: &mut NodeContext, began: Instant) {
+    fn handle_response(&mut self, node: &mut NodeContext, began: Instant, may_restart: &mut bool) {
         self.handle_no_evidence(node);
         let was_interrupted = self.was_unanswered || node.now > began + 2 * patience(node);
 
         if self.has_responded {
             // The process runs, so its heartbeats are probably only delayed by lost packets.
             node.core.skip_turns();
-        } else if was_interrupted {
+        } else if was_interrupted && std::mem::take(may_restart) {
             // The network is back, but TCP may wait as long again before it repeats the heartbeats.
             node.core.restart_election_timer();
         }
         self.has_responded = true;
     }
+}
+
+fn proves_leadership(body: &MessageBody) -> bool {
+    let MessageBody::Raft(message) = body else { return false };
+    matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat)
 }
 
 fn watched_leader(node: &NodeContext) -> Option<RaftId> {

@@ -20,6 +20,7 @@ use std::future::poll_fn;
 use std::mem;
 use std::task::{Context, Poll};
 
+mod budget;
 mod catch_up_rounds;
 mod clock;
 mod commands;

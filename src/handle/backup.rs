@@ -1,11 +1,14 @@
 //! Backups of a running cluster.
 
-use std::pin::pin;
+use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use futures::io::{AsyncReadExt as _, AsyncWrite, Cursor};
+use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Cursor};
+use futures::lock::OwnedMutexGuard;
 use futures::stream::{self, Stream, TryStreamExt as _};
 
 use super::commands::TimeLimit;
@@ -68,6 +71,12 @@ impl Raft {
                 Err(error) => return Err(error.into()),
             };
 
+            // Each backup without a file needs a copy of the state in memory, so they take turns.
+            let turn = match has_file {
+                true => None,
+                false => Some(Arc::new(Arc::clone(&self.shared().backup_turn).lock_owned().await)),
+            };
+
             // A state machine in a database has no snapshot file, and captures its live state for
             // each reader. Other snapshots are opened in the snapshot store.
             let export = |responder| Call::Export(N, responder);
@@ -95,7 +104,8 @@ impl Raft {
                     let Ok(readers) = <[ByteReader; N]>::try_from(readers) else {
                         unreachable!("each call has returned a reader");
                     };
-                    return Ok((meta, readers));
+                    let hold_turn = |reader| Box::pin(InTurn { reader, _turn: turn.clone() }) as _;
+                    return Ok((meta, readers.map(hold_turn)));
                 }
                 // A newer snapshot may have replaced this one, so retry.
                 Err(_) if self.node_state().snapshot > meta.log_id => {}
@@ -271,6 +281,22 @@ impl Peers {
 
         let content: ByteReader = Box::pin(Cursor::new(InternalEntry::no_sessions()).chain(state));
         self.raft.upload_state(stream::try_unfold(content, next_part)).await
+    }
+}
+
+/// A reader of the state, which keeps other backups waiting if it has the turn.
+struct InTurn {
+    reader: ByteReader,
+    _turn: Option<Arc<OwnedMutexGuard<()>>>,
+}
+
+impl AsyncRead for InTurn {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        self.reader.as_mut().poll_read(cx, into)
     }
 }
 

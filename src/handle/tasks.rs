@@ -1,13 +1,14 @@
 //! Tasks that belong to a node.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::future::select;
 
 use super::reads::LastRead;
 use super::{Handle, Leadership, Raft};
+use crate::common::lock::lock;
 use crate::driver::jobs::caught;
 
 impl Raft {
@@ -44,8 +45,9 @@ impl Raft {
     /// **Two servers may run their tasks at the same time.** Pass
     /// [`Leadership::term`] to external systems as a fencing token; see [`lead`](Self::lead).
     ///
-    /// The handle is like that of [`spawn`](Self::spawn). A task that ends or panics starts again
-    /// only after this server has become the leader again.
+    /// The handle is like that of [`spawn`](Self::spawn). A task that ends starts again only after
+    /// this server has become the leader again. A task that panics is logged, and starts again
+    /// after a pause, which doubles from a second to a minute while the panics continue.
     ///
     /// ```no_run
     /// # fn example(raft: kontiki::Raft) {
@@ -54,20 +56,14 @@ impl Raft {
     /// });
     /// # }
     /// ```
-    pub fn spawn_while_leading<F>(
-        &self,
-        mut task: impl FnMut(Self, Leadership) -> F + Send + 'static,
-    ) where
+    pub fn spawn_while_leading<F>(&self, task: impl FnMut(Self, Leadership) -> F + Send + 'static)
+    where
         F: Future<Output = ()> + Send,
     {
         self.spawn(|raft| async move {
-            let start = |leadership| {
-                // `task` may panic before it returns its future. Resume that panic inside of
-                // `log_panic`, so that it ends only this run of the task.
-                let work = catch_unwind(AssertUnwindSafe(|| task(raft.clone(), leadership)));
-                raft.log_panic(async { work.unwrap_or_else(|panic| resume_unwind(panic)).await })
-            };
-            raft.lead(start).await;
+            let task = Mutex::new(task);
+            let start = |leadership| lock(&task)(raft.clone(), leadership);
+            raft.lead(|leadership| raft.repeat_after_panics(move || start(leadership))).await;
         });
     }
 
@@ -88,9 +84,33 @@ impl Raft {
         Self { handle: Arc::new(handle) }
     }
 
-    async fn log_panic(&self, task: impl Future<Output = ()>) {
-        if let Err(panic) = caught(task).await {
-            tracing::error!(node = %self.id(), %panic, "a task of the application has panicked");
+    /// Runs a task until it ends without a panic.
+    async fn repeat_after_panics<F: Future<Output = ()>>(&self, start: impl Fn() -> F) {
+        let runtime = self.runtime();
+        let mut pause = MIN_RESTART_PAUSE;
+        loop {
+            let began = runtime.now();
+            if self.log_panic(async { start().await }).await.is_some() {
+                return;
+            }
+
+            let now = runtime.now();
+            if now >= began + MAX_RESTART_PAUSE {
+                pause = MIN_RESTART_PAUSE;
+            }
+            runtime.timer(now + pause).await;
+            pause = (2 * pause).min(MAX_RESTART_PAUSE);
         }
     }
+
+    /// Returns the result of a task of the application, or `None` if it has panicked.
+    pub(crate) async fn log_panic<T>(&self, task: impl Future<Output = T>) -> Option<T> {
+        let log = |panic: &String| {
+            tracing::error!(node = %self.id(), panic, "a task of the application has panicked");
+        };
+        caught(task).await.inspect_err(log).ok()
+    }
 }
+
+const MIN_RESTART_PAUSE: Duration = Duration::from_secs(1);
+const MAX_RESTART_PAUSE: Duration = Duration::from_secs(60);

@@ -97,6 +97,9 @@ pub(crate) enum CatalogCommand {
     /// Sets the members that the group should have. A server that already has a replica keeps it
     /// with its present id.
     Place { group: u64, token: String, replicas: Vec<PlannedReplica>, size: usize },
+    /// Runs an automatic `Place`, unless another command has changed the members of its group since
+    /// the one at `placed_at`. Needs data version 10.
+    Repair { group: u64, placed_at: u64, place: Box<Self> },
     /// Removes a group.
     Remove { group: u64, token: String },
     /// The members of the group are those that the catalog requires since the command at
@@ -150,6 +153,12 @@ impl State for Catalog {
             CatalogCommand::Place { group, token, replicas, size } => {
                 let new_plan = self.find(group, &token)?.placed(replicas, size, log_id.index);
                 self.replace(group, new_plan)?;
+            }
+            CatalogCommand::Repair { group, placed_at, place } => {
+                if self.groups.get(&group).is_some_and(|known| known.placed_at != placed_at) {
+                    return invalid("the group was placed again".to_owned());
+                }
+                return self.apply(log_id, *place);
             }
             CatalogCommand::Remove { group, token } => {
                 let removed = self.find(group, &token)?;

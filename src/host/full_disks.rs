@@ -96,6 +96,7 @@ impl SharedHost {
             CatalogCommand::Create { .. } => false,
             // A server deletes further replicas only after it has reported the earlier ones.
             CatalogCommand::Deleted { .. } | CatalogCommand::Remove { .. } => true,
+            CatalogCommand::Repair { place, .. } => !catalog.only_changes_leader(place),
             CatalogCommand::Place { .. } => !catalog.only_changes_leader(command),
             CatalogCommand::Settled { group, .. } => {
                 catalog.groups.get(group).is_some_and(|plan| !plan.leaving.is_empty())

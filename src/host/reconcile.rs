@@ -9,12 +9,13 @@ use std::time::Duration;
 use futures::future::{join, join_all, try_join_all};
 use futures::{StreamExt as _, stream};
 
-use super::catalog::{Catalog, CatalogCommand};
+use super::catalog::{Catalog, CatalogCommand, GroupPlan};
 use super::placement;
 use super::replica::{NO_SPACE, priority};
 use super::shared::{EndGuard, HostState, OpenReplica, Running, SharedHost};
 use crate::common::id::{GroupId, NodeId};
 use crate::common::tree::CollectTree as _;
+use crate::common::version::Version;
 use crate::driver::NodeState;
 use crate::error::StopReason;
 use crate::handle::Raft;
@@ -406,6 +407,10 @@ impl SharedHost {
         // The task normally drops the plan as outdated if the log has grown past `applied`. It
         // clears `is_executing_plan` when it ends.
         let execution = self.choose_execution(catalog, &commands, applied);
+        let commands = match execution {
+            Execution::IfLogEndsAt(_) => commands,
+            Execution::ByGroup => self.as_repairs(commands, catalog),
+        };
         let task = Arc::clone(self).execute(commands, execution);
         self.runtime.spawn(Box::pin(task));
     }
@@ -414,8 +419,8 @@ impl SharedHost {
     /// proposed after the log has grown.
     ///
     /// A plan could undo a newer placement, so it is normally dropped if the log has grown since
-    /// `applied`. `outdated_plans` counts these drops in a row. After too many, force a plan that
-    /// repairs a group, so that a busy catalog cannot starve repairs.
+    /// `applied`. `outdated_plans` counts these drops in a row. After too many, a plan that repairs
+    /// a group depends only on its groups, so that a busy catalog cannot starve repairs.
     fn choose_execution(
         &self,
         catalog: &Catalog,
@@ -424,7 +429,29 @@ impl SharedHost {
     ) -> Execution {
         let is_repair_overdue = self.outdated_plans.load(Ordering::Relaxed) >= MAX_OUTDATED_PLANS
             && commands.iter().any(|command| !catalog.only_changes_leader(command));
-        if is_repair_overdue { Execution::Unconditional } else { Execution::IfLogEndsAt(applied) }
+        if is_repair_overdue { Execution::ByGroup } else { Execution::IfLogEndsAt(applied) }
+    }
+
+    fn as_repairs(&self, commands: Vec<CatalogCommand>, catalog: &Catalog) -> Vec<CatalogCommand> {
+        let convert = |command| match &command {
+            CatalogCommand::Place { group, .. } if let Some(plan) = catalog.groups.get(group) => {
+                self.as_repair(command, plan)
+            }
+            _ => command,
+        };
+        commands.into_iter().map(convert).collect()
+    }
+
+    /// Keeps an automatic `place`, which was derived from `plan`, from undoing a later
+    /// `Host::place`. Returns it unchanged while the cluster has an older data version.
+    pub(super) fn as_repair(&self, place: CatalogCommand, plan: &GroupPlan) -> CatalogCommand {
+        let version = self.catalog.raft().with_state(|node| node.membership.version());
+        match place {
+            CatalogCommand::Place { group, .. } if version.includes(Version::WITH_EXACT_VALUES) => {
+                CatalogCommand::Repair { group, placed_at: plan.placed_at, place: Box::new(place) }
+            }
+            _ => place,
+        }
     }
 
     /// Proposes the commands of a plan. After a failure, it pauses, and leaves the retry to the
@@ -440,7 +467,7 @@ impl SharedHost {
                     self.runtime.timer(self.runtime.now() + self.config.heartbeat_interval).await;
                 }
             }
-            Execution::Unconditional => {
+            Execution::ByGroup => {
                 let proposals = commands.iter().map(|command| self.change_catalog(command));
                 let results = join_all(proposals).await;
                 if results.iter().any(Result::is_err) {
@@ -493,7 +520,8 @@ impl SharedHost {
 enum Execution {
     /// The log must still end at the position for which the plan was made.
     IfLogEndsAt(u64),
-    Unconditional,
+    /// Each command depends only on its own group.
+    ByGroup,
 }
 
 /// The state that a plan depends on.
@@ -515,5 +543,5 @@ const MAX_OPENING_OR_DELETING: usize = 64;
 const MAX_STOPPING: usize = 64;
 /// The maximum number of changes that follow from one plan.
 const MAX_PLANNED: usize = 16;
-/// The number of consecutive outdated plans after which repairs are proposed unconditionally.
+/// The number of consecutive outdated plans after which repairs ignore the other groups.
 const MAX_OUTDATED_PLANS: u64 = 50;

@@ -186,7 +186,7 @@ impl SharedHost {
     ) -> bool {
         let token = group.token.clone();
         let place = CatalogCommand::Place { group: number.0, token, replicas, size: group.size };
-        matches!(self.change_catalog(&place).await, Ok(Ok(())))
+        matches!(self.change_catalog(&self.as_repair(place, group)).await, Ok(Ok(())))
     }
 
     /// Returns whether the cluster has removed this server.

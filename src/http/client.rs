@@ -41,13 +41,14 @@ pub struct Client {
 impl Client {
     /// Creates a client without connections.
     pub fn new(runtime: Arc<dyn Runtime>, net: Arc<dyn Net>) -> Self {
-        let connector = Connector::new(Arc::clone(&runtime), net);
+        let connector = Connector::new(Arc::clone(&runtime), net).limit_fallback(MAX_ADDRESS_AGE);
         Self { runtime, connector, idle: Mutex::default() }
     }
 
     /// Sends a request to the server at `address`, and returns the response with its whole body.
     /// The caller limits the time by dropping the future, which closes the connection. If
-    /// `address` is a name with several addresses, [`Connector`] describes which one is used.
+    /// `address` is a name with several addresses, [`Connector`] describes which one is used. If
+    /// lookups fail, the last known addresses serve for five minutes.
     ///
     /// # Errors
     ///
@@ -171,3 +172,5 @@ const MAX_IDLE_PER_ADDRESS: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which the server may stop reading a request.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request may carry a token, which must not reach the next owner of a deleted name's address.
+const MAX_ADDRESS_AGE: Duration = Duration::from_secs(300);

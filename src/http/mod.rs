@@ -15,6 +15,8 @@ use futures::io::AsyncReadExt as _;
 
 #[cfg(feature = "http-server")]
 mod accept_batch;
+#[cfg(feature = "http-server")]
+mod body_budget;
 #[cfg(feature = "http-client")]
 mod client;
 #[cfg(feature = "http-server")]
@@ -30,6 +32,8 @@ mod request_clock;
 #[cfg(feature = "http-server")]
 mod server;
 #[cfg(feature = "http-server")]
+mod server_config;
+#[cfg(feature = "http-server")]
 mod stall_timeout;
 mod status;
 #[cfg(feature = "tower")]
@@ -43,13 +47,13 @@ mod witness_handler;
 #[cfg(feature = "http-client")]
 pub use self::client::Client;
 pub use self::outcome::{OUTCOME_HEADER, error_response};
-#[cfg(feature = "http-server")]
-pub use self::server::{Server, ServerConfig};
 #[cfg(feature = "tower")]
 pub use self::tower::Tower;
 #[cfg(feature = "http-client")]
 pub use self::witness_client::HttpWitness;
 pub use self::witness_handler::WitnessHandler;
+#[cfg(feature = "http-server")]
+pub use self::{server::Server, server_config::ServerConfig};
 use crate::runtime::ByteReader;
 
 /// Handles HTTP requests.

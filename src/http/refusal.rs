@@ -16,8 +16,16 @@ use crate::runtime::BoxStream;
 
 /// Returns the response to a request for which the server has no room.
 pub(super) fn too_many_connections() -> http::Response<Body> {
-    let mut response = http::Response::new(Body::from(TOO_MANY_CONNECTIONS));
-    *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
+    refusal(http::StatusCode::TOO_MANY_REQUESTS, TOO_MANY_CONNECTIONS)
+}
+
+pub(super) fn header_too_large() -> http::Response<Body> {
+    refusal(http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the header is too large\n")
+}
+
+fn refusal(status: http::StatusCode, text: &'static str) -> http::Response<Body> {
+    let mut response = http::Response::new(Body::from(text));
+    *response.status_mut() = status;
 
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
@@ -26,7 +34,7 @@ pub(super) fn too_many_connections() -> http::Response<Body> {
     response
 }
 
-/// Sends the same response on a connection that has had no request, and closes its output.
+/// Sends [`too_many_connections`] on a connection that has had no request, and closes its output.
 pub(super) fn send_too_many_connections(stream: &mut BoxStream) {
     // With a length, the response is complete even if a reset follows it.
     let length = TOO_MANY_CONNECTIONS.len();

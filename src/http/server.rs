@@ -18,10 +18,12 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
 use super::accept_batch::AcceptBatch;
+use super::body_budget::{BodyBudget, BudgetedBody, Share};
 use super::connections::{Admitted, Connections, Purpose};
 use super::io_adapter::HyperIo;
 use super::refusal::{self, OutcomeIo};
 use super::request_clock::{RequestClock, RequestTimer};
+use super::server_config::ServerConfig;
 use super::stall_timeout::{StallTimeout, TimeoutBody};
 use super::warnings::Warnings;
 use super::{Body, ClientAddress, Handler, from_http_body};
@@ -29,77 +31,17 @@ use crate::common::flag::Flag;
 use crate::common::lock::lock;
 use crate::runtime::{BoxFuture, BoxStream, LONGEST, Listener, Net, Runtime, Timer, yield_now};
 
-/// Limits of a [`Server`].
-#[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::exhaustive_structs, reason = "users set fields with the update syntax")]
-pub struct ServerConfig {
-    /// Maximum number of open connections, without the reserve. A further connection replaces the
-    /// one that is idle for the longest time. If none has been idle for 10 seconds, it belongs to
-    /// the [reserve](Self::max_reserved_connections). Defaults to 608.
-    ///
-    /// Each long poll and each stream occupies a connection. Together with the connections to other
-    /// servers, the default stays below the usual limit of 1,024 file descriptors.
-    pub max_connections: usize,
-    /// Maximum number of open connections from one address, without the reserve. A further
-    /// connection replaces an idle one from this address, or belongs to the reserve. Defaults to
-    /// 512, which leaves 96 for other addresses.
-    ///
-    /// A load balancer or another proxy counts as one client, although it has the connections of
-    /// many. Change both limits together: a flood from one address leaves only their difference
-    /// to other clients.
-    pub max_connections_per_client: usize,
-    /// Maximum number of further connections, from any address, which waiting clients cannot
-    /// occupy. Defaults to 64. Set at least twice the number of connections of other servers. With
-    /// 0, a connection above the other limits gets status 429 at once.
-    ///
-    /// They serve the HTTP transport and [`reserved_paths`](Self::reserved_paths). A quarter also
-    /// serves methods that change something, such as `PUT`. Other requests get status 429 and have
-    /// no effect. So does a connection whose first header takes more than 5 seconds. Writes that
-    /// wait, for example for a lock, can occupy this quarter: reserve the path that releases it.
-    ///
-    /// If the reserve is full, a new connection replaces one of the path that has the most, even
-    /// during a request. Slow backups therefore do not affect probes. Connections of other servers
-    /// are replaced last. A rejected client that is still sending when its connection is replaced
-    /// may see a reset instead of the response.
-    pub max_reserved_connections: usize,
-    /// The paths of probes and operators, which may use the
-    /// [reserve](Self::max_reserved_connections). One that ends with `/` includes all paths that
-    /// begin with it. The first match counts.
-    ///
-    /// Defaults to `/health`, `/healthz`, `/live`, `/livez`, `/metrics`, `/ready`, `/readyz`, and
-    /// the paths of the operator API. The HTTP transport needs no entry.
-    pub reserved_paths: &'static [&'static str],
-    /// Maximum size of the header of a request in bytes. Larger headers, or more than 100 header
-    /// fields, get status 431. Defaults to 128 KiB. The minimum is 8 KiB.
-    pub max_header_bytes: usize,
-    /// Maximum time for receiving the header of a request, from its first byte. Defaults to 10
-    /// seconds. [`Server::idle_timeout`] limits the time before.
-    pub header_timeout: Duration,
-    /// Maximum time without progress while the server receives a request body or sends a response.
-    /// Each transferred byte restores a part of this time, so the client needs an average rate of
-    /// at least 1 KiB/s. Defaults to 30 seconds.
-    pub stall_timeout: Duration,
-}
-
-impl Default for ServerConfig {
-    fn default() -> Self {
-        Self {
-            max_connections: 608,
-            max_connections_per_client: 512,
-            max_reserved_connections: 64,
-            reserved_paths: &RESERVED_PATHS,
-            max_header_bytes: 128 << 10,
-            header_timeout: Duration::from_secs(10),
-            stall_timeout: Duration::from_secs(30),
-        }
-    }
-}
-
 /// An HTTP/1.1 server for a [`Handler`].
 ///
 /// If the server rejects a request before the handler, because of its [limits](ServerConfig) or a
 /// malformed header, the response has the [outcome](super::OUTCOME_HEADER) `not-applied`. The
 /// server logs a warning, at most once in 10 seconds for each reason.
+///
+/// The bodies of running requests share 32 MiB, and those of other servers and reserved paths as
+/// much again. A body above 32 KiB waits unread until it fits, and fails after the
+/// [`stall_timeout`](ServerConfig::stall_timeout). It counts with its length but at most 8 MiB, or
+/// with 1 MiB if it has no length. If it has not sent that much within the same timeout, it fails
+/// as soon as another one waits.
 ///
 /// If a client disconnects, the future of the handler is dropped. Unread input, such as a large
 /// body or a pipelined request, can hide the disconnect.
@@ -117,6 +59,9 @@ struct SharedServer {
     config: ServerConfig,
     state: Mutex<ServerState>,
     warnings: Warnings,
+    client_bodies: Arc<BodyBudget>,
+    /// Clients that upload slowly must not separate the servers, or lock out an operator.
+    reserved_bodies: Arc<BodyBudget>,
     /// Set when the shutdown begins. The accepting task waits for it.
     closing: Flag,
     /// Set when the last task has ended. [`Server::shutdown`] waits for it.
@@ -176,6 +121,8 @@ impl Server {
             handler,
             config,
             state,
+            client_bodies: Arc::default(),
+            reserved_bodies: Arc::default(),
             closing: Flag::default(),
             all_ended: Flag::default(),
         });
@@ -262,6 +209,13 @@ struct Accepted {
     clock: RequestClock,
     /// Whether it began in the reserve.
     is_reserved: bool,
+}
+
+/// Returns the size of the path and the header fields of a request.
+fn header_bytes(request: &http::Request<Body>) -> usize {
+    let path_bytes = request.uri().path_and_query().map_or(0, |path| path.as_str().len());
+    let fields = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+    path_bytes + fields.sum::<usize>()
 }
 
 /// Accepts connections until the server is shut down.
@@ -412,8 +366,8 @@ impl SharedServer {
         let io = OutcomeIo::new(io, clock.clone());
         let service = service_fn(|request| {
             needs_first_request.store(false, Ordering::Relaxed);
-            let request = self.convert_request(request, &from, &has_unread_body);
-            self.begin(number, &from, request).map(Ok::<_, std::convert::Infallible>)
+            let response = self.begin(number, &from, request, &has_unread_body);
+            response.map(Ok::<_, std::convert::Infallible>)
         });
         let mut connection = self.hyper_builder(clock).serve_connection(io, service);
 
@@ -500,17 +454,19 @@ impl SharedServer {
         }
     }
 
-    /// Converts a request of hyper for the handler: limits the time for which its body may stall,
-    /// and adds the address of the client.
+    /// Converts a request of hyper for the handler: limits the memory for its body, and the time
+    /// for which the body may stall. Adds the address of the client.
     fn convert_request(
         &self,
         request: http::Request<hyper::body::Incoming>,
         from: &ClientAddress,
         has_unread_body: &Arc<AtomicBool>,
+        share: Arc<Share>,
     ) -> http::Request<Body> {
         let mut request = request.map(|body| {
             let body = TimeoutBody::new(body, self.stall_timeout(), Arc::clone(has_unread_body));
-            from_http_body(body)
+            let runtime = Arc::clone(&self.runtime);
+            from_http_body(BudgetedBody::new(body, share, runtime, self.config.stall_timeout))
         });
         request.extensions_mut().insert(from.clone());
         request
@@ -544,9 +500,19 @@ impl SharedServer {
         self: &Arc<Self>,
         number: u64,
         from: &ClientAddress,
-        request: http::Request<Body>,
+        request: http::Request<hyper::body::Incoming>,
+        has_unread_body: &Arc<AtomicBool>,
     ) -> impl Future<Output = http::Response<Body>> + use<> {
         let purpose = self.purpose(&request);
+        let share = Share::new(match purpose {
+            Purpose::Other | Purpose::Write => &self.client_bodies,
+            _ => &self.reserved_bodies,
+        });
+        let request = self.convert_request(request, from, has_unread_body, Arc::clone(&share));
+
+        // hyper enforces this limit only roughly.
+        let is_too_large =
+            header_bytes(&request) > self.config.max_header_bytes.max(MIN_HEADER_BYTES);
         let admitted = self.register_request(number, purpose);
         if admitted.is_none() {
             self.warnings.refused(&from.0, NO_ROOM);
@@ -557,7 +523,12 @@ impl SharedServer {
             let Some(Admitted { is_reserved, .. }) = admitted else {
                 return refusal::too_many_connections();
             };
-            let mut response = shared.respond(request).await;
+            let mut response = if is_too_large {
+                refusal::header_too_large()
+            } else {
+                shared.respond(request).await
+            };
+            drop(share);
 
             if purpose == Purpose::NewServer {
                 shared.confirm_server_if_authenticated(number, &response);
@@ -594,7 +565,7 @@ impl SharedServer {
     }
 
     /// Classifies a request, which determines whether it may use the reserve.
-    fn purpose(&self, request: &http::Request<Body>) -> Purpose {
+    fn purpose<B>(&self, request: &http::Request<B>) -> Purpose {
         let path = request.uri().path();
         let is_safe = request.method().is_safe();
         if !is_safe && request.headers().contains_key(PEER_HEADER) {
@@ -703,23 +674,6 @@ impl Drop for RunningTask {
 const NO_ROOM: &str = "too many connections; if this load is normal, raise max_connections and \
                        max_connections_per_client of the ServerConfig";
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
-/// The default of [`ServerConfig::reserved_paths`]. Backups are slow, so they count separately.
-const RESERVED_PATHS: [&str; 14] = [
-    "/health",
-    "/healthz",
-    "/live",
-    "/livez",
-    "/metrics",
-    "/ready",
-    "/readyz",
-    "/ui/raft",
-    "/v1/agent/",
-    "/v1/kontiki/",
-    "/v1/metrics",
-    "/v1/operator/snapshot",
-    "/v1/operator/",
-    "/v1/status/",
-];
 /// Marks the requests of the HTTP transport, whose path the application selects, and its responses
 /// to servers that know the secret.
 const PEER_HEADER: &str = "x-kontiki-peer";

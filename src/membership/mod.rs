@@ -308,6 +308,12 @@ impl Membership {
         Some(Removed { index: position, by_autopilot: tombstone.by_autopilot })
     }
 
+    /// Returns the position of the last removal by autopilot, or 0 if there is none.
+    pub(crate) fn last_removal_by_autopilot(&self) -> u64 {
+        let last = self.tombstones.iter().rfind(|removed| removed.by_autopilot);
+        last.map_or(0, |removed| self.positions().of(EntryIndex(removed.index.min(self.index))))
+    }
+
     /// Returns an id with the prefix of the last removed server. The rest of its id is not stored.
     #[cfg(feature = "operator")]
     pub(crate) fn last_removed(&self) -> Option<NodeId> {

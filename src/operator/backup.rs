@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::OperatorApi;
 use super::call::{ApiReply, Operation};
+use super::download::Download;
 use super::nomad::ApiError;
 use crate::backup::archive;
 use crate::common::error_chain::Chain;
@@ -72,10 +73,9 @@ impl OperatorApi {
         let mut writer = Inspect(move |_: &mut Context<'_>, bytes: &[u8]| shared.poll_write(bytes));
         let writing =
             Box::pin(async move { archive::write(&meta, reader_for_body, now, &mut writer).await });
-        Ok(ApiReply::Archive {
-            digest,
-            body: Box::pin(TaskOutput { writing: Some(writing), buffer }),
-        })
+        let archive = Box::pin(TaskOutput { writing: Some(writing), buffer });
+        let body = Download::start(self.raft.shared_runtime(), archive);
+        Ok(ApiReply::Archive { digest, body })
     }
 
     pub(super) async fn restore(&self, backup: Body) -> Result<ApiReply, ApiError> {

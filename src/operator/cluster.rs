@@ -148,6 +148,7 @@ impl OperatorApi {
             "SnapshotError": status.snapshot_error,
             "SnapshotIndex": status.snapshot.index,
             "Term": status.term,
+            "TransportError": status.transport_error,
             "ToleratedFailures": contacts.tolerated_failures(self, &status.membership),
             "VersionHeld": status.membership.is_version_held(),
             "Witness": witness(&status),

@@ -93,6 +93,10 @@ impl PeerContacts {
             return Some(OUT_OF_DESCRIPTORS.to_owned());
         }
 
+        if let health @ Health::CommitsStalled { .. } = status.health() {
+            return Some(health.to_string());
+        }
+
         // The survey is the leader's report on the health of all members. Without it, the only
         // outage that this server can detect is that it cannot reach the leader.
         let Some(survey) = &self.survey else {

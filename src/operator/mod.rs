@@ -22,6 +22,7 @@ mod cluster;
 mod comparison;
 mod console;
 mod contacts;
+mod download;
 #[cfg_attr(not(all(feature = "storage-file", feature = "typed")), path = "no_groups.rs")]
 mod groups;
 mod may_stop;

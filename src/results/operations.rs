@@ -338,7 +338,7 @@ pub enum ProposeError {
     },
     /// Too many commands are pending, or they arrive [faster](crate::guide::overload) than they are
     /// applied. Retry later.
-    #[error("overloaded: more than {limit} bytes or requests are pending")]
+    #[error("overloaded: too many commands are pending; retry later")]
     Overloaded {
         /// The limit that was reached, in bytes or requests.
         limit: usize,

@@ -30,6 +30,8 @@ pub(crate) struct Applying {
     has_time: AtomicBool,
     /// The state machine applies its commands on other threads than those of the executor.
     pub(crate) is_offloaded: AtomicBool,
+    /// The time for which commands have waited for readers of a typed state, in nanoseconds.
+    reader_wait: AtomicU64,
     /// It is here because a typed state must reach it through any wrapper.
     pub(crate) loss: Loss,
     watch: Mutex<StallWatch>,
@@ -95,6 +97,11 @@ impl Applying {
         EndedCall { last_started, tracks_each_command: self.is_exact.load(Ordering::Relaxed) }
     }
 
+    /// Returns how long commands have waited for readers since the last call.
+    pub(crate) fn take_reader_wait(&self) -> Duration {
+        Duration::from_nanos(self.reader_wait.swap(0, Ordering::Relaxed))
+    }
+
     fn current(&self) -> Option<LogId> {
         let index = self.index.load(Ordering::Acquire);
         (index > 0).then(|| LogId { term: self.term.load(Ordering::Relaxed), index })
@@ -150,6 +157,15 @@ pub(crate) fn started(at: LogId) {
             applying.set(at);
         }
     });
+}
+
+/// Records that the state machine on this thread has waited for a reader of its state.
+#[cfg(feature = "typed")]
+pub(crate) fn waited_for_reader(time: Duration) {
+    if let Some(applying) = on_this_thread() {
+        let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        applying.reader_wait.fetch_add(nanos, Ordering::Relaxed);
+    }
 }
 
 /// Returns the time of the command that this thread applies.

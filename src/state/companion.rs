@@ -39,6 +39,13 @@ pub trait Companion: Debug + Send + Sync {
     /// After an error, the command is not proposed.
     fn wrap(&self, command: &[u8]) -> Result<Bytes, BoxError>;
 
+    /// Changes an envelope of any member before this leader appends it during a
+    /// [cleanup](crate::Raft::allow_cleanup). The disks are nearly full then, so the companion can
+    /// add a limit on what the command changes. The default implementation does nothing.
+    fn restrict(&self, envelope: &mut [u8]) {
+        let _ = envelope;
+    }
+
     /// Returns the response to a [query](Peers::query) of another member, if there is one. That
     /// member may run another release. A response of more than 32 KiB is not sent.
     fn respond(&self, query: &[u8]) -> Option<Bytes>;

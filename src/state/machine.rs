@@ -296,7 +296,7 @@ pub trait Snapshot: Send {
     /// must write the same bytes. With the default, `None`, the node writes a file first.
     ///
     /// If that file does not fit on the disk, the node counts the bytes of a second capture
-    /// instead. It does so for every kind of state machine.
+    /// instead. A state in memory needs no equal captures, because the node keeps its bytes then.
     async fn size(&mut self) -> Result<Option<u64>, BoxError> {
         Ok(None)
     }

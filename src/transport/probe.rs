@@ -169,6 +169,8 @@ probes! {
         },
         /// One of the `peers` has responded.
         [21, Extensible] Reached { stamp: u64, peer: RaftId },
+        /// From a leader that commits nothing, after each of its responses.
+        [31, Extensible] Stalled { cause: String },
     }
 
     /// Lets another server run a check. The result is a [`QueryMessage::Response`].
@@ -192,6 +194,17 @@ probes! {
         [25, Extensible] Request { process: u64, last: u64 },
         /// The sender will not respond to the requests before `first_queued` any more.
         [26, Extensible] Response { process: u64, last: u64, first_queued: u64 },
+        /// To the leader: it should reject these requests if they are still queued, because most of
+        /// their callers have left.
+        [32, Extensible] Abandoned { process: u64, numbers: Vec<u64> },
+    }
+
+    /// Lets a follower learn that a quorum has stored the commit of a removal by autopilot.
+    Removal(RemovalMessage) {
+        /// To the leader.
+        [33, Extensible] Request,
+        /// The position of the newest membership whose commit a quorum has stored.
+        [34, Extensible] Response { confirmed: u64 },
     }
 
     /// Lets a server whose state a quorum has outvoted receive the state of the leader.

@@ -22,6 +22,9 @@ pub struct TransportStats {
     /// Rejected connections, by the host that opened them and the reason. A transport keeps only a
     /// limited number of hosts. [`counters`](Self::counters) includes all rejections.
     pub rejections: Vec<RejectionStats>,
+    /// A recent error that keeps the transport from accepting connections or receiving messages.
+    /// The node shows it in [`Status::transport_error`](crate::Status::transport_error).
+    pub error: Option<String>,
 }
 
 /// A number of messages and their total size.
@@ -64,6 +67,9 @@ pub struct PeerStats {
     /// Why the last handshake has failed, for example because the secrets differ. `None` if it has
     /// succeeded, if the peer has not responded, or if another server is at its address.
     pub refusal: Option<String>,
+    /// A recent error of the connection, or of an attempt to open one. The node names it as the
+    /// cause if this peer does not respond, or does not receive the log.
+    pub error: Option<String>,
 }
 
 /// The number of connections from one host that were rejected for the same reason.

@@ -28,9 +28,10 @@ pub(super) fn encode<S: State>(
     }
     encoded.map_err(|error| ProposeError::Encoding { reason: error.to_string() })?;
 
-    // A large value keeps the buffer, which saves a copy.
+    // A large value keeps the buffer, which saves a copy. Half of that buffer may be unused.
     let mut buffer = limited.buffer;
     if buffer.len() > MAX_COPIED_BYTES {
+        buffer.shrink_to_fit();
         return Ok(buffer.into());
     }
 

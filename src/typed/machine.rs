@@ -110,7 +110,7 @@ impl<S: State> Machine<S> {
         let shared = self.state.clone();
         let captures = Arc::clone(&self.captures);
         move |new, snapshot| {
-            let old = shared.write(|state| {
+            let old = shared.write_blocking(|state| {
                 shared.progress().restored(at);
                 state.replace_by_decoded(new)
             });
@@ -147,7 +147,7 @@ impl<S: State> Machine<S> {
         // Let readers and other tasks run between the portions.
         let mut commands = commands.into_iter();
         loop {
-            self.apply_some(&mut commands, &mut respond)?;
+            self.apply_some(&mut commands, &mut respond).await?;
             if commands.len() == 0 {
                 return Ok(());
             }
@@ -159,22 +159,22 @@ impl<S: State> Machine<S> {
     ///
     /// The time is limited because this call occupies a thread of the executor, and because readers
     /// block their threads while the state is locked.
-    fn apply_some(
+    async fn apply_some(
         &mut self,
         commands: &mut IntoIter<Command>,
-        respond: &mut impl FnMut(S::Response),
+        respond: &mut (impl FnMut(S::Response) + Send),
     ) -> Result<(), BoxError> {
-        // At least one command is always applied, so a single command needs no time limit. Without
-        // a runtime, there is no clock and therefore no limit either.
         let total = commands.len();
-        let time_limit = match self.runtime.as_deref() {
-            Some(runtime) if total > 1 => Some((runtime, runtime.now() + MAX_LOCK_TIME)),
-            _ => None,
-        };
+        let runtime = self.runtime.as_deref();
+        let has_panicked = &mut self.has_panicked;
+        let apply = |state: &mut S| {
+            // At least one command is always applied, so a single command needs no time limit.
+            // Without a runtime, there is no clock and therefore no limit either.
+            let clock = runtime.filter(|_| total > 1);
+            let time_limit = clock.map(|runtime| (runtime, runtime.now() + MAX_LOCK_TIME));
 
-        // Set the flag in advance: a panic of a command skips the line below that clears it.
-        self.has_panicked = true;
-        let result = self.state.write(|state| {
+            // Set the flag in advance: a panic of a command skips the line below that clears it.
+            *has_panicked = true;
             while let Some(command) = commands.next() {
                 // Let the node name this command if it panics or hangs.
                 command.started();
@@ -197,13 +197,19 @@ impl<S: State> Machine<S> {
                 }
             }
             Ok(())
-        });
+        };
+
+        let result = self.state.write(runtime, apply).await;
         self.has_panicked = false;
         result
     }
 
     /// Changes the state at a position without a command.
-    fn change(&mut self, at: LogId, change: impl FnOnce(&mut S)) -> Result<(), BoxError> {
+    async fn change(
+        &mut self,
+        at: LogId,
+        change: impl FnOnce(&mut S) + Send,
+    ) -> Result<(), BoxError> {
         if self.has_panicked {
             return Err("an earlier command panicked".into());
         }
@@ -211,11 +217,12 @@ impl<S: State> Machine<S> {
         self.captures.will_change(1);
 
         // The flag stays set if `change` panics.
-        self.has_panicked = true;
-        self.state.write(|state| {
+        let write = |state: &mut S| {
+            self.has_panicked = true;
             change(state);
             self.state.progress().command_applied(at);
-        });
+        };
+        self.state.write(self.runtime.as_deref(), write).await;
         self.has_panicked = false;
         Ok(())
     }
@@ -282,13 +289,13 @@ impl<S: State> StateMachine for Machine<S> {
     }
 
     async fn expire(&mut self, at: LogId, now: LogTime) -> Result<(), BoxError> {
-        self.change(at, |state| state.expire(at, now))
+        self.change(at, |state| state.expire(at, now)).await
     }
 
     async fn membership_changed(&mut self, at: LogId, new: &Membership) -> Result<(), BoxError> {
         self.set_version(new.version());
         self.reader.set_members(new);
-        self.change(at, |state| state.membership_changed(at, new))
+        self.change(at, |state| state.membership_changed(at, new)).await
     }
 
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError> {

@@ -67,6 +67,7 @@ mod tests;
 #[doc(hidden)]
 pub mod tools;
 mod waiting;
+mod write_gate;
 
 use self::format::Format;
 pub use self::machine::machine;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::changes::Changes;
 use super::events::EventLog;
 use super::publish;
+use super::write_gate::WriteGate;
 use crate::common::id::LogId;
 use crate::driver::shared::skipped_positions::SkipListener;
 
@@ -16,6 +17,7 @@ pub(super) struct StateProgress {
     position: AtomicU64,
     /// A reader has waited too long for the current command.
     pub(super) is_slow: AtomicBool,
+    pub(super) gate: WriteGate,
     pub(super) changes: Arc<Changes>,
     pub(super) events: EventLog,
     /// Whether some servers may not read the default format, at the position of the state.

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 
 use super::progress::StateProgress;
 use super::publish;
+use super::write_gate::mark_executor;
 use crate::runtime::Runtime;
+use crate::state::applying;
 
 /// Reads the state of this server, which may be outdated. [`Node::read`] returns the latest state.
 ///
@@ -34,19 +36,23 @@ impl<S> Shared<S> {
     }
 
     /// Calls `f` with the current state. No command is applied during the call, so keep it short.
+    /// A slow call on a thread of the application delays commands, but not the heartbeats.
     ///
     /// # Panics
     ///
     /// Panics inside `apply` of the same state, because the call would wait for itself.
     pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
         let state = match self.held_by_this_thread() {
-            None => self.0.read(),
+            None => {
+                self.progress().gate.pass(|| self.0.is_locked());
+                self.0.read()
+            }
             // An ordinary read would wait for a command that waits for the outer read.
             Some(Access::Read) => self.0.read_recursive(),
             Some(Access::Write) => panic!("the state cannot be read inside `apply`; use `self`"),
         };
         let _held = self.hold(Access::Read);
-        f(&state)
+        self.progress().gate.watch_read(|| f(&state))
     }
 
     /// Calls `f` with the state. While a command holds the lock, retries after a pause instead of
@@ -83,6 +89,11 @@ impl<S> Shared<S> {
             return Some(self.read(f));
         }
 
+        mark_executor();
+        if self.progress().gate.is_overdue() {
+            return None;
+        }
+
         // The lock is fair, so this succeeds unless a command takes longer. Only the first readers
         // wait for such a command, because thousands would block all threads.
         let is_slow = &self.progress().is_slow;
@@ -96,14 +107,56 @@ impl<S> Shared<S> {
         Some(f(&state))
     }
 
-    /// Calls `f`, which changes the state and its [`progress`](Self::progress). Then notifies the
-    /// callers that wait for a change.
-    pub(super) fn write<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+    /// Calls `f`, which changes the state and its [`progress`](Self::progress). While a slow reader
+    /// holds the lock, retries after a pause, so that the executor can send heartbeats.
+    pub(super) async fn write<T>(
+        &self,
+        runtime: Option<&dyn Runtime>,
+        f: impl FnOnce(&mut S) -> T,
+    ) -> T {
+        let Some(runtime) = runtime else { return self.write_blocking(f) };
+        mark_executor();
+        if let Some(state) = self.0.try_write() {
+            return self.change(state, f);
+        }
+
+        let began = runtime.now();
+        let closed = self.progress().gate.close();
+        loop {
+            if let Some(state) = self.0.try_write_for(MAX_BLOCKED) {
+                applying::waited_for_reader(runtime.now().saturating_duration_since(began));
+                drop(closed);
+                return self.change(state, f);
+            }
+            self.progress().gate.handle_failed_attempt();
+            runtime.timer(runtime.now() + PAUSE).await;
+            mark_executor();
+        }
+    }
+
+    /// Like [`write`](Self::write), for a thread that may block.
+    pub(super) fn write_blocking<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+        // In the queue of the lock, this thread would block the readers on the executor.
+        let gate = &self.progress().gate;
+        let closed = gate.close();
+        loop {
+            if let Some(state) = self.0.try_write_for(MAX_BLOCKED) {
+                drop(closed);
+                return self.change(state, f);
+            }
+            gate.handle_failed_attempt();
+            gate.pause(PAUSE);
+        }
+    }
+
+    /// Calls `f` with the locked state. Then notifies the callers that wait for a change.
+    fn change<T>(&self, mut state: RwLockWriteGuard<'_, S>, f: impl FnOnce(&mut S) -> T) -> T {
         let result = {
-            let mut state = self.0.write();
             let _held = self.hold(Access::Write);
             publish::collect(|| f(&mut state))
         };
+        drop(state);
+
         self.progress().notify();
         result
     }
@@ -150,9 +203,9 @@ thread_local! {
     static HELD: RefCell<Vec<(usize, Access)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The time for which a read blocks its thread before it lets other tasks run.
+/// The time for which a read or a command blocks its thread before it lets other tasks run.
 const MAX_BLOCKED: Duration = Duration::from_millis(10);
-/// The pause between two attempts to read the state.
+/// The pause between two attempts to lock the state.
 const PAUSE: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
@@ -173,7 +226,7 @@ mod tests {
         let inner = state.read(|_| {
             let writing = thread::Builder::new().spawn(move || {
                 began.send(()).unwrap();
-                writer.write(|state| *state = 2);
+                *writer.0.write() = 2;
             });
             begins.recv().unwrap();
             // With a fair lock, new readers wait as soon as the writer does.
@@ -190,7 +243,7 @@ mod tests {
     #[should_panic(expected = "inside `apply`")]
     fn read_inside_a_write_panics() {
         let state = Shared::new(1);
-        state.write(|_| state.read(|state| *state));
+        state.write_blocking(|_| state.read(|state| *state));
     }
 
     #[cfg(feature = "runtime-sim")]
@@ -211,7 +264,7 @@ mod tests {
         assert_eq!(state.try_read(|state| *state), None);
         assert!(state.1.is_slow.load(Ordering::Relaxed));
         drop(hanging);
-        state.write(|state| *state = 2);
+        state.write_blocking(|state| *state = 2);
         assert!(!state.1.is_slow.load(Ordering::Relaxed));
         assert_eq!(state.try_read(|state| *state), Some(2));
     }
@@ -219,6 +272,6 @@ mod tests {
     #[test]
     fn another_state_can_be_read_inside_a_write() {
         let (state, other) = (Shared::new(1), Shared::new(2));
-        assert_eq!(state.write(|_| other.read(|other| *other)), 2);
+        assert_eq!(state.write_blocking(|_| other.read(|other| *other)), 2);
     }
 }

@@ -1,5 +1,7 @@
 //! Tasks that belong to a node with a typed state.
 
+use std::mem;
+
 use super::{Node, Publish, State};
 use crate::handle::Leadership;
 use crate::results::subscription::SubscriptionError;
@@ -37,42 +39,43 @@ impl<S: Publish> Node<S> {
     /// Calls `handle` for each event from now on, in the order of the log, until the node stops.
     ///
     /// Events can be missed: a server that was far behind receives a snapshot instead of the
-    /// commands, and a slow handler may lag by more than [`Publish::MAX_RETAINED_EVENTS`]. The
-    /// server then logs a warning, and continues with the next events that it has. Use
-    /// [`subscribe`](Self::subscribe) if no event may be missing.
+    /// commands, and a slow handler may lag by more than [`Publish::MAX_RETAINED_EVENTS`]. `handle`
+    /// then gets [`SubscriptionError::MissingEvents`], which is its only error, and must read the
+    /// state again. The next events that the server has follow. A panic of `handle` is logged, and
+    /// counts as such a gap.
     ///
     /// `handle` runs in a [task of the node](Self::spawn), so it must not block. Call this method
     /// after [`ready`](Self::ready) to omit the events of commands that a starting server applies
     /// to catch up.
-    pub fn on_event(&self, mut handle: impl FnMut(S::Event) + Send + 'static) {
+    pub fn on_event(
+        &self,
+        mut handle: impl FnMut(Result<S::Event, SubscriptionError>) + Send + 'static,
+    ) {
         // Begin after the last command that is applied or known to be committed.
         let mut after = self.state.progress().position().max(self.raft().node_state().commit);
 
         self.spawn(move |node| async move {
             let mut subscription = node.subscribe(after);
             for received_count in 1_u64.. {
-                match subscription.next().await {
+                let gap = match subscription.next().await {
                     Some(Ok(published)) => {
-                        for event in published.events {
-                            handle(event);
-                        }
+                        let events = published.events.into_iter();
+                        let handling = async { events.map(Ok).for_each(&mut handle) };
+                        let is_handled = node.raft.log_panic(handling).await.is_some();
+                        let after = mem::replace(&mut after, published.position);
+                        (!is_handled).then_some(SubscriptionError::MissingEvents { after })
                     }
-                    Some(Err(SubscriptionError::MissingEvents { after: last })) => {
-                        // Events after the position `last` are missing. Skip to the position after
-                        // which this server has all events.
+                    Some(Err(gap @ SubscriptionError::MissingEvents { .. })) => {
+                        // Skip to the position after which this server has all events.
                         after = node.state.progress().events.complete_after();
-                        let node_id = node.raft.id();
-                        tracing::warn!(
-                            node = %node_id,
-                            last,
-                            after,
-                            "an event handler has missed the events between the positions `last` \
-                             and `after`"
-                        );
                         subscription = node.subscribe(after);
+                        Some(gap)
                     }
                     // The server was removed, or stops.
                     Some(Err(_)) | None => return,
+                };
+                if let Some(gap) = gap {
+                    node.raft.log_panic(async { handle(Err(gap)) }).await;
                 }
 
                 // A backlog of events must not keep other tasks from running.

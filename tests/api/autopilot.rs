@@ -17,8 +17,12 @@ fn set_zone(cluster: &Cluster, n: u64, zone: u64) {
 }
 
 async fn remove_failed(cluster: &Cluster, leader: u64, settings: AutopilotConfig) {
-    let settings =
-        AutopilotConfig { cleanup_dead_servers: true, dead_server_timeout: TIMEOUT, ..settings };
+    let settings = AutopilotConfig {
+        cleanup_dead_servers: true,
+        dead_server_timeout: TIMEOUT,
+        min_quorum: 1,
+        ..settings
+    };
     cluster.raft(leader).change_membership(Change::SetAutopilot(settings)).await.unwrap();
 }
 
@@ -154,7 +158,12 @@ pub(crate) async fn leader_that_was_shut_down_has_more_time(mut cluster: Cluster
 /// Returns settings that remove servers after five seconds without a response.
 fn cleanup() -> AutopilotConfig {
     let dead_server_timeout = Duration::from_secs(5);
-    AutopilotConfig { cleanup_dead_servers: true, dead_server_timeout, ..Default::default() }
+    AutopilotConfig {
+        cleanup_dead_servers: true,
+        dead_server_timeout,
+        min_quorum: 1,
+        ..Default::default()
+    }
 }
 
 /// A program may delete the data of a server that autopilot has removed, and let it join again.

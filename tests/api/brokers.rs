@@ -23,15 +23,26 @@ fn in_sim<F: Future<Output = ()> + Send + 'static>(test: fn(Sim) -> F) {
 }
 
 /// The topics of a broker.
-type Topics = Arc<Mutex<BTreeMap<String, mpsc::UnboundedSender<Bytes>>>>;
+pub(crate) type Topics = Arc<Mutex<BTreeMap<String, mpsc::UnboundedSender<Bytes>>>>;
 
 /// Carries the messages of one server. The broker fails once.
-struct Broker {
+pub(crate) struct Broker {
     topics: Topics,
     received: futures::lock::Mutex<mpsc::UnboundedReceiver<Bytes>>,
     has_failed: AtomicBool,
     /// The error for a topic without a server, if the broker reports one.
     unknown_topic: Option<io::ErrorKind>,
+}
+
+impl Broker {
+    /// Subscribes to the topic of server `n`.
+    pub(crate) fn new(topics: &Topics, n: u64, unknown_topic: Option<io::ErrorKind>) -> Self {
+        let (sender, received) = mpsc::unbounded();
+        topics.lock().unwrap().insert(address(n), sender);
+        let topics = Arc::clone(topics);
+        let has_failed = AtomicBool::new(false);
+        Self { topics, received: received.into(), has_failed, unknown_topic }
+    }
 }
 
 #[async_trait]
@@ -68,11 +79,7 @@ async fn start_reporting(
     config: TcpConfig,
     unknown_topic: Option<io::ErrorKind>,
 ) -> Node<Journal> {
-    let (sender, received) = mpsc::unbounded();
-    topics.lock().unwrap().insert(address(n), sender);
-    let topics = Arc::clone(topics);
-    let has_failed = AtomicBool::new(false);
-    let broker = Broker { topics, received: received.into(), has_failed, unknown_topic };
+    let broker = Broker::new(topics, n, unknown_topic);
     let messages = Messages::new(broker, address(n)).config(config);
     let builder =
         Node::builder(sim.process(n), Journal::default()).data_dir("data").transport(messages);

@@ -36,6 +36,8 @@ mod drains;
 mod dropped_calls;
 mod events;
 mod existing_types;
+#[cfg(feature = "slow-tests")]
+mod failing_transports;
 mod failover;
 #[cfg(unix)]
 mod file_modes;
@@ -81,6 +83,8 @@ mod silence;
 mod simulated_faults;
 #[cfg(feature = "slow-tests")]
 mod simultaneous_calls;
+#[cfg(feature = "slow-tests")]
+mod slow_readers;
 mod snapshot_transfers;
 mod snapshots;
 mod sockets;

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 
-use kontiki::{LogId, Node, Publish, State, StopReason};
+use kontiki::{LogId, Node, Publish, State, StopReason, SubscriptionError};
 
 use crate::harness::{Journal, address};
 use crate::machines::{SECOND, leader, other_than, run, start};
@@ -88,7 +88,6 @@ fn task_moves_with_the_leadership() {
             // It must start again in the next term.
             node.spawn_while_leading(|node, _| async move {
                 write(&node, "elected").await;
-                panic!("planted");
             });
         }
         let (old, term) = (leader(&nodes), nodes[0].status().term);
@@ -106,6 +105,24 @@ fn task_moves_with_the_leadership() {
         expected.sort();
         assert_eq!(noted, expected);
         assert_eq!(nodes[0].read(|journal| journal.0.len()).await, Ok(3));
+    });
+}
+
+#[test]
+fn leaders_task_runs_again_after_a_panic() {
+    run(|machines| async move {
+        let (node, notes) = (machines.single(Journal::default()).await, Notes::default());
+        let (starts, sim, began) = (notes.clone(), machines.sim.clone(), machines.sim.elapsed());
+        let mut remaining_panics = 3;
+        node.spawn_while_leading(move |_, _| {
+            starts.add((sim.elapsed() - began).as_secs().to_string());
+            remaining_panics -= 1;
+            assert_ne!(remaining_panics, 2, "planted before the future");
+            async move { assert!(remaining_panics < 0, "planted in the future") }
+        });
+
+        machines.pause(100 * SECOND).await;
+        assert_eq!(notes.take(), ["0", "1", "3", "7"]);
     });
 }
 
@@ -127,13 +144,40 @@ impl Publish for Channel {
     const MAX_RETAINED_EVENTS: usize = 2;
 }
 
+fn describe(message: Result<String, SubscriptionError>) -> String {
+    match message {
+        Ok(message) => message,
+        Err(SubscriptionError::MissingEvents { .. }) => "gap".to_owned(),
+        Err(error) => error.to_string(),
+    }
+}
+
+#[test]
+fn panic_of_a_handler_is_a_gap() {
+    run(|machines| async move {
+        let (node, notes) = (machines.single(Channel).await, Notes::default());
+        let handler = notes.clone();
+        node.on_event(move |message| {
+            let message = describe(message);
+            assert_ne!(message, "b");
+            handler.add(message);
+        });
+
+        for message in ["a", "b", "c"] {
+            write(&node, message).await;
+            machines.pause(SECOND).await;
+        }
+        assert_eq!(notes.take(), ["a", "gap", "c"]);
+    });
+}
+
 #[test]
 fn slow_handler_continues_with_the_retained_events() {
     run(|machines| async move {
         let (node, notes) = (machines.single(Channel).await, Notes::default());
         write(&node, "before").await;
         let handler = notes.clone();
-        node.on_event(move |message| handler.add(message));
+        node.on_event(move |message| handler.add(describe(message)));
         write(&node, "a").await;
         machines.pause(SECOND).await;
         // They are applied together.
@@ -142,7 +186,7 @@ fn slow_handler_continues_with_the_retained_events() {
         machines.pause(SECOND).await;
         write(&node, "f").await;
         machines.pause(SECOND).await;
-        assert_eq!(notes.take(), ["a", "d", "e", "f"]);
+        assert_eq!(notes.take(), ["a", "gap", "d", "e", "f"]);
     });
 }
 
@@ -153,7 +197,7 @@ fn handler_continues_after_a_snapshot() {
         let nodes = futures::future::join_all((1..=3).map(|n| start(builder(n)))).await;
         let (first, notes) = (leader(&nodes), Notes::default());
         let (leader, handler) = (&nodes[first as usize - 1], notes.clone());
-        other_than(&nodes, first).on_event(move |message| handler.add(message));
+        other_than(&nodes, first).on_event(move |message| handler.add(describe(message)));
         machines.network.isolate(&address(first % 3 + 1));
         machines.pause(5 * SECOND).await;
         write(leader, "missed").await;
@@ -162,6 +206,6 @@ fn handler_continues_after_a_snapshot() {
         machines.pause(5 * SECOND).await;
         write(leader, "next").await;
         machines.pause(SECOND).await;
-        assert_eq!(notes.take(), ["next"]);
+        assert_eq!(notes.take(), ["gap", "next"]);
     });
 }

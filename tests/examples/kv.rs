@@ -190,7 +190,7 @@ fn server_that_autopilot_removed_joins_again() {
         let n3 = start("n3", &at("n3"), &["--join", &n1.peer]).await;
         n2.program.line("members: 3, voters: 3").await;
         repeat(&n3.http, "PUT", "/kv/a", b"kept").await;
-        let settings = br#"{"CleanupDeadServers": true, "DeadServerTimeout": "5s"}"#;
+        let settings = br#"{"CleanupDeadServers":true,"DeadServerTimeout":"5s","MinQuorum":2}"#;
         let path = "/v1/operator/autopilot/configuration";
         repeat(&n2.http, "PUT", path, settings).await;
         let peer = n1.peer.clone();

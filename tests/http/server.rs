@@ -1,5 +1,6 @@
 //! Tests of the HTTP server in virtual time, and of the tower adapter.
 
+mod bodies;
 mod client;
 mod pools;
 mod refusals;

@@ -4,6 +4,7 @@ mod book;
 mod ci;
 mod commands;
 mod deployments;
+mod excuses;
 mod first_program;
 mod fuzz;
 mod instructions;

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::excuses::Excuses;
 use crate::patches;
 use crate::steps::{cargo_command, output, run};
 
@@ -13,7 +14,7 @@ pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
 }
 
 /// Runs fixed seeds, in which all pairs of features must occur, and some of the long ones again in
-/// another process. Also checks that a failure is reported.
+/// another process. Also checks that a failure is reported, and that no excuse is more frequent.
 /// Only the long test suite uses new seeds, so that the result of CI is deterministic.
 ///
 /// To save a build of several minutes, this uses the simulator with the planted defects, none of
@@ -22,21 +23,28 @@ fn check() -> Result<(), String> {
     patches::build()?;
     let simulator = || patches::simulator("");
     canary()?;
+
+    let mut excuses = Excuses::default();
+    let mut run_seeds = |arguments: String| {
+        let arguments = arguments.trim_end();
+        run(simulator()?.args(["seeds", "--report", REPORT]).args(arguments.split(' ')))?;
+        let report = read(REPORT)?;
+        excuses.add(arguments, &report).map(|()| report)
+    };
     for (preset, count) in FULL_RUNS {
         let first = REPEATED_SEED + 1 - count;
-        let seeds = format!("seeds --first {first} --count {count}");
-        let report = format!("target/sim{preset}.json");
+        let report = run_seeds(format!("--first {first} --count {count} {preset}"))?;
         let preset = Some(preset).filter(|preset| !preset.is_empty());
-        run(simulator()?.args(seeds.split(' ')).args(preset).args(["--report", &report]))?;
-        let report = read(&report)?;
         if preset.is_none() {
             check_pairs(&report)?;
         }
         check_in_other_process(preset, &report)?;
     }
     for (options, count) in SHORT_RUNS {
-        run(simulator()?.args(["seeds", "--count", &count.to_string()]).args(options.split(' ')))?;
+        run_seeds(format!("--count {count} {options}"))?;
     }
+
+    excuses.check()?;
     run(simulator()?.args(["steps", "--every", "12"]))
 }
 
@@ -124,6 +132,7 @@ fn simulator() -> Command {
     cargo_command("run --quiet --profile sim -p kontiki-sim --features cli --")
 }
 
+const REPORT: &str = "target/sim-report.json";
 /// The presets of CI, each with its number of seeds. The first one lets the seed select everything.
 /// The release check runs more seeds.
 const FULL_RUNS: [(&str, usize); 3] = [("", 100), ("--bytes", 30), ("--groups", 30)];

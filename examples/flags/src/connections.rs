@@ -1,7 +1,8 @@
 //! Serves a router like `axum::serve`, but limits the connections, and closes idle ones.
 //!
-//! The last connections are a reserve. Each of them serves only one request, so that probes and
-//! operators still get a response when clients hold all the others.
+//! If clients hold all their connections, the one that has been idle longest makes room for a new
+//! one. The last connections are a reserve. Each of them serves only one request, so that probes
+//! and operators still get a response when all the others are busy.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,13 +12,14 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Router, body, extract::Request, http::StatusCode};
 use axum::{middleware::Next, serve::Listener};
 use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use hyper_util::service::TowerToHyperService;
 use kontiki::http::OUTCOME_HEADER;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, timeout};
+use tokio_io_timeout::TimeoutWriter;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
 /// Serves `app` until `stop` returns, and then waits for the open requests.
@@ -33,7 +35,7 @@ pub(crate) async fn serve(
     let client_permits = Arc::new(Semaphore::new(max_clients));
     let permits = Arc::new(Semaphore::new(max_connections));
 
-    let shutdown = GracefulShutdown::new();
+    let signals = Arc::new(Signals::default());
     let mut stop = pin!(stop);
     let mut next_warning = Instant::now();
     loop {
@@ -48,22 +50,37 @@ pub(crate) async fn serve(
             _ = &mut stop => break,
         };
 
-        let client_permit = Arc::clone(&client_permits).try_acquire_owned();
-        let is_reserve = client_permit.is_err();
-        if is_reserve && Instant::now() >= next_warning {
-            tracing::warn!(max_clients, "too many connections; rejecting further clients");
-            next_warning = Instant::now() + WARNING_INTERVAL;
+        // A client that stops reading must not keep its connection.
+        let mut stream = TimeoutWriter::new(stream);
+        stream.set_timeout(Some(IDLE_TIMEOUT));
+        let stream = Box::pin(stream);
+
+        if client_permits.available_permits() == 0 {
+            signals.needs_room.notify_one();
+            if Instant::now() >= next_warning {
+                tracing::warn!(
+                    max_clients,
+                    "too many connections; closing idle ones, or rejecting"
+                );
+                next_warning = Instant::now() + WARNING_INTERVAL;
+            }
         }
 
-        let connection = serve_connection(stream, app.clone(), is_reserve, shutdown.watcher());
+        let client_permit = Arc::clone(&client_permits).acquire_owned();
+        let app = app.clone();
+        let signals = Arc::clone(&signals);
         tokio::spawn(async move {
-            connection.await;
-            drop((client_permit, permit));
+            match timeout(ROOM_TIMEOUT, client_permit).await {
+                Ok(_client_permit) => serve_client(stream, app, &signals).await,
+                Err(_) => serve_on_reserve(stream, app).await,
+            }
+            drop(permit);
         });
     }
 
     drop(listener);
-    shutdown.shutdown().await;
+    signals.is_stopping.send_replace(true);
+    let _ = permits.acquire_many(max_connections as u32).await;
 }
 
 /// Middleware for the routes of the application, which must not occupy the reserve.
@@ -80,24 +97,58 @@ pub(crate) async fn reject_on_reserve(request: Request, next: Next) -> Response 
     (StatusCode::SERVICE_UNAVAILABLE, outcome, "too many connections\n").into_response()
 }
 
-/// Serves one connection. If its client disconnects, hyper drops the running handler.
-async fn serve_connection(
-    mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    app: Router,
-    is_reserve: bool,
-    shutdown: Watcher,
-) {
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new());
-    if !is_reserve {
-        // The timeout for the headers includes the idle time before each request.
-        http.header_read_timeout(IDLE_TIMEOUT);
-        let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
-        let _ = shutdown.watch(connection).await;
-        return;
-    }
+/// The reasons to close a connection after its current request.
+#[derive(Default)]
+struct Signals {
+    is_stopping: watch::Sender<bool>,
+    /// Idle connections wait for this, so the one that has waited longest gets it.
+    needs_room: Notify,
+}
 
-    http.header_read_timeout(RESERVE_TIMEOUT).keep_alive(false);
+/// Serves a client's connection. If the client disconnects, hyper drops the running handler.
+async fn serve_client(stream: impl Stream, app: Router, signals: &Signals) {
+    let is_busy = watch::Sender::new(false);
+    let app = TowerToHyperService::new(app);
+    let service = service_fn(|request| async {
+        is_busy.send_replace(true);
+        let response = app.call(request).await;
+        is_busy.send_replace(false);
+        response
+    });
+
+    // The timeout for the headers includes the idle time before each request.
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+
+    let mut is_stopping = signals.is_stopping.subscribe();
+    tokio::select! {
+        _ = &mut connection => return,
+        _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
+        () = wait_to_make_room(is_busy.subscribe(), &signals.needs_room) => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    let _ = connection.await;
+}
+
+/// Returns when an idle connection must make room for a new one.
+async fn wait_to_make_room(mut is_busy: watch::Receiver<bool>, needs_room: &Notify) {
+    loop {
+        let _ = is_busy.wait_for(|is_busy| !is_busy).await;
+        let is_needed = async {
+            tokio::time::sleep(MIN_IDLE_TIME).await;
+            needs_room.notified().await;
+        };
+        tokio::select! {
+            () = is_needed => return,
+            _ = is_busy.changed() => {}
+        }
+    }
+}
+
+async fn serve_on_reserve(mut stream: impl Stream, app: Router) {
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(RESERVE_TIMEOUT).keep_alive(false);
     let service = TowerToHyperService::new(app.layer(Extension(OnReserve)));
     let served = http.serve_connection(TokioIo::new(&mut stream), service).await;
 
@@ -107,6 +158,9 @@ async fn serve_connection(
     }
 }
 
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
+
 /// Marks the request of a connection in the reserve.
 #[derive(Clone)]
 struct OnReserve;
@@ -115,6 +169,10 @@ const REJECTION: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nkontiki-outcome: 
     connection: close\r\ncontent-length: 0\r\n\r\n";
 /// Longer than the 60 s of many load balancers, so that they close their connections first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// A client that has just connected or got a response is likely to send a request.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
+/// How long a new client waits for an idle connection to close.
+const ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a silent client may occupy the reserve. Kubernetes waits 1 s for a probe.
 const RESERVE_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_RESERVE: usize = 128;

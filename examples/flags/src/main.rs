@@ -14,7 +14,7 @@ mod routes;
 mod settings;
 mod state;
 
-use std::io::{IsTerminal as _, stderr};
+use std::io::{self, IsTerminal as _, stderr};
 use std::time::Duration;
 
 use axum::Router;
@@ -144,7 +144,7 @@ async fn start_node(settings: &Settings) -> Result<Node<Flags>, Error> {
 
 /// Serves HTTP until `stop` returns, and then waits a limited time for the open requests.
 async fn serve(app: Router, settings: &Settings, stop: impl Future) -> Result<(), Error> {
-    let listener = TcpListener::bind(&settings.http).await;
+    let listener = listen(&settings.http).await;
     let listener = listener.map_err(|e| format!("cannot serve HTTP on {}: {e}", settings.http))?;
     let max_connections = max_connections();
     tracing::info!(address = %listener.local_addr()?, max_connections, "serving HTTP");
@@ -159,6 +159,14 @@ async fn serve(app: Router, settings: &Settings, stop: impl Future) -> Result<()
         tracing::warn!("requests are still open after {:?}, and are dropped", settings.drain);
     }
     Ok(())
+}
+
+/// Like `TcpListener::bind`, whose queue of 128 connections would drop probes in a burst.
+async fn listen(address: &str) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    #[cfg(unix)]
+    rustix::net::listen(&listener, BACKLOG)?;
+    Ok(listener)
 }
 
 /// Returns how many file descriptors HTTP may use. If clients took all of them, the servers could
@@ -186,6 +194,8 @@ fn collect_metrics() -> Result<PrometheusHandle, BoxError> {
     Ok(metrics)
 }
 
+#[cfg(unix)]
+const BACKLOG: i32 = 1024;
 /// Connections also need memory, so a higher limit of the process is not used.
 const MAX_DESCRIPTORS: usize = 65_536;
 /// For the files of the node, its connections to other servers, and the runtime.

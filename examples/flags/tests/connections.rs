@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::VecDeque;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,9 @@ async fn full_server_rejects_clients_and_responds_to_probes() {
         assert!(receive(&mut server.send(LIVE).await).await.starts_with(OK));
         assert!(began.elapsed() < Duration::from_secs(1));
 
-        for rejected in [WRITE, INCOMPLETE, ""] {
+        // Idle connections would make room.
+        let are_busy = [HANGING, INCOMPLETE].contains(&request);
+        for rejected in [WRITE, INCOMPLETE, ""].into_iter().filter(|_| are_busy) {
             let rejection = receive(&mut server.send(rejected).await).await;
             for part in ["HTTP/1.1 503", "kontiki-outcome: not-applied", "connection: close"] {
                 assert!(rejection.contains(part), "{rejection}");
@@ -38,6 +41,40 @@ async fn full_server_rejects_clients_and_responds_to_probes() {
         sleep(Duration::from_millis(1)).await;
         assert!(receive(&mut server.send(WRITE).await).await.starts_with(OK));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn longest_idle_connection_makes_room_for_a_new_client() {
+    for request in ["", WRITE] {
+        let server = Server::start();
+        let mut busy = server.send(HANGING).await;
+        let mut idle = VecDeque::new();
+        for _ in 1..MAX_CLIENTS {
+            sleep(Duration::from_millis(10)).await;
+            idle.push_back(server.send_and_await_response(request).await);
+        }
+
+        for _ in 0..2 * MAX_CONNECTIONS {
+            sleep(Duration::from_secs(1)).await;
+            idle.push_back(server.send_and_await_response(WRITE).await);
+
+            let began = Instant::now();
+            assert_eq!(receive(&mut idle.pop_front().unwrap()).await, "");
+            assert_eq!(began.elapsed(), Duration::ZERO);
+        }
+        assert!(timeout(Duration::from_secs(1), receive(&mut busy)).await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_stops_reading_loses_its_connection() {
+    let server = Server::start();
+    let mut client = server.send(LARGE).await;
+    sleep(Duration::from_secs(76)).await;
+
+    let mut received = Vec::new();
+    client.read_to_end(&mut received).await.unwrap();
+    assert!(received.len() < LARGE_BYTES);
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,6 +129,7 @@ impl Server {
         let app = Router::new()
             .route("/write", put(|_: String| async {}))
             .route("/hang", put(hang))
+            .route("/large", put(|| async { vec![0; LARGE_BYTES] }))
             .route_layer(middleware::from_fn(connections::reject_on_reserve))
             .fallback(|| async {});
 
@@ -105,6 +143,15 @@ impl Server {
         let (mut client, server) = duplex(1024);
         client.write_all(request.as_bytes()).await.unwrap();
         self.backlog.send(server).unwrap();
+        client
+    }
+
+    /// Like [`Self::send`], but a request must succeed.
+    async fn send_and_await_response(&self, request: &str) -> DuplexStream {
+        let mut client = self.send(request).await;
+        if !request.is_empty() {
+            assert!(receive(&mut client).await.starts_with(OK));
+        }
         client
     }
 }
@@ -135,6 +182,9 @@ async fn receive(client: &mut DuplexStream) -> String {
 }
 
 const MAX_CONNECTIONS: usize = 8;
+const MAX_CLIENTS: usize = 6;
+const LARGE_BYTES: usize = 1 << 20;
+const LARGE: &str = "PUT /large HTTP/1.1\r\nContent-Length: 0\r\n\r\n";
 const HANGING: &str = "PUT /hang HTTP/1.1\r\nContent-Length: 4\r\n\r\ntrue";
 const INCOMPLETE: &str = "PUT /write HTTP/1.1\r\nContent-Length: 4\r\n\r\n";
 const LIVE: &str = "GET /live HTTP/1.1\r\n\r\n";

@@ -8,10 +8,10 @@ use std::time::Duration;
 use kontiki::{BoxError, Bytes, Companion, Peers, Starting};
 
 use super::{migrations, outcomes, queries, releases};
-use crate::Error;
 use crate::background::run_blocking;
-use crate::envelope::{MIGRATION_HEAD_BYTES, Operation};
+use crate::envelope::{MIGRATION_HEAD_BYTES, Operation, limit_rows};
 use crate::server::Server;
+use crate::{Error, version};
 
 /// The [`Companion`] of the state machine. The reference is weak to avoid a cycle: [`Server`] holds
 /// a handle of the node, and the node holds the companion.
@@ -43,6 +43,13 @@ impl Companion for ServerCompanion {
     fn wrap(&self, command: &[u8]) -> Result<Bytes, BoxError> {
         let server = self.0.upgrade().ok_or(Error::Closed)?;
         server.envelope(Operation::Command(command), server.options.max_steps)
+    }
+
+    fn restrict(&self, envelope: &mut [u8]) {
+        let Some(server) = self.0.upgrade() else { return };
+        if server.peers().is_ok_and(|peers| peers.version().includes(version::EXACT_RESULTS)) {
+            limit_rows(envelope, server.disk.max_cleanup_rows());
+        }
     }
 
     fn respond(&self, query: &[u8]) -> Option<Bytes> {

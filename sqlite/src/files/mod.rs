@@ -12,6 +12,7 @@ pub(crate) mod hashing;
 pub(crate) mod integrity;
 mod paths;
 pub(crate) mod plain;
+mod quota;
 pub(crate) mod reader;
 pub(crate) mod readers;
 mod replace;

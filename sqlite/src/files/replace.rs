@@ -10,9 +10,10 @@
 
 use std::fs::{self, File};
 use std::path::Path;
+use std::time::Duration;
 
 use kontiki::BoxError;
-use rusqlite::Connection;
+use rusqlite::{Connection, ffi};
 
 use super::paths::{
     REPLACEMENT_SUFFIX, ScratchDatabase, remove_database, remove_journals, sync_parent,
@@ -20,6 +21,7 @@ use super::paths::{
 use super::readers::{ReadPause, ReaderKind};
 use super::retired::RetiredFileLock;
 use super::{DatabaseFiles, integrity, wal};
+use crate::error::has_code;
 use crate::lock::lock;
 use crate::writer::Writer;
 use crate::{Error, connect};
@@ -40,8 +42,46 @@ impl DatabaseFiles {
             writer.as_ref().ok_or(Error::Closed)?;
             // A snapshot that is being sent would otherwise mix pages of the old and the new file.
             self.readers.cancel(ReaderKind::Scan);
-            self.install_file(new, &mut writer)
+            self.install_when_it_fits(new, &mut writer)
         })
+    }
+
+    /// Installs the file `new`. If only a copy into the old file is possible, and the disk has no
+    /// space for it, waits for that space or for the end of the other connection.
+    fn install_when_it_fits(
+        &self,
+        new: &Path,
+        writer: &mut Option<Writer>,
+    ) -> Result<(), BoxError> {
+        let server = &self.server;
+        let is_running = || server.peers().is_ok_and(|peers| !peers.is_stopping());
+        let mut wait = None;
+        let needed_bytes = fs::metadata(new)?.len();
+        loop {
+            let error = match self.install_file(new, writer) {
+                Err(error) if error.is::<CopyDoesNotFit>() => error,
+                result => return result,
+            };
+            if !is_running() {
+                return Err(error);
+            }
+
+            if wait.is_none() {
+                server.report(error.to_string());
+                let name = "the wait for disk space".to_owned();
+                wait = Some(server.activity.begin(server.runtime()?, name, error.to_string()));
+            }
+
+            // Each attempt interrupts the reads, so it is rare unless there is room.
+            for _ in 0..MAX_CHECKS_PER_ATTEMPT {
+                #[expect(clippy::disallowed_methods, reason = "this thread may block")]
+                std::thread::sleep(SPACE_CHECK_INTERVAL);
+                let room_bytes = server.measure_disk().map_or(0, |usage| usage.room_bytes());
+                if room_bytes >= needed_bytes || !is_running() {
+                    break;
+                }
+            }
+        }
     }
 
     /// Calls `work` with an empty scratch file beside the database, and removes the file
@@ -98,12 +138,27 @@ impl DatabaseFiles {
             return Ok(false);
         }
 
+        // All pages pass through the WAL. An attempt without room would fill the disk each time.
+        let needed_bytes = fs::metadata(new)?.len();
+        if self.server.measure_disk().is_some_and(|usage| usage.room_bytes() < needed_bytes) {
+            return Err(CopyDoesNotFit.into());
+        }
+
         match self.copy_in_place(new) {
             Ok(()) => Ok(true),
+            Err(error) if self.is_lack_of_space(&error) => {
+                let _ = self.try_truncate_wal(old);
+                Err(CopyDoesNotFit.into())
+            }
             // SQLite cannot write to a corrupt file.
             Err(error) if integrity::is_corruption(&error) => Ok(false),
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn is_lack_of_space(&self, error: &rusqlite::Error) -> bool {
+        has_code(error, ffi::SQLITE_FULL)
+            || (has_code(error, ffi::SQLITE_IOERR) && self.is_at_quota())
     }
 
     /// Cancels all reads of this process, and renames `new` over the database. Fails if another
@@ -257,6 +312,13 @@ impl DatabaseFiles {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the database waits for disk space to load a state; it needs room for one more copy, because \
+     another connection has it open; close that connection, or free space"
+)]
+struct CopyDoesNotFit;
+
 /// Closes the connection that applies commands.
 fn close_writer(writer: &mut Option<Writer>) {
     *writer = None;
@@ -267,3 +329,6 @@ fn close_writer(writer: &mut Option<Writer>) {
 fn release_unless_unix(file_lock: RetiredFileLock) -> Option<RetiredFileLock> {
     if cfg!(unix) { Some(file_lock) } else { None }
 }
+
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_CHECKS_PER_ATTEMPT: u32 = 10;

@@ -9,7 +9,7 @@ use kontiki::storage::{SnapshotMeta, StorageError};
 use kontiki::{BoxError, Bytes, Command, LocalFailure, LogId, Membership, NodeId};
 use rusqlite::ffi;
 
-use super::space::DiskFull;
+use super::space::{Resource, Shortage};
 use crate::envelope::{Envelope, Operation};
 use crate::error::{extended_code, primary_code};
 use crate::files::DatabaseFiles;
@@ -51,8 +51,8 @@ pub(super) struct ApplySideChannel {
 pub(super) enum Interruption {
     /// The error may be deterministic or local, so the peers must decide.
     Ambiguous(Rejection),
-    /// The error is a [`DiskFull`].
-    DiskFull(BoxError),
+    /// The error is a [`Shortage`].
+    Shortage(BoxError),
 }
 
 impl BlockingMachine {
@@ -91,22 +91,32 @@ impl BlockingMachine {
     ) -> Result<T, BoxError> {
         self.ensure_not_superseded()?;
         let result = self.files.with_writer(|writer| match work(writer) {
-            Err(error) if self.is_disk_full(&error) && writer.prepare_retry() => {
+            Err(error) if let Some(resource) = self.missing_resource(&error) => {
+                if !writer.prepare_retry() {
+                    return Err(error);
+                }
                 // This fails if the disk has no space for the pages in the WAL, either.
                 let _ = self.files.try_truncate_wal(&writer.connection);
-                Ok(Err(DiskFull::wrap(error)))
+                Ok(Err(Shortage::wrap(resource, error)))
             }
             result => result.map(Ok),
         });
         result.map_err(with_operator_advice)?
     }
 
-    fn is_disk_full(&self, error: &BoxError) -> bool {
-        match sqlite_error(error).and_then(extended_code) {
-            Some(ffi::SQLITE_FULL) => true,
-            // SQLite has this code for any failure to enlarge the index of the WAL.
-            Some(ffi::SQLITE_IOERR_SHMSIZE) => self.files.server.is_disk_exhausted(),
-            _ => false,
+    /// Returns what a failed write has lacked, if an operator can provide it.
+    fn missing_resource(&self, error: &BoxError) -> Option<Resource> {
+        match sqlite_error(error).and_then(extended_code)? {
+            ffi::SQLITE_FULL => Some(Resource::Space),
+            // SQLite has these codes for any failure to enlarge a file, also at a quota.
+            ffi::SQLITE_IOERR_SHMSIZE | ffi::SQLITE_IOERR_WRITE => {
+                let is_full = self.files.server.is_disk_exhausted() || self.files.is_at_quota();
+                is_full.then_some(Resource::Space)
+            }
+            code if primary_code(code) == ffi::SQLITE_CANTOPEN => {
+                self.files.server.expects_peers().then_some(Resource::File)
+            }
+            _ => None,
         }
     }
 
@@ -236,10 +246,10 @@ impl BlockingStateMachine for BlockingMachine {
         let interruption = match end {
             Ok(BatchEnd::Ambiguous(error)) => Some(Interruption::Ambiguous(error)),
             Ok(BatchEnd::Complete) => None,
-            Err(error) if !DiskFull::is_in(&error) => return Err(error),
+            Err(error) if Shortage::resource_of(&error).is_none() => return Err(error),
             // Only the WAL checkpoint after the last command has failed.
             Err(_) if responses.len() == commands.len() => None,
-            Err(error) => Some(Interruption::DiskFull(error)),
+            Err(error) => Some(Interruption::Shortage(error)),
         };
         if let Some(interruption) = interruption {
             let unapplied = commands.split_off(responses.len());

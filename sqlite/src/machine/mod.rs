@@ -81,7 +81,7 @@ impl SqliteMachine {
                     let decided = cluster::ambiguous::resolve(&self.server, index, error).await;
                     resolution = Some(decided.map_err(local_failure)?);
                 }
-                Interruption::DiskFull(error) => {
+                Interruption::Shortage(error) => {
                     space_wait.until_retry(error, Some(rest[0].log_id)).await?;
                     later = rest.split_off(1);
                 }

@@ -1,4 +1,4 @@
-//! Lets the state machine wait for disk space.
+//! Lets the state machine wait for disk space, or for a file descriptor.
 //!
 //! Servers with equal disks fill them at the same command. If they stopped, no server would even
 //! serve reads. They cannot reject the command either, because another server may have applied it.
@@ -13,19 +13,31 @@ use kontiki::{BoxError, LogId};
 use crate::activity::LongWork;
 use crate::server::Server;
 
-/// A write has found no space, and was rolled back completely, so it can be repeated.
+/// A write has lacked a resource, and was rolled back completely, so it can be repeated.
 #[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub(super) struct DiskFull(BoxError);
+#[error("{error}")]
+pub(super) struct Shortage {
+    resource: Resource,
+    error: BoxError,
+}
 
-impl DiskFull {
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Resource {
+    /// SQLite cannot open a file, usually because clients have taken all file descriptors.
+    File,
+    Space,
+}
+
+impl Shortage {
     /// Wraps an error of SQLite. If it is not retried, the node treats it as any disk failure.
-    pub(super) fn wrap(error: BoxError) -> BoxError {
-        StorageError::Other(Arc::new(Self(error))).into()
+    pub(super) fn wrap(resource: Resource, error: BoxError) -> BoxError {
+        StorageError::Other(Arc::new(Self { resource, error })).into()
     }
 
-    pub(super) fn is_in(error: &BoxError) -> bool {
-        matches!(error.downcast_ref(), Some(StorageError::Other(inner)) if inner.is::<Self>())
+    /// Returns the missing resource, if `error` is a shortage.
+    pub(super) fn resource_of(error: &BoxError) -> Option<Resource> {
+        let Some(StorageError::Other(inner)) = error.downcast_ref() else { return None };
+        inner.downcast_ref::<Self>().map(|shortage| shortage.resource)
     }
 }
 
@@ -44,7 +56,7 @@ impl SpaceWait {
     }
 
     /// Waits until the write that has failed with `error` should be repeated. Returns that error if
-    /// it is no [`DiskFull`], if the node stops, or if there is no node that could end the wait.
+    /// it is no [`Shortage`], if the node stops, or if there is no node that could end the wait.
     ///
     /// `command` is the position of the command that the write belongs to, if any.
     pub(super) async fn until_retry(
@@ -52,10 +64,8 @@ impl SpaceWait {
         error: BoxError,
         command: Option<LogId>,
     ) -> Result<(), BoxError> {
-        let can_wait = DiskFull::is_in(&error) && self.server.expects_peers();
-        if !can_wait {
-            return Err(error);
-        }
+        let resource = Shortage::resource_of(&error).filter(|_| self.server.expects_peers());
+        let Some(resource) = resource else { return Err(error) };
 
         // There is no runtime to wait on until a node has been started.
         let Ok(runtime) = self.server.runtime() else {
@@ -65,9 +75,13 @@ impl SpaceWait {
         // The first retry follows at once, because the writer has just emptied the WAL.
         if let Some(retried_at) = self.retried_at {
             if self.work.is_none() {
-                self.work = Some(self.announce(Arc::clone(&runtime), &error, command));
+                self.work = Some(self.announce(Arc::clone(&runtime), resource, &error, command));
             }
 
+            // A failure to open a file is quick, and costs no disk space.
+            if resource == Resource::File {
+                self.backoff = INITIAL_BACKOFF;
+            }
             let attempt_time = runtime.now().saturating_duration_since(retried_at);
             if !self.pause(attempt_time).await? {
                 return Err(error);
@@ -80,19 +94,21 @@ impl SpaceWait {
     fn announce(
         &self,
         runtime: Arc<dyn Runtime>,
+        resource: Resource,
         error: &BoxError,
         command: Option<LogId>,
     ) -> LongWork {
         let position = command.map(|at| format!(" (command {at})")).unwrap_or_default();
-        let description = format!("the database waits for disk space{position}");
+        let (name, advice) = match resource {
+            Resource::File => ("a file", FILE_ADVICE),
+            Resource::Space => ("disk space", SPACE_ADVICE),
+        };
+        let description = format!("the database waits for {name}{position}");
 
         let server = &self.server;
-        server.disk.set_waiting(true);
-        server.report(format!(
-            "{description}: {error}; free space on its volume or in the temporary directory, see \
-             kontiki::guide::tasks::full_disk"
-        ));
-        server.activity.begin(runtime, "the wait for disk space".to_owned(), description)
+        server.disk.set_waiting(resource == Resource::Space);
+        server.report(format!("{description}: {error}; {advice}"));
+        server.activity.begin(runtime, format!("the wait for {name}"), description)
     }
 
     /// Waits until the disk has more space than now, or a backoff has passed. Returns `false` if
@@ -132,6 +148,10 @@ impl Drop for SpaceWait {
     }
 }
 
+const FILE_ADVICE: &str = "raise the limit on open files, accept fewer clients, or check the \
+    permissions of the temporary directory";
+const SPACE_ADVICE: &str = "free space on its volume or in the temporary directory, see \
+    kontiki::guide::tasks::full_disk";
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Without more space, failing attempts get at most this part of the time.

@@ -11,6 +11,7 @@ use super::failure::{
 };
 use super::foreign_keys::ForeignKeyViolations;
 use super::migration::{Migration, Run};
+use super::row_budget::RowBudget;
 use super::rules::{Effects, Rules};
 use super::sandbox::Sandbox;
 use super::state::{ConnectionSettings, SchemaCache, has_deferred_keys, schema_cookie};
@@ -420,7 +421,13 @@ impl<'a> Attempt<'a> {
 
         self.set_flags(db, has_foreign_keys)?;
         self.sandbox.install_hooks(db)?;
-        self.sandbox.limit_steps(db, is_limited.then_some(max_steps))?;
+        let budget = |max_rows| RowBudget::new(db, &self.schema_cache.schema, max_rows);
+        let row_budget = inputs.max_rows.map(budget).transpose()?;
+        // The callback that counts the steps also enforces the budget of rows.
+        let steps = if is_limited { Some(max_steps) } else { inputs.max_rows.map(|_| u64::MAX) };
+        self.sandbox.execution().row_budget = row_budget;
+        self.sandbox.limit_steps(db, steps)?;
+
         let execute = || self.execute_operation(db, log_id, envelope, before);
         let (result, effects) = self.sandbox.run(rules, execute);
 
@@ -564,9 +571,18 @@ impl<'a> Attempt<'a> {
         Ok(history.store(db)?)
     }
 
-    /// Returns the failure if the authorizer or the step limit has interrupted the command. It
+    /// Returns the failure if the authorizer or a limit has interrupted the command. It
     /// overrides the command's result, because `apply` may have ignored the error.
     fn interruption(&self, effects: &Effects, max_steps: u64) -> Option<Failure> {
+        // Each server is interrupted at another row, but all of them beyond the limit. A command
+        // that needs empty caches has not done all of its work yet.
+        if let Some(max_rows) = self.sandbox.execution().exceeded_row_limit() {
+            return Some(match effects.needs_empty_cache {
+                true => Failure::Retry(Retry::AloneInTransaction),
+                false => Failure::Rejected(Rejection::for_too_many_rows(max_rows)),
+            });
+        }
+
         if effects.disables_foreign_keys {
             return Some(Failure::Retry(Retry::WithoutForeignKeys));
         }

@@ -83,7 +83,9 @@ pub(super) fn install_row_changed(connection: &Connection, sandbox: &Arc<Sandbox
                 ValueRef::Null => Value::Null,
                 ValueRef::Real(number) => Value::Real(number),
             });
-            execution.rows.add_key(&context.get::<String>(0)?, key.collect());
+            let table: String = context.get(0)?;
+            execution.rows.add_key(&table, key.collect());
+            execution.count_row(&table);
             Ok(0)
         },
     )

@@ -19,6 +19,7 @@ mod migration;
 mod modules;
 mod pure;
 mod rebuild;
+mod row_budget;
 mod rules;
 mod sandbox;
 mod script;

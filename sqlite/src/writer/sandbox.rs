@@ -12,6 +12,7 @@ use rusqlite::{Connection, Result};
 
 use super::changes::ChangedRows;
 use super::modules::HiddenModules;
+use super::row_budget::RowBudget;
 use super::rules::{self, Effects, Rules};
 use crate::envelope::ProposerInputs;
 use crate::lock::lock;
@@ -38,6 +39,7 @@ pub(super) struct Execution {
     pub(super) rng: Option<Box<ChaCha20Rng>>,
     pub(super) effects: Effects,
     pub(super) rows: ChangedRows,
+    pub(super) row_budget: Option<RowBudget>,
     /// The steps that the command may still take.
     steps_left: u64,
 }
@@ -88,8 +90,8 @@ impl Sandbox {
         }))
     }
 
-    /// Interrupts the next command after about `steps` virtual machine steps. `None` removes the
-    /// limit.
+    /// Interrupts the next command after about `steps` virtual machine steps, or soon after it has
+    /// exceeded its budget of rows. `None` removes both limits.
     pub(super) fn limit_steps(
         self: &Arc<Self>,
         connection: &Connection,
@@ -112,7 +114,7 @@ impl Sandbox {
                 execution.effects.exceeds_step_limit = true;
             }
             execution.steps_left = execution.steps_left.saturating_sub(steps_taken);
-            execution.effects.exceeds_step_limit
+            execution.effects.exceeds_step_limit || execution.exceeded_row_limit().is_some()
         };
         connection.progress_handler(PROGRESS_HANDLER_STEPS.into(), Some(is_exceeded))
     }
@@ -153,6 +155,21 @@ impl Execution {
         }
     }
 
+    /// Returns the limit on rows, if the current or the last command has exceeded it.
+    pub(super) fn exceeded_row_limit(&self) -> Option<u32> {
+        self.row_budget.as_ref()?.exceeded_limit()
+    }
+
+    /// Counts a changed row of `table` against the budget, if there is one.
+    pub(super) fn count_row(&mut self, table: &str) {
+        // This attempt will be repeated, and the servers end it at different rows.
+        if !self.effects.disables_foreign_keys
+            && let Some(budget) = &mut self.row_budget
+        {
+            budget.count_row(table);
+        }
+    }
+
     fn is_command_running(&self) -> bool {
         self.rules.is_some()
     }
@@ -163,6 +180,7 @@ impl Execution {
         self.effects.changes_autoincrement |= table == "sqlite_sequence";
         if matches!(rules, Rules::Envelope { .. }) && database == "main" {
             self.rows.add_rowid(table, rowid, action == Action::SQLITE_INSERT);
+            self.count_row(table);
         }
     }
 }

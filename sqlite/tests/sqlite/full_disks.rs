@@ -78,7 +78,7 @@ async fn stale_count(servers: &Servers, n: usize) -> i64 {
 
 #[test]
 fn commands_are_refused_in_time_and_a_deletion_ends_that() {
-    const DELETE: &str = "DELETE FROM t WHERE id IN (SELECT id FROM t ORDER BY id LIMIT 150)";
+    const DELETE: &str = "DELETE FROM t WHERE id IN (SELECT id FROM t ORDER BY id LIMIT 30)";
     run(async |servers| {
         let mut rows = 0;
         for _ in 0..3 {
@@ -86,13 +86,13 @@ fn commands_are_refused_in_time_and_a_deletion_ends_that() {
             assert!(rows > 4_000, "only {rows} rows have fitted");
             assert_eq!(servers.number(0, COUNT).await, rows);
 
-            for _ in 0..10 {
+            for _ in 0..50 {
                 let delete = async || {
                     servers[0].raft().allow_cleanup(1_000, LIMIT).await.unwrap();
                     servers.propose(0, DELETE).await.is_ok()
                 };
                 servers.until(delete).await;
-                rows -= 150;
+                rows -= 30;
             }
             servers[0].raft().allow_cleanup(0, LIMIT).await.unwrap();
 
@@ -103,6 +103,60 @@ fn commands_are_refused_in_time_and_a_deletion_ends_that() {
                 rows += 25;
             }
         }
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn cleanup_that_would_block_all_commands_is_rejected() {
+    run(async |servers| {
+        let rows = grow_until_full(&servers).await;
+        servers[0].raft().allow_cleanup(2_000, LIMIT).await.unwrap();
+
+        // The limit comes from the leader, also for the commands of a follower.
+        for n in 0..3 {
+            let result = servers.propose(n, "DELETE FROM t WHERE id % 2").await;
+            let Err(Error::TooManyRows { max_rows, .. }) = result else { panic!("{result:?}") };
+            assert!(max_rows >= 100, "{max_rows}");
+        }
+        assert_eq!(servers.number(0, COUNT).await, rows);
+
+        servers.execute("DELETE FROM t WHERE id % 2 AND id < 200").await;
+        assert_eq!(servers.number(1, COUNT).await, rows - 100);
+        servers.stop_all().await;
+    });
+}
+
+#[test]
+fn limit_on_pages_is_not_taken_for_a_full_disk() {
+    run(async |mut servers| {
+        let limit = |db: &Connection| db.execute_batch("PRAGMA max_page_count = 100");
+        servers.roll(&[2, 1, 0], |options| options.migrations([TABLE]).on_connect(limit)).await;
+        servers.execute(&insert(200)).await;
+        servers.stop_all().await;
+    });
+}
+
+#[cfg(unix)]
+#[test]
+fn command_waits_for_a_file_descriptor() {
+    use rustix::process::{Resource::Nofile, Rlimit, getrlimit, setrlimit};
+
+    run(async |servers| {
+        // This process runs only this test.
+        let limit = getrlimit(Nofile);
+        setrlimit(Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+
+        // The sort needs a temporary file.
+        let rows = "SELECT randomblob(4000) FROM s ORDER BY random()";
+        let sql = format!("{} INSERT INTO t (body) {rows}", series(1_000));
+        let provide = async {
+            servers.problem(0, "the database waits for a file").await;
+            setrlimit(Nofile, limit).unwrap();
+        };
+        join(servers.execute(&sql), provide).await;
+
+        assert_eq!(servers.number(2, COUNT).await, 1_000);
         servers.stop_all().await;
     });
 }
@@ -333,7 +387,7 @@ fn full_cluster_gets_a_new_command_that_deletes_data() {
         }
         servers.pending_migration(0, "or a cleanup is allowed").await;
 
-        let purge = Sql("DELETE FROM t WHERE id < 150".to_owned(), 2);
+        let purge = Sql("DELETE FROM t WHERE id < 30".to_owned(), 2);
         let delete = async || {
             servers[0].raft().allow_cleanup(2_000, LIMIT).await.unwrap();
             servers[0].propose(&purge).await.is_ok()

@@ -45,11 +45,31 @@ impl Engine {
     pub(super) fn tick_flow_control(&mut self) {
         self.flow.probes.tick(self.is_leader());
         self.flow.windows.tick(&mut self.raw.raft);
+        self.drop_unneeded_reads();
+    }
+
+    /// Frees the entries from the disk that no responding follower needs next.
+    pub(super) fn drop_unneeded_reads(&mut self) {
+        if self.log().read_ahead.is_empty() {
+            return;
+        }
+
+        let followers = self.raw.raft.prs().iter();
+        let served =
+            followers.filter(|(id, _)| self.is_leader() && self.health.responds(RaftId(**id)));
+        let next_indexes = served.map(|(_, progress)| progress.next_idx).collect();
+        self.raw.mut_store().read_ahead.retain(next_indexes);
+    }
+
+    /// Sends the entries of a proposal, and with them the commit index.
+    pub(super) fn send_appends(&mut self) {
+        self.fill_windows();
+        self.flow.announced_commit = self.raw.raft.raft_log.committed;
     }
 
     /// Sends each follower all entries that the flow control allows. The engine alone would send
-    /// one message per proposal and then wait for a response.
-    pub(super) fn send_appends(&mut self) {
+    /// one message per proposal or read, and then wait for a response.
+    pub(super) fn fill_windows(&mut self) {
         let raft = &mut self.raw.raft;
         let last = raft.raft_log.last_index();
         let peers: Vec<u64> =
@@ -69,9 +89,6 @@ impl Engine {
                 raft.send_append(peer);
             }
         }
-
-        // Each append contains the commit index.
-        self.flow.announced_commit = raft.raft_log.committed;
     }
 
     /// Passes a message to the engine.

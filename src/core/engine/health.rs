@@ -18,6 +18,7 @@ impl Engine {
             let unapplied = self.unapplied_membership();
             let membership = unapplied.as_ref().unwrap_or_else(|| self.history.current());
             self.health.compare_disks(membership);
+            self.health.observe_space(membership);
         }
     }
 

@@ -15,6 +15,7 @@ use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::convert;
+use super::read_ahead::{ReadAhead, plan_read};
 use crate::common::id::{LogId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::tree::CollectTree as _;
@@ -49,12 +50,11 @@ pub(crate) struct LogCache {
     snapshot: Option<(SnapshotMeta, Snapshot)>,
     /// Whether the engine has requested a snapshot that does not exist yet.
     wants_snapshot: Cell<bool>,
-    /// The entries of a completed fetch, kept while the engine requests them again.
-    staged: Vec<Entry>,
+    pub(super) read_ahead: ReadAhead,
     /// The fetches that the engine has caused, and that have not started.
     missed: RefCell<Vec<Fetch>>,
-    /// Number of fetches that have started and are not complete.
-    fetching: usize,
+    /// The first entry of each fetch that has started and is not complete.
+    fetching: Vec<u64>,
 }
 
 /// A read of entries that are not in memory. The driver reads them, and the engine then requests
@@ -96,9 +96,9 @@ impl LogCache {
             commands: CommandCounts::new(recovered.last.index),
             snapshot: None,
             wants_snapshot: Cell::new(false),
-            staged: Vec::new(),
+            read_ahead: ReadAhead::default(),
             missed: RefCell::default(),
-            fetching: 0,
+            fetching: Vec::new(),
         }
     }
 
@@ -140,7 +140,7 @@ impl LogCache {
         self.commands.truncate(from);
         self.term_starts.retain(|start| start.index < from);
         self.changes.split_off(&from);
-        self.staged.retain(|entry| entry.index < from);
+        self.read_ahead.clear();
     }
 
     /// Returns the size of the newest entries, which are in memory.
@@ -201,6 +201,7 @@ impl LogCache {
         self.tail = VecDeque::new();
         self.tail_bytes = 0;
 
+        self.read_ahead.clear();
         self.missed.get_mut().shrink_to_fit();
         self.term_starts.shrink_to_fit();
         self.sizes.free_memory();
@@ -214,7 +215,7 @@ impl LogCache {
         self.tail_start = to.index + 1;
         self.changes.clear();
         self.term_starts.clear();
-        self.staged.clear();
+        self.read_ahead.clear();
         self.sizes = Sizes::new(to.index, to.index, 0);
         self.commands = CommandCounts::new(to.index);
         self.base = to;
@@ -239,22 +240,24 @@ impl LogCache {
         self.wants_snapshot.take()
     }
 
-    /// Offers fetched entries to the engine, in place of those offered before.
-    pub(super) fn stage(&mut self, entries: Vec<Entry>) {
-        self.staged = entries;
+    /// Offers fetched entries to the engine, unless they were replaced during their read.
+    pub(super) fn add_fetched(&mut self, entries: Vec<Entry>) {
+        if entries.last().is_some_and(|last| self.term_of(last.index) == Some(last.term)) {
+            self.read_ahead.add(entries);
+        }
     }
 
     /// Moves the reads that the engine has requested to `fetches`.
     pub(super) fn start_fetches(&mut self, fetches: &mut Vec<Fetch>) {
         let missed = self.missed.get_mut();
         if !missed.is_empty() {
-            self.fetching += missed.len();
+            self.fetching.extend(missed.iter().map(|fetch| fetch.range.start));
             fetches.append(missed);
         }
     }
 
-    pub(super) fn end_fetch(&mut self) {
-        self.fetching -= 1;
+    pub(super) fn end_fetch(&mut self, fetch: &Fetch) {
+        self.fetching.retain(|first| *first != fetch.range.start);
     }
 
     /// Returns the entries of `range` that are in memory. They are the end of the range, without
@@ -375,9 +378,8 @@ impl LogCache {
             return Some(take_bytes(self.cached(range), max_bytes, size).cloned().collect());
         }
 
-        let offset = self.staged.iter().position(|entry| entry.index == range.start)?;
         let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-        let fetched = self.staged[offset..].iter().take(count);
+        let fetched = self.read_ahead.from(range.start)?.iter().take(count);
         Some(take_bytes(fetched, max_bytes, size).cloned().collect())
     }
 
@@ -406,7 +408,11 @@ impl LogCache {
         }
 
         let mut missed = self.missed.borrow_mut();
-        if !self.limits.max_fetches.is_full(self.fetching + missed.len()) {
+        let is_pending = self.fetching.contains(&range.start)
+            || missed.iter().any(|fetch| fetch.range.start == range.start);
+        if !is_pending && !self.limits.max_fetches.is_full(self.fetching.len() + missed.len()) {
+            let (range, max_bytes) =
+                plan_read(range.start..self.tail_start, max_bytes, self.max_bytes);
             missed.push(Fetch { range, max_bytes, context });
         }
         Err(StorageError::LogTemporarilyUnavailable.into())

@@ -37,6 +37,7 @@ mod health;
 mod inspect;
 mod log;
 mod probes;
+mod read_ahead;
 mod ready;
 mod snapshots;
 mod start;
@@ -163,16 +164,19 @@ impl Engine {
     }
 
     /// Completes a [`Fetch`] with its entries, or with `None` if it has failed.
-    pub(crate) fn handle_fetched(&mut self, fetched: Option<(Fetch, Vec<Entry>)>) {
-        self.raw.mut_store().end_fetch();
-        let Some((fetch, entries)) = fetched else { return };
+    pub(crate) fn handle_fetched(&mut self, fetch: Fetch, entries: Option<Vec<Entry>>) {
+        self.raw.mut_store().end_fetch(&fetch);
+        let Some(entries) = entries else { return };
 
-        // The engine requests the entries again, and now finds them in the cache.
+        // The engine requests the entries again, and now finds them in memory.
         self.guarded(|engine| {
             let entries = entries.into_iter().map(convert::entry_to_engine).collect();
-            engine.raw.mut_store().stage(entries);
+            engine.raw.mut_store().add_fetched(entries);
             engine.raw.on_entries_fetched(fetch.context);
-            engine.raw.mut_store().stage(Vec::new());
+            if engine.is_leader() {
+                engine.fill_windows();
+            }
+            engine.drop_unneeded_reads();
         });
     }
 

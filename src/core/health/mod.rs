@@ -42,6 +42,8 @@ pub(crate) struct HealthModel {
     committed: u64,
     /// The last tick at which the commit index advanced, or no entry was pending.
     committed_at: Tick,
+    /// The last tick at which full disks prevented a quorum.
+    lacked_space_at: Tick,
     /// The index of the membership that `members` reflects.
     membership_index: u64,
     /// Sorted by their Raft ids.
@@ -80,6 +82,7 @@ impl HealthModel {
             leader_since: Tick::START,
             committed: 0,
             committed_at: Tick::START,
+            lacked_space_at: Tick::START,
             membership_index: 0,
             members: Vec::new(),
             is_majority_lost: false,

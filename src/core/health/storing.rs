@@ -1,6 +1,8 @@
 //! Judges whether the members store entries. A slow disk is a fault only if a quorum has much
 //! faster ones: if all disks are slow, no other leader and no other server would do better.
 
+use std::time::Duration;
+
 use super::{HealthModel, Record};
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
@@ -118,6 +120,23 @@ impl HealthModel {
                 replication.peak_at = self.now;
             }
         }
+    }
+
+    /// Records whether full disks keep the `voters` from committing.
+    pub(in crate::core) fn observe_space(&mut self, voters: &Membership) {
+        let is_any_full = voters.voters().any(|voter| !self.has_space(voter.id.to_raft()));
+        let stores = |id| self.has_space(id) && self.responds(id);
+        if is_any_full && !voters.has_majority(stores) {
+            self.lacked_space_at = self.now;
+        }
+    }
+
+    /// Returns whether this leader has committed none of its pending entries for `timeout`, and no
+    /// full disk explains that.
+    pub(crate) fn is_commit_stalled(&self, timeout: Duration) -> bool {
+        self.leads()
+            && self.now - self.committed_at >= self.ticks_in(timeout)
+            && self.now - self.lacked_space_at >= self.ticks_in(timeout)
     }
 
     /// Returns whether this leader knows a quorum with much faster disks than that of a member.

@@ -12,9 +12,10 @@ use crate::transport::{RaftKind, RaftMessage};
 /// After every heartbeat response, the engine requests entries again that a slow disk has not
 /// returned yet.
 #[test]
-fn concurrent_fetches_are_limited() {
+fn entries_are_fetched_once_for_many_appends() {
     let mut config = Config::default();
     config.max_log_cache_bytes = 1;
+    config.max_append_bytes = 100;
     let mut cluster = Cluster::with(&[voter(1), voter(2), voter(3)], &config);
     let leader = cluster.elect();
     let follower = leader % 3 + 1;
@@ -26,7 +27,8 @@ fn concurrent_fetches_are_limited() {
     cluster.server(leader).fetches = Some(Vec::new());
     cluster.tick(400);
     let fetches = cluster.server(leader).fetches.take().unwrap();
-    assert_eq!(fetches.len(), config.limits.max_fetches.max());
+    assert_eq!(fetches.len(), 1);
+    assert!(fetches[0].max_bytes >= 50 * config.max_append_bytes);
     for fetch in fetches {
         let range = fetch.range.clone();
         let entries = cluster.server(leader).disk.entries.clone();

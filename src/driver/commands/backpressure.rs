@@ -29,7 +29,7 @@ impl Commands {
         let margin = self.margin(node);
         let fits = |caller: &&ProposeCaller| {
             caller.is_expired(max_deadline)
-                && !is_unwanted(caller)
+                && !caller.is_unwanted()
                 && !is_late(node, caller, margin)
         };
         self.own.queue.next_callers().take(room).take_while(fits).count()
@@ -123,7 +123,7 @@ impl Commands {
 
         let mut has_late_command = false;
         while let Some(caller) = self.own.queue.first_caller() {
-            if is_unwanted(caller) {
+            if caller.is_unwanted() {
                 self.overload.command_lost(node);
             } else if is_late(node, caller, margin) || is_shed(node, caller, max_wait) {
                 self.overload.command_late(node);
@@ -152,12 +152,6 @@ impl Commands {
     fn on_their_way(&self, node: &NodeContext) -> usize {
         node.requests.forwarded_commands() + self.own.appended_count()
     }
-}
-
-/// Returns whether nobody needs the result of a command. A session must learn an unknown outcome
-/// even without its caller, because a number that is never applied would end it.
-fn is_unwanted(caller: &ProposeCaller) -> bool {
-    caller.has_left() && !caller.follows_unknown
 }
 
 /// Returns whether a command has less than `margin` left. After an unknown outcome, it has nothing

@@ -132,7 +132,10 @@ impl ForwardedCommands {
         removed
     }
 
-    fn remove_if(&mut self, is_removed: impl Fn(&ForwardedRequest) -> bool) -> Vec<RequestId> {
+    pub(crate) fn remove_if(
+        &mut self,
+        is_removed: impl Fn(&ForwardedRequest) -> bool,
+    ) -> Vec<RequestId> {
         let mut removed = Vec::new();
         for queue in self.queues.values_mut() {
             queue.requests.retain(|request| {

@@ -6,9 +6,11 @@
 //! response. If a transport reorders them, the only cost is a needless retry.
 
 use super::Commands;
+use super::forwarded::ForwardedRequest;
 use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
 use crate::transport::probe::ForwardingMessage;
+use crate::transport::{Rejection, RequestId};
 
 /// Asks the leader about the commands whose response is overdue. Call this at each tick.
 pub(super) fn ask_leader(node: &mut NodeContext) {
@@ -19,18 +21,35 @@ pub(super) fn ask_leader(node: &mut NodeContext) {
     {
         let process = node.env.incarnation;
         node.send_probe_to(leader, ForwardingMessage::Request { process, last });
+
+        // Otherwise, impatient clients that retry would multiply the load of a waiting leader.
+        let numbers = node.requests.abandoned_up_to(last);
+        if !numbers.is_empty() {
+            node.send_probe_to(leader, ForwardingMessage::Abandoned { process, numbers });
+        }
     }
 }
 
 impl Commands {
     /// Tells a follower which of its requests are still queued, or handles that answer.
     pub(in crate::driver) fn handle_message(
-        &self,
+        &mut self,
         node: &mut NodeContext,
         from: NodeId,
         message: &ForwardingMessage,
     ) {
         match *message {
+            ForwardingMessage::Abandoned { process, ref numbers } => {
+                let is_abandoned = |request: &ForwardedRequest| {
+                    let RequestId { origin, incarnation, number } = request.id;
+                    (origin, incarnation) == (from, process)
+                        && numbers.binary_search(&number).is_ok()
+                };
+                let limit = node.env.config.limits.max_forwarded_bytes.max();
+                for id in self.forwarded.remove_if(is_abandoned) {
+                    node.respond_to(id, Err(Rejection::Expired { limit }));
+                }
+            }
             ForwardingMessage::Request { process, last } => {
                 let first_queued = self.forwarded.first_number(from, process).unwrap_or(u64::MAX);
                 node.send_probe(from, ForwardingMessage::Response { process, last, first_queued });

@@ -8,7 +8,7 @@
 //! refuses some. `lost_responses.rs` ends the wait for a response of the leader that will not come.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -37,6 +37,8 @@ use crate::core::disk_bytes;
 use crate::error::{NoLeader, Removed};
 use crate::results::operations::ProposeError;
 use crate::results::wire::storage_full;
+use crate::state::companion::Companion;
+use crate::state::sessions::COMMAND_HEAD_BYTES;
 use crate::storage::EntryKind;
 use crate::transport::{Peer, Rejection, Reply, RequestBody, RequestId};
 
@@ -48,6 +50,8 @@ pub(super) struct Commands {
     last_forwarded: Option<Instant>,
     /// The time since which commands wait for disk space.
     lacks_space_since: Option<Instant>,
+    /// The space that there was when the last commands did not fit.
+    fitting_bytes: u64,
 }
 
 /// Commands of one server that the leader appends or rejects together.
@@ -63,6 +67,22 @@ enum Proposer {
 }
 
 impl Proposal {
+    /// Lets the companion limit what these commands change, if they are envelopes.
+    pub(super) fn restrict(&mut self, companion: &dyn Companion) {
+        if !self.kind.is_envelope() {
+            return;
+        }
+
+        let head_bytes = if self.kind.has_command_id() { COMMAND_HEAD_BYTES } else { 0 };
+        for command in &mut self.commands {
+            if let Some((head, envelope)) = command.split_at_checked(head_bytes) {
+                let mut envelope = envelope.to_vec();
+                companion.restrict(&mut envelope);
+                *command = [head, &envelope].concat().into();
+            }
+        }
+    }
+
     /// Responds to callers in this process with `error`, or to another server with `rejection`.
     pub(super) fn reject(self, node: &mut NodeContext, error: &ProposeError, rejection: Rejection) {
         match self.from {
@@ -83,6 +103,7 @@ impl Commands {
             overload: Overload::default(),
             last_forwarded: None,
             lacks_space_since: None,
+            fitting_bytes: 0,
         }
     }
 
@@ -107,9 +128,8 @@ impl Commands {
             };
 
             // Commands stay in their queue until the disk has space for them.
-            let has_space = allowance.take(disk_bytes_of(forwarded_commands));
-            self.note_space(node, has_space);
-            if !has_space {
+            let bytes = disk_bytes_of(forwarded_commands);
+            if !self.take_space(node, allowance, bytes) {
                 return None;
             }
 
@@ -146,9 +166,7 @@ impl Commands {
         let max_bytes = allowance.bytes.min(allowance.burst_bytes);
         let bundle = self.own.queue.next_bundle(&node.env.config, room, max_bytes)?;
 
-        let has_space = allowance.take(disk_bytes_of(&bundle.commands));
-        self.note_space(node, has_space);
-        if !has_space {
+        if !self.take_space(node, allowance, disk_bytes_of(&bundle.commands)) {
             self.own.queue.put_back(bundle);
             return None;
         }
@@ -326,12 +344,23 @@ impl Commands {
                 });
             }
             // The commands have waited too long at an overloaded leader. Retry only for the callers
-            // that have more than half of the request timeout left.
+            // that still wait, and have more than half of the request timeout left. If this server
+            // has withdrawn the request, the remaining callers keep all their time.
             Rejection::Expired { limit } => {
-                let min_deadline = node.now + node.env.config.request_timeout / 2;
+                let half_timeout = node.env.config.request_timeout / 2;
+                let min_time = if bundle.is_abandoned() { Duration::ZERO } else { half_timeout };
+                let min_deadline = node.now + min_time;
                 self.own.queue.put_back_unless(bundle, |_, caller| {
                     let is_late = caller.deadline.is_some_and(|deadline| deadline <= min_deadline);
-                    is_late.then_some(ProposeError::Overloaded { limit })
+                    (is_late || caller.is_unwanted()).then_some(ProposeError::Overloaded { limit })
+                });
+            }
+            // The largest commands do not fit on the disk, but much smaller ones may.
+            _ if ProposeError::from_rejection(&rejection) == Some(ProposeError::StorageFull) => {
+                let largest = bundle.commands.iter().map(Bytes::len).max().unwrap_or(0);
+                self.own.queue.put_back_unless(bundle, |command, _| {
+                    let is_hopeless = largest < MIN_LARGE_BYTES || command.len() > largest / 2;
+                    is_hopeless.then_some(ProposeError::StorageFull)
                 });
             }
             // Any other rejection is final if it corresponds to an error for the caller.
@@ -398,9 +427,9 @@ impl Commands {
     pub(super) fn expire(
         &mut self,
         node: &mut NodeContext,
-        may_regain_space: impl Fn(&NodeContext) -> bool,
+        max_space_wait: impl Fn(&NodeContext) -> Option<Duration>,
     ) {
-        self.reject_if_disk_stays_full(node, may_regain_space);
+        self.reject_if_disk_stays_full(node, max_space_wait);
 
         let admission_limit =
             self.overload.is_held().then(|| self.admission.limit(node, &self.own.queue));
@@ -440,26 +469,27 @@ impl Commands {
 
         // Some callers wait beyond their deadline once their entry is committed, for example for
         // the restore of a backup. That is pointless if the state machine hangs.
-        let is_stalled = node.shared.with_state(|state| state.stalled_at.is_some());
+        let is_stalled = node.shared.with_state(|state| state.hangs_at.is_some());
         let will_apply_up_to = if is_stalled { None } else { Some(node.core.commit()) };
         self.own.expire(node.now, will_apply_up_to, &queue_error);
     }
 
-    /// Rejects all queued commands before their deadlines if they have waited for disk space for
+    /// Rejects the queued commands that do not fit before their deadlines, if they have waited for
     /// some time, and the shortage will not end by itself.
     fn reject_if_disk_stays_full(
         &mut self,
         node: &mut NodeContext,
-        may_regain_space: impl Fn(&NodeContext) -> bool,
+        max_space_wait: impl Fn(&NodeContext) -> Option<Duration>,
     ) {
-        let max_wait = SPACE_TIMEOUTS * node.env.config.election_timeout;
-        let has_waited = self.lacks_space_since.is_some_and(|since| since + max_wait <= node.now);
-        if !has_waited || may_regain_space(node) {
+        let Some(since) = self.lacks_space_since else { return };
+        if max_space_wait(node).is_none_or(|max_wait| node.now < since + max_wait) {
             return;
         }
 
-        self.own.queue.reject_all(&ProposeError::StorageFull);
-        for id in self.forwarded.clear() {
+        self.own.queue.reject_larger(self.fitting_bytes, &ProposeError::StorageFull);
+        let is_too_large =
+            |request: &ForwardedRequest| disk_bytes_of(&request.commands) > self.fitting_bytes;
+        for id in self.forwarded.remove_if(is_too_large) {
             node.respond_to(id, Err(storage_full()));
         }
     }
@@ -479,8 +509,19 @@ impl Commands {
         !self.own.queue.is_empty() || !self.forwarded.is_empty()
     }
 
-    /// Records whether the disk has space for the next commands.
-    fn note_space(&mut self, node: &NodeContext, has_space: bool) {
+    /// Takes the space for the next commands from `allowance`. Returns whether they fit.
+    fn take_space(&mut self, node: &NodeContext, allowance: &mut Allowance, bytes: u64) -> bool {
+        let has_space = allowance.take(bytes);
+        self.note_space(node, has_space);
+        if !has_space && allowance.burst_bytes > 0 {
+            self.fitting_bytes = allowance.bytes;
+        }
+        has_space
+    }
+
+    /// Records whether the disk has space for any commands.
+    pub(super) fn note_space(&mut self, node: &NodeContext, has_space: bool) {
+        self.fitting_bytes = 0;
         if has_space {
             self.lacks_space_since = None;
         } else if self.lacks_space_since.is_none() {
@@ -524,6 +565,5 @@ fn reached_limit(node: &NodeContext) -> Option<usize> {
     (core.cached_bytes() > max_bytes as u64).then_some(max_bytes)
 }
 
-/// The number of election timeouts for which commands wait on full disks. By then, the leader has
-/// heard of all space that was freed before their call.
-const SPACE_TIMEOUTS: u32 = 2;
+/// If a smaller command does not fit on the disk, no other one does either.
+const MIN_LARGE_BYTES: usize = 1 << 10;

@@ -149,6 +149,25 @@ impl Queue {
         }
     }
 
+    /// Fails each entry or atomic batch that needs more than `max_disk_bytes`.
+    pub(super) fn reject_larger(&mut self, max_disk_bytes: u64, error: &ProposeError) {
+        for lane in [&mut self.internal, &mut self.commands] {
+            let mut rest = std::mem::take(lane);
+            while !rest.is_empty() {
+                let later = rest.iter().skip(1);
+                let len = 1 + later.take_while(|(_, next)| next.continues_atomic_batch).count();
+                let bytes: u64 = rest.range(..len).map(|(command, _)| disk_bytes(command)).sum();
+
+                let batch = rest.drain(..len);
+                if bytes <= max_disk_bytes {
+                    lane.extend(batch);
+                } else {
+                    batch.for_each(|(_, caller)| caller.respond(Err(error.clone())));
+                }
+            }
+        }
+    }
+
     pub(crate) fn reject_all(&mut self, error: &ProposeError) {
         for (_, caller) in self.internal.drain(..).chain(self.commands.drain(..)) {
             caller.respond(Err(error.clone()));

@@ -164,6 +164,9 @@ impl Comparisons {
                 None
             }
             HealingMessage::Request { paused_at } => {
+                // A server that does not know of its removal must not get the state.
+                node.core.membership().member(from)?;
+
                 let can_heal = node.core.can_serve() && self.record.can_heal(from.to_raft());
                 self.has_refused_healing |= !can_heal
                     && self.is_outvoted(from)

@@ -80,7 +80,7 @@ impl Driver {
     fn expire_operations(&mut self) {
         let Self { node, commands, members, reads, snapshots, space, .. } = self;
         commands.tick(node);
-        commands.expire(node, |node| space.may_recover(node));
+        commands.expire(node, |node| space.max_wait(node));
         reads.expire(node);
         for request in node.requests.expire(node.now) {
             match request {
@@ -171,6 +171,7 @@ impl Driver {
     fn report_progress(&mut self) {
         let Self { node, members, snapshots, event_loop, .. } = self;
         node.report_silence();
+        node.ask_about_removals();
         let progress = snapshots.add_progress(members.progress(node));
         node.publish_progress(progress, &event_loop.timings);
     }

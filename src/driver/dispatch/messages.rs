@@ -25,7 +25,7 @@ impl Driver {
                 return;
             }
             self.record_contact(from, &message.body);
-            self.leader_watch.handle_message(&self.node, from.to_raft());
+            self.leader_watch.handle_message(&self.node, from.to_raft(), &message.body);
         }
 
         match message.body {
@@ -131,6 +131,7 @@ impl Driver {
             Probe::Health(message) => {
                 health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
             }
+            Probe::Removal(message) => node.handle_removal_message(from, &message),
             Probe::Replacement(message) => {
                 if let Some(response) = members.replacements.handle_message(node, from, message) {
                     node.send_probe(from, response);

@@ -7,8 +7,10 @@
 
 use std::time::{Duration, Instant};
 
+mod commit_stall;
 mod readiness;
 
+use self::commit_stall::CommitStall;
 use self::readiness::Readiness;
 use super::context::NodeContext;
 use super::messages::DiskState;
@@ -39,6 +41,7 @@ pub(super) struct HealthExchange {
     /// of each link.
     tests: Vec<PendingTest>,
     readiness: Readiness,
+    commit_stall: CommitStall,
 }
 
 /// A test whose result another member awaits.
@@ -80,6 +83,7 @@ impl HealthExchange {
     pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
         let now = node.core.now();
         self.readiness.tick(node, disk);
+        self.commit_stall.tick(node);
 
         // The leader learns at once when a full disk or a lag begins or ends.
         let is_behind =
@@ -147,6 +151,9 @@ impl HealthExchange {
                 // Respond at once with this server's own report.
                 self.update_report(node, disk);
                 self.respond(node, from, stamp, ResponseCause::RequestReceived);
+                if let Some(stall) = self.commit_stall.report(node) {
+                    node.send_probe_to(from, stall);
+                }
 
                 // Each requested test gets a response of its own when it has passed.
                 for peer in peers {
@@ -189,6 +196,7 @@ impl HealthExchange {
                     node.core.observe().handle_link(from, peer, requested_at);
                 }
             }
+            HealthMessage::Stalled { cause } => self.commit_stall.handle_report(node, from, cause),
         }
     }
 
@@ -215,7 +223,7 @@ impl HealthExchange {
 
     /// Returns whether this server needs ticks to become ready again.
     pub(super) fn is_busy(&self) -> bool {
-        self.readiness.is_busy()
+        self.readiness.is_busy() || self.commit_stall.is_busy()
     }
 
     /// Refreshes the report of this server, and passes it to the local model of health.

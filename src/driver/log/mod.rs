@@ -84,21 +84,21 @@ impl LogWriter {
             Err(StorageError::Compacted { .. }) => node.core.handle_fetched(fetch, Vec::new()),
             Err(error) if error.is_out_of_files() => {
                 node.shared.warn_out_of_files(&error);
-                node.core.handle_fetch_failed();
+                node.core.handle_fetch_failed(fetch);
             }
-            Err(error) => Self::fetch_failed(node, &fetch, error),
+            Err(error) => Self::fetch_failed(node, fetch, error),
         }
     }
 
     /// Stops the node because its log is unreadable, unless a snapshot can repair the log.
-    fn fetch_failed(node: &mut NodeContext, fetch: &Fetch, error: StorageError) {
+    fn fetch_failed(node: &mut NodeContext, fetch: Fetch, error: StorageError) {
         // The state contains the effects of applied entries, so a snapshot can replace them.
         let first_position = node.core.positions().of(EntryIndex(fetch.range.start));
         let is_applied = first_position <= node.core.applied().index;
         if is_applied && let Some(maintenance) = &node.env.maintenance {
             let is_corruption = maintenance.note_corruption(&error);
             if is_corruption {
-                node.core.handle_fetch_failed();
+                node.core.handle_fetch_failed(fetch);
                 return;
             }
         }

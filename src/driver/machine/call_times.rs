@@ -17,6 +17,7 @@ pub(super) struct CallTimes {
     capture: Timer,
     has_warned_of_apply: bool,
     has_warned_of_capture: bool,
+    has_warned_of_reader: bool,
 }
 
 /// The duration of one call.
@@ -34,11 +35,16 @@ impl CallTimes {
             capture: Timer::for_capture(env),
             has_warned_of_apply: false,
             has_warned_of_capture: false,
+            has_warned_of_reader: false,
         }
     }
 
     /// Records a call that has applied these commands, and warns if it is the first slow one.
-    pub(super) fn applied(&mut self, time: CallTime, commands: &[LogId], shared: &SharedNode) {
+    pub(super) fn applied(&mut self, mut time: CallTime, commands: &[LogId], shared: &SharedNode) {
+        let reader_wait = shared.applying.take_reader_wait();
+        self.waited_for_reader(reader_wait, shared);
+        time.total = time.total.saturating_sub(reader_wait);
+
         self.apply.record(time.total);
         if time.total < SLOW || self.has_warned_of_apply {
             return;
@@ -57,6 +63,18 @@ impl CallTimes {
             commands = commands.len(),
             "`apply` took {ms} ms{advice}"
         );
+    }
+
+    fn waited_for_reader(&mut self, time: Duration, shared: &SharedNode) {
+        if time >= SLOW && !self.has_warned_of_reader {
+            self.has_warned_of_reader = true;
+            tracing::warn!(
+                parent: &shared.span,
+                "commands waited {} ms for a reader of the state; copy the data in the closure of \
+                 `read` or `read_stale`, and do slow work after it",
+                time.as_millis()
+            );
+        }
     }
 
     /// Records a call that has captured the state.

@@ -1,4 +1,4 @@
-//! Finds the size of a state without writing it to the disk, so that it can be streamed.
+//! Finds the size of a database without writing it to the disk, so that it can be streamed.
 
 use std::task::{Context, Poll};
 
@@ -42,15 +42,9 @@ impl Snapshot for Counted {
 
 async fn count_bytes(state: Box<dyn Snapshot>) -> Result<u64, BoxError> {
     let mut total = 0;
-    let mut next_yield = YIELD_BYTES;
+    let mut pauses = Pauses::default();
     let mut sink = Inspect(|cx: &mut Context<'_>, bytes: &[u8]| {
-        // This sink never has to wait, so a large state would keep other tasks from running.
-        if total >= next_yield {
-            next_yield = total + YIELD_BYTES;
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-
+        std::task::ready!(pauses.poll_before(cx, bytes.len()));
         total += bytes.len() as u64;
         Poll::Ready(Ok(bytes.len()))
     });
@@ -59,4 +53,23 @@ async fn count_bytes(state: Box<dyn Snapshot>) -> Result<u64, BoxError> {
     Ok(total)
 }
 
-const YIELD_BYTES: u64 = 256 << 10;
+/// Lets other tasks run while a large state is written to a sink that never has to wait.
+#[derive(Default)]
+pub(super) struct Pauses {
+    bytes_since_pause: usize,
+}
+
+impl Pauses {
+    /// Returns `Ready` if a write of this size may follow now.
+    pub(super) fn poll_before(&mut self, cx: &Context<'_>, bytes: usize) -> Poll<()> {
+        if self.bytes_since_pause >= YIELD_BYTES {
+            self.bytes_since_pause = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.bytes_since_pause += bytes;
+        Poll::Ready(())
+    }
+}
+
+const YIELD_BYTES: usize = 256 << 10;

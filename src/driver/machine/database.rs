@@ -9,6 +9,7 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use super::applier::Applier;
+use super::buffered::buffered_copies;
 use super::counted::with_counted_size;
 use super::disk_failure::machine_failed;
 use super::task_state::Database;
@@ -137,6 +138,10 @@ impl Applier {
         }
 
         let captured = match unknown_size {
+            UnknownSize::Count if self.is_state_in_memory().await => {
+                let captured = self.capture_copies(meta.log_id, 1).await;
+                captured.map(|mut states| buffered_copies(states.remove(0), copies))
+            }
             UnknownSize::Count => {
                 self.capture_copies(meta.log_id, copies + 1).await.map(with_counted_size)
             }
@@ -150,6 +155,11 @@ impl Applier {
         }
 
         Ok(JobDone::ApplierIdle)
+    }
+
+    /// Returns whether the state machine reports no stored position, so that it is no database.
+    async fn is_state_in_memory(&mut self) -> bool {
+        self.machine.applied().await.is_ok_and(|applied| applied == LogId::default())
     }
 
     /// Starts a job that exports the captured `states` together with the client sessions.

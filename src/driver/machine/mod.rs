@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 mod access;
 mod advice;
 pub(super) mod applier;
+mod buffered;
 mod call_times;
 mod callbacks;
 mod commands;

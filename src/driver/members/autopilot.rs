@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::common::tick::Tick;
+use crate::config::Config;
 use crate::core::{Core, MemberProgress};
 use crate::driver::catch_up_rounds::CatchUpRounds;
 use crate::driver::context::NodeContext;
@@ -38,7 +39,8 @@ impl Autopilot {
         let tick = env.config.tick;
         let now = duration_of_ticks(tick, core.now() - Tick::START);
         let max_silence = 2 * env.config.heartbeat_interval + tick;
-        self.observations.update(now, max_silence, core.membership(), |id| observe(core, id, tick));
+        let observe = |id| observe(core, id, &env.config);
+        self.observations.update(now, max_silence, core.membership(), observe);
     }
 
     /// Returns the next change, if the leader should make one. Call this once per tick.
@@ -167,10 +169,15 @@ pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
 
 /// Returns the current state of a member. Time is counted in ticks, because these stop while this
 /// machine is suspended. Otherwise, all servers would seem to have failed afterwards.
-fn observe(core: &Core, id: NodeId, tick: Duration) -> Option<Observation> {
+fn observe(core: &Core, id: NodeId, config: &Config) -> Option<Observation> {
+    let tick = config.tick;
     let raft_id = id.to_raft();
     let MemberProgress { matched, receives_snapshot, .. } = core.progress(raft_id)?;
-    let trailing = if receives_snapshot {
+
+    // One missing entry is too much if it blocks all commands.
+    let blocks_commits =
+        matched <= core.commit() && core.health().is_commit_stalled(config.hang_timeout());
+    let trailing = if receives_snapshot || blocks_commits {
         u64::MAX
     } else {
         core.commands_between(matched, core.last().index)

@@ -8,6 +8,7 @@ use crate::driver::messages::Inbound;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::mailbox::Rejected;
 use crate::error::Removed;
+use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::runtime::ByteReader;
 use crate::transport::{
@@ -65,6 +66,13 @@ impl Inbox for SharedNode {
         // The node may start from any stored snapshot, so this one is checked before it is stored.
         if !is_valid_snapshot(&message) {
             return Err(StreamRejected::Failed("the snapshot is invalid".to_owned()));
+        }
+
+        // A server may be removed while it heals. It could not start from a later state.
+        let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
+        let own_id = Self::local(self).node;
+        if membership.all_members().all(|member| member.id != own_id) {
+            return Err(StreamRejected::NotNeeded);
         }
 
         // The permit excludes other snapshots until this one is installed and restored.
@@ -211,9 +219,9 @@ mod tests {
     use crate::common::id::{GroupId, LogId};
     use crate::config::Config;
     use crate::driver::NodeState;
-    use crate::driver::messages::Budget;
+    use crate::driver::budget::Budget;
     use crate::driver::shared::status_cell::StatusCell;
-    use crate::membership::{Member, Membership};
+    use crate::membership::Member;
     use crate::results::status::Status;
     use crate::storage::{MemorySnapshotStore, SnapshotMeta, SnapshotStore as _};
     use crate::transport::RaftMessage;
@@ -258,7 +266,11 @@ mod tests {
         };
         assert!(matches!(send(Bytes::new()), Err(StreamRejected::Failed(_))), "without members");
         assert!(block_on(store.list()).unwrap().is_empty());
-        let members = Membership::first([Member::voter(2.into(), "a2").with_name("n2")]);
+        let leader = Member::voter(2.into(), "a2").with_name("n2");
+        let after_removal = Membership::first([leader.clone()]);
+        assert_eq!(send(after_removal.encode()), Err(StreamRejected::NotNeeded));
+
+        let members = Membership::first([Member::voter(1.into(), "a1"), leader]);
         assert_eq!(send(members.encode()), Ok(()));
         assert_eq!(block_on(store.list()).unwrap().len(), 1);
         // A second snapshot would replace the body of the first one, but not its length.

@@ -7,6 +7,7 @@
 mod addresses;
 mod backoff;
 pub(super) mod duplicates;
+mod errors;
 mod inbox;
 pub(super) mod network;
 pub(super) mod pending_requests;

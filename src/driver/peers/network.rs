@@ -1,8 +1,11 @@
 //! Sends messages to other servers, and tracks their addresses.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::addresses::Peers;
+use super::errors::TransportErrors;
 use crate::common::id::{ClusterId, NodeId, RaftId};
 use crate::core::Core;
 use crate::driver::env::Env;
@@ -17,6 +20,8 @@ pub(crate) struct Network {
     pub(crate) peers: Peers,
     /// The servers that the transport could not reach since the last tick.
     pub(crate) failed: Vec<RaftId>,
+    /// The last error that the transport has returned for each server, and its time.
+    send_errors: BTreeMap<NodeId, (String, Instant)>,
     /// The address of this server.
     address: Arc<str>,
     shared: Arc<SharedNode>,
@@ -33,9 +38,16 @@ impl Network {
         shared: Arc<SharedNode>,
     ) -> Self {
         let peers = Peers::new(Arc::clone(&shared.limits));
-        let failed = Vec::new();
-        let address = env.config.address.as_str().into();
-        Self { transport, peers, failed, address, shared, silent_ticks: 0, has_contact: false }
+        Self {
+            transport,
+            peers,
+            failed: Vec::new(),
+            send_errors: BTreeMap::new(),
+            address: env.config.address.as_str().into(),
+            shared,
+            silent_ticks: 0,
+            has_contact: false,
+        }
     }
 
     /// Sends a message. Returns `false` if it was certainly not sent.
@@ -108,6 +120,17 @@ impl Network {
         }
     }
 
+    /// Returns the recent errors of the transport. This is too slow for each tick.
+    pub(crate) fn errors(&self) -> TransportErrors {
+        let of_sends = self.send_errors.iter().map(|(id, (error, _))| (*id, error.clone()));
+        TransportErrors::new(self.transport.stats(), of_sends)
+    }
+
+    /// Forgets the errors that are too old to explain the present.
+    pub(crate) fn expire_errors(&mut self) {
+        self.send_errors.retain(|_, (_, at)| self.shared.now() < *at + MAX_ERROR_AGE);
+    }
+
     pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
     }
@@ -116,6 +139,13 @@ impl Network {
     fn send_message(&mut self, peer: &Peer, message: Message) -> bool {
         let Err(error) = self.transport.send(peer, message) else { return true };
         tracing::debug!(peer = %peer.address, %error, "message dropped");
+
+        // A full queue follows from another problem, and is too frequent for a text.
+        if let Some(id) = peer.id
+            && !matches!(error, TransportError::Full)
+        {
+            self.send_errors.insert(id, (error.to_string(), self.shared.now()));
+        }
 
         if let TransportError::Unreachable { .. } = error
             && let Some(id) = peer.id
@@ -130,3 +160,6 @@ impl Network {
         false
     }
 }
+
+/// Longer than the pauses after which a leader repeats an append, with the default timeouts.
+const MAX_ERROR_AGE: Duration = Duration::from_secs(20);

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use super::backoff::Backoff;
 use crate::common::id::NodeId;
 use crate::config::Config;
+use crate::driver::budget::{Budget, Permit};
 use crate::driver::internal_entry::InternalEntry;
-use crate::driver::messages::{Budget, Bundle, Permit, RequestKind};
+use crate::driver::messages::{Bundle, RequestKind};
 use crate::storage::EntryKind;
 
 /// Tracks the requests that await a response, and limits how many are sent.
@@ -119,6 +120,16 @@ impl PendingRequests {
             }
         }
         last_overdue
+    }
+
+    /// Returns the forwarded requests up to `last` whose callers have mostly left, in their order.
+    pub(crate) fn abandoned_up_to(&self, last: u64) -> Vec<u64> {
+        let is_abandoned = |request: &PendingRequest| match &request.kind {
+            RequestKind::Propose { bundle, .. } => bundle.is_abandoned(),
+            _ => false,
+        };
+        let requests = self.pending.range(..=last);
+        requests.filter(|(_, request)| is_abandoned(request)).map(|(number, _)| *number).collect()
     }
 
     /// Handles the answer of `leader` about the requests up to `last`. Those without a response end

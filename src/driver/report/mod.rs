@@ -12,6 +12,7 @@ mod lost_disks;
 pub(super) mod metrics;
 #[cfg(feature = "metrics")]
 mod peer_gauges;
+mod removals;
 pub(super) mod reporter;
 mod stalled;
 pub(super) mod timings;
@@ -20,6 +21,7 @@ use self::reporter::publish_status;
 use self::timings::Timings;
 use super::context::NodeContext;
 use crate::common::id::NodeId;
+use crate::common::tick::Tick;
 use crate::membership::Member;
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
@@ -60,7 +62,8 @@ impl NodeContext {
 
         let is_removed = self.shared.check_member().is_err();
         let events = self.core.take_health_events(is_removed, self.witness_vote);
-        let silent = self.core.health().silent().collect();
+        let silent: Vec<NodeId> = self.core.health().silent().collect();
+        self.report_transport_errors(&silent, !events.is_empty());
         self.shared.show_quietly(|status| status.silent = silent);
 
         // On a `Host`, the catalog reports a failed server once for all groups.
@@ -68,6 +71,13 @@ impl NodeContext {
             return;
         }
         for event in events {
+            if let EventKind::MemberSilent { id } = event
+                && let Some(error) = self.network.errors().of(id)
+            {
+                let server = self.member_names(&[id]);
+                tracing::warn!(parent: &self.shared.span, server, error, "the transport fails");
+            }
+
             if let EventKind::MajorityLost { silent } = &event {
                 let names = self.member_names(silent);
                 self.shared.record_with(event, names);
@@ -77,9 +87,25 @@ impl NodeContext {
         }
     }
 
+    /// Shows the errors of the transport that explain the `silent` members, or a missing leader.
+    /// They are updated once per election timeout, and if the silent members have changed.
+    fn report_transport_errors(&mut self, silent: &[NodeId], has_silence_changed: bool) {
+        let ticks = self.core.now() - Tick::START;
+        let timeout = self.env.ticks.election as u64;
+        if !ticks.is_multiple_of(timeout) && !has_silence_changed {
+            return;
+        }
+
+        self.network.expire_errors();
+        let has_problem = !silent.is_empty() || self.core.leader().is_none();
+        let errors = if has_problem { self.network.errors() } else { Default::default() };
+        let text = errors.describe(self.core.membership(), silent);
+        self.shared.show_quietly(|status| status.transport_error = text);
+    }
+
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.
     pub(super) fn publish_progress(&mut self, progress: Vec<Progress>, timings: &Timings) {
-        let is_confirmed = self.core.is_membership_known_to_quorum();
+        let is_confirmed = self.core.is_leader() && self.core.is_membership_confirmed();
         let health = self.core.health();
         self.shared.status.publish(|node, status| {
             if is_confirmed && !node.membership.is_joint() {

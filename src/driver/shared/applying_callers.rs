@@ -93,7 +93,8 @@ impl ApplyingCallers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::messages::{Budget, Presence, Responder};
+    use crate::driver::budget::Budget;
+    use crate::driver::messages::{Presence, Responder};
     use crate::storage::EntryKind;
 
     #[test]

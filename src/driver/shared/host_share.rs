@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use super::SharedNode;
 use crate::common::lock::lock;
-use crate::driver::messages::Budget;
+use crate::driver::budget::Budget;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::storage::DataDir;
 

@@ -29,7 +29,8 @@ use self::reception::SnapshotReception;
 use self::skipped_positions::SkippedPositions;
 use self::status_cell::StatusCell;
 use self::time_estimate::TimeEstimate;
-use super::messages::{Budget, Call, Inbound, JobDone};
+use super::budget::Budget;
+use super::messages::{Call, Inbound, JobDone};
 use crate::common::error_chain::Chain;
 use crate::common::gate::Gate;
 use crate::common::id::{ClusterId, NodeId};
@@ -81,6 +82,9 @@ pub(crate) struct SharedNode {
     /// Set until a recovered server has skipped ahead. Its new snapshot does not belong to the log
     /// yet, so a start after a crash needs the older ones.
     pub(crate) keeps_all_snapshots: AtomicBool,
+    /// Locked by the backup that reads a state for which the disk has no space.
+    #[cfg(feature = "backup")]
+    pub(crate) backup_turn: Arc<futures::lock::Mutex<()>>,
     pub(crate) reception: SnapshotReception,
     config: Mutex<SharedConfig>,
     /// Held while an application changes the settings. Protects no value, so that foreign code may
@@ -174,6 +178,8 @@ impl SharedNode {
             queries: PendingQueries::default(),
             skipped_positions: SkippedPositions::default(),
             keeps_all_snapshots: AtomicBool::new(false),
+            #[cfg(feature = "backup")]
+            backup_turn: Arc::default(),
             reception: SnapshotReception::default(),
             config: Mutex::new(SharedConfig { current: config.clone(), is_changed: false }),
             configuring: Mutex::default(),

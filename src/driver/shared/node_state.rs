@@ -134,6 +134,12 @@ impl NodeState {
         })
     }
 
+    /// Returns whether [`withholds_removal`](Self::withholds_removal) holds for any server.
+    pub(in crate::driver) fn withholds_any_removal(&self) -> bool {
+        self.membership.index() > self.confirmed_membership
+            && self.membership.last_removal_by_autopilot() > self.confirmed_membership
+    }
+
     /// Returns whether this server has been up to date at any time since its start.
     pub(in crate::driver) fn has_served(&self) -> bool {
         self.has_served_before || (self.has_joined && !self.is_catching_up)

@@ -112,9 +112,13 @@ impl LiveTransfers {
         self.transfers.retain(|&to, transfer| {
             transfer.progress.update(transfer.state.written(), node.now);
 
-            // The follower cannot catch up from a state whose following entries were compacted.
+            // The follower cannot catch up from a state whose following entries were compacted,
+            // unless it heals, and has stored them itself.
             let at = transfer.meta.log_id;
-            let is_log_compacted = at.index < node.core.base().index;
+            let base = node.core.base().index;
+            let has_entries = transfer.is_for_healing
+                && node.core.progress(to).is_some_and(|progress| progress.matched >= base);
+            let is_log_compacted = at.index < base && !has_entries;
             if is_log_compacted {
                 let reason = format!(
                     "the transfer of the state at {at} is too slow: the commands since then \

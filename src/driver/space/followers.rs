@@ -13,7 +13,7 @@ use crate::transport::probe::SpaceMessage;
 #[derive(Default)]
 pub(super) struct Succession {
     next_transfer: Option<Instant>,
-    /// Since when this leader has had no commit in its term, and no quorum with space.
+    /// Since when full followers have kept this leader from committing.
     blocked_since: Option<Instant>,
 }
 
@@ -25,10 +25,11 @@ pub(super) enum Leader {
 }
 
 impl Succession {
-    /// Returns an obstacle if full followers keep this leader from committing in its term.
+    /// Returns an obstacle if full followers keep this leader from committing.
     pub(super) fn find_obstacle(&mut self, node: &NodeContext) -> Option<Obstacle> {
-        let awaits_first_commit = node.core.is_leader() && !node.core.can_serve();
-        let is_blocked = awaits_first_commit && !quorum_has_space(node, Leader::HasSpace);
+        let is_blocked = node.core.is_leader()
+            && !quorum_has_space(node, Leader::HasSpace)
+            && (!node.core.can_serve() || has_unstorable_entry(node));
         // The wait counts only while enough followers respond, because they need the time to store
         // the rest of the log.
         if !is_blocked || !node.is_replaceable() {
@@ -60,6 +61,18 @@ impl Succession {
         self.next_transfer = Some(node.now + TRANSFER_TIMEOUTS * node.env.config.election_timeout);
         core.successor(|voter| core.health().full_disk(voter.id.to_raft()).is_none())
     }
+}
+
+/// Returns whether this leader has an entry that no other voter has, and that no quorum will have
+/// space for. It blocks each cleanup and membership change, and the next leader would discard it.
+fn has_unstorable_entry(node: &NodeContext) -> bool {
+    let core = &node.core;
+    let lacks_entry = |id: RaftId| core.progress(id).is_some_and(|it| it.matched <= core.commit());
+    let mut others = core.membership().voters().map(|voter| voter.id.to_raft());
+    core.last().index > core.commit()
+        && others.all(|id| id == core.raft_id() || lacks_entry(id))
+        && !quorum_will_have_space(node, Leader::HasSpace)
+        && spare_bytes_of_quorum(node) == 0
 }
 
 /// Sends entries again to a follower whose shortage has ended.

@@ -12,7 +12,7 @@
 //! groups.
 
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 mod cleanup;
 mod followers;
@@ -45,6 +45,12 @@ pub(super) struct Space {
     is_store_full: bool,
     /// Whether a snapshot can be expected to free space soon.
     can_take_snapshot: bool,
+    /// Whether several attempts have shown that the next snapshot does not fit.
+    is_snapshot_too_large: bool,
+    /// During the upload of a backup: the size of the earlier entries that no snapshot has.
+    unsaved_before_upload: Option<u64>,
+    /// The time since which commands lack space that no compaction or other leader will provide.
+    hopeless_since: Option<Instant>,
     refusal: Option<Refusal>,
     /// The shortage at the last tick, and its beginning.
     shortage: Option<(Shortage, Instant)>,
@@ -88,6 +94,9 @@ impl Space {
             state_bytes: snapshots.state_bytes,
             is_store_full: false,
             can_take_snapshot: true,
+            is_snapshot_too_large: false,
+            unsaved_before_upload: None,
+            hopeless_since: None,
             refusal: None,
             shortage: None,
             level: DiskSpace::Enough,
@@ -229,6 +238,10 @@ impl Space {
         self.state_bytes = snapshots.state_bytes;
         let is_automatic = node.env.config.snapshot_after_entries > 0;
         self.can_take_snapshot = is_automatic && !is_restoring && !snapshots.is_too_large;
+        self.is_snapshot_too_large = snapshots.is_too_large;
+        let unsaved_bytes =
+            self.unsaved_before_upload.unwrap_or_else(|| node.core.bytes_after_snapshot());
+        self.unsaved_before_upload = is_restoring.then_some(unsaved_bytes);
         self.note_refused_snapshot(node);
 
         // Reserve that space. `room` describes what is left, and is `None` if no limit is known.
@@ -252,6 +265,9 @@ impl Space {
             && node.core.health().has_full_peer()
             && !followers::quorum_has_space(node, Leader::HasSpace);
         node.shared.load.set_has_full_followers(has_full_followers);
+
+        let is_hopeless = (shortage.is_some() || has_full_followers) && !self.may_recover(node);
+        self.hopeless_since = is_hopeless.then(|| self.hopeless_since.unwrap_or(node.now));
 
         match room {
             Some(room) => pressure(room, shortage, self.claim.pending_bytes),
@@ -331,15 +347,39 @@ impl Space {
             })
     }
 
-    /// Returns whether a compaction or another leader may end the wait of commands.
-    pub(super) fn may_recover(&self, node: &NodeContext) -> bool {
-        let will_have_space = !matches!(self.shortage, Some((Shortage::Lasting, _)));
+    /// Returns how long a command waits for space before it is rejected, or `None` if a compaction
+    /// or another leader may end that wait.
+    pub(super) fn max_wait(&self, node: &NodeContext) -> Option<Duration> {
+        if self.may_recover(node) {
+            return None;
+        }
+
+        // Waiting commands hold the connections that reads need. So after a lasting shortage, a
+        // command waits only until the leader has heard of the space that was freed before it.
+        let config = &node.env.config;
+        let patience = SPACE_TIMEOUTS * config.election_timeout;
+        let has_lasted = self.hopeless_since.is_some_and(|since| since + patience <= node.now);
+        Some(if has_lasted { config.election_timeout / 4 } else { patience })
+    }
+
+    fn may_recover(&self, node: &NodeContext) -> bool {
+        let will_have_space = self.shortage.is_none_or(|(shortage, _)| self.will_compact(shortage));
         if !node.core.is_leader() {
             return will_have_space;
         }
 
         let leader = if will_have_space { Leader::HasSpace } else { Leader::Full };
         followers::quorum_will_have_space(node, leader)
+    }
+
+    /// Returns whether a compaction will end a shortage. It needs a snapshot, which must fit.
+    fn will_compact(&self, shortage: Shortage) -> bool {
+        shortage == Shortage::UntilCompaction && !self.is_snapshot_too_large
+    }
+
+    /// Returns whether an operator has allowed a cleanup, and this leader has some of it left.
+    pub(super) fn is_cleaning_up(&self, node: &NodeContext) -> bool {
+        self.cleanup.remaining_bytes(node) > 0
     }
 
     /// Returns whether commands have no space, and this will not end within a moment.
@@ -376,7 +416,12 @@ impl Space {
     fn current_claim(&self, node: &NodeContext) -> Claim {
         let core = &node.core;
         let uncommitted = core.uncommitted_bytes();
-        let unsaved = core.bytes_after_snapshot().max(uncommitted);
+        let mut unsaved = core.bytes_after_snapshot().max(uncommitted);
+
+        // An uploaded backup replaces the state, so it adds only its excess to the next snapshot.
+        if let Some(earlier_bytes) = self.unsaved_before_upload {
+            unsaved -= unsaved.saturating_sub(earlier_bytes).min(self.claim.snapshot_bytes);
+        }
 
         // A group whose followers are full must not keep the others from writing.
         let can_commit = core.is_leader() && followers::quorum_has_space(node, Leader::HasSpace);
@@ -556,6 +601,7 @@ impl Space {
         let may_spare = self.level == DiskSpace::Full && !must_compact_first;
         let usual_spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
         let spare_bytes = catalog_spare_bytes(node).unwrap_or(usual_spare_bytes);
+        let is_compacting = self.will_compact(shortage);
         SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes: self.state_bytes }
     }
 }
@@ -639,6 +685,9 @@ const FULL_STORE: Room = Room {
     recommended: 0,
     nodes: 1,
 };
+/// The election timeouts for which the first commands wait on full disks. A shortage may look
+/// lasting for a moment, and a database measures its space only once per second.
+const SPACE_TIMEOUTS: u32 = 2;
 /// The uncommitted commands of all leaders on a disk may be this part of the commands that fit.
 const UNCOMMITTED_PART: u64 = 4;
 /// The number of election timeouts for which a refused entry counts. A leader repeats an append

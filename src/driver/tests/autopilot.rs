@@ -184,7 +184,10 @@ impl Timeline {
             return;
         }
         let (seed, voters) = (self.seed, self.membership.voters().count() as u64);
-        let min = self.membership.autopilot.min_quorum.max(1);
+        let min = match self.membership.autopilot.min_quorum {
+            0 => 3,
+            count => count,
+        };
         let failed = self.membership.members().filter(|member| self.down.contains_key(&member.id));
         for member in failed {
             assert!(member.role == Role::Voter && voters <= min, "seed {seed}: {member:?} stays");

@@ -18,7 +18,8 @@ use crate::membership::{Change, Intent};
 #[derive(Default)]
 pub(super) struct Exchange {
     successor: Option<Successor>,
-    retirement: Option<Retirement>,
+    /// The removed witnesses that this process knows, oldest first.
+    retirements: Vec<Retirement>,
 }
 
 /// A new witness that this leader prepares.
@@ -137,25 +138,30 @@ impl Exchange {
         Some(change(node, Intent::Witness(step)))
     }
 
-    /// Remembers a removed witness. The membership forgets it when the next one is added.
-    pub(super) fn note_removal(&mut self, node: &NodeContext) {
-        let members = node.core.membership();
-        if members.witness().is_none()
-            && let Some(id) = members.newest_witness()
-            && self.retirement.is_none_or(|known| known.id != id)
-        {
-            self.retirement = Some(Retirement { id, due_at: Some(Tick::START), failures: 0 });
+    /// Remembers the removed witnesses. The membership forgets one when the next is added, so
+    /// `used` adds those whose numbers this server has stored, also before its restart.
+    pub(super) fn note_removals(&mut self, node: &NodeContext, used: impl Iterator<Item = RaftId>) {
+        let core = &node.core;
+        let members = core.membership();
+
+        // A server that lags behind may have used a witness that its membership does not have yet.
+        let is_current = core.can_serve() && core.applied().index >= core.commit();
+        let candidates = used.filter(|_| is_current).chain(members.newest_witness());
+        for id in candidates.filter(|id| Some(*id) != members.witness()) {
+            if self.retirements.iter().all(|known| known.id != id) {
+                self.retirements.push(Retirement { id, due_at: Some(Tick::START), failures: 0 });
+            }
         }
+
+        let excess = self.retirements.len().saturating_sub(MAX_RETIREMENTS);
+        self.retirements.drain(..excess);
     }
 
     /// Writes the final record of a removed witness. Otherwise, its object would elect a server
     /// that is restored from an old disk image at any later time, which causes split brain.
     pub(super) fn retire(&self, node: &NodeContext) -> Option<Pending> {
-        let retirement = self.retirement?;
-        let due_at = retirement.due_at?;
-        if node.core.now() < due_at {
-            return None;
-        }
+        let is_due = |known: &&Retirement| known.due_at.is_some_and(|due| due <= node.core.now());
+        let retirement = self.retirements.iter().rfind(is_due)?;
 
         // Waits until all voters know of the removal. A voter that does not could campaign, read
         // the final record, and shut down with an error.
@@ -174,10 +180,8 @@ impl Exchange {
 
     /// Handles the result of [`retire`](Self::retire).
     pub(super) fn retired(&mut self, node: &NodeContext, id: RaftId, is_done: bool) {
-        let Some(retirement) = &mut self.retirement else { return };
-        if retirement.id != id {
-            return;
-        }
+        let known = self.retirements.iter_mut().find(|known| known.id == id);
+        let Some(retirement) = known else { return };
 
         // An object that is really lost never returns, so the attempts become rare.
         let pause = health_read_ticks(node) << retirement.failures.min(MAX_DOUBLINGS);
@@ -275,5 +279,7 @@ fn change(node: &NodeContext, intent: Intent) -> Next {
 /// The election timeouts after which the leader reads a new object again, if the other server has
 /// not found it.
 const CREATION_TIMEOUTS: u64 = 5;
+/// More than the witnesses whose numbers a server stores.
+const MAX_RETIREMENTS: usize = 16;
 /// How often the pause between two attempts to write a final record doubles.
 const MAX_DOUBLINGS: u32 = 6;

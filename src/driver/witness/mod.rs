@@ -140,7 +140,7 @@ impl Witnessing {
         self.numbers.tick(node.core.now(), health_read_ticks(node));
 
         // Find out whether an old witness must be retired, or a successor is needed.
-        self.exchange.note_removal(node);
+        self.exchange.note_removals(node, self.numbers.witnesses());
         let problem = self.health.problem.as_ref();
         self.exchange.select_successor(node, problem, self.is_tested, &mut self.nonces);
 

@@ -99,6 +99,11 @@ impl RecordNumbers {
         }
     }
 
+    /// Returns the last witnesses that this server has used.
+    pub(super) fn witnesses(&self) -> impl Iterator<Item = RaftId> {
+        self.known.iter().map(|(witness, _)| *witness)
+    }
+
     pub(super) fn highest(&self, witness: RaftId) -> u64 {
         number_of(&self.known, witness)
     }

@@ -167,7 +167,8 @@ impl Raft {
                 deadline: attempt.deadline,
                 permit: permit.split_off(bytes_of(&command)),
                 kind,
-                may_take_long: false,
+                // A companion proposes migrations and the like.
+                may_take_long: matches!(attempt.presence, Presence::Internal),
                 continues_atomic_batch: index > 0,
                 has_entry_index: false,
                 follows_unknown: attempt.follows_unknown,

@@ -40,6 +40,27 @@ fn settled(group: u64, placed_at: u64) -> CatalogCommand {
 }
 
 #[test]
+fn repair_does_not_undo_a_later_placement() {
+    let repair = |placed_at, replicas: &[PlannedReplica]| CatalogCommand::Repair {
+        group: 7,
+        placed_at,
+        place: Box::new(place(7, replicas)),
+    };
+    let mut catalog = Catalog::default();
+    apply(&mut catalog, 1, create(7, &[replica(1, 1)])).unwrap();
+    apply(&mut catalog, 2, settled(7, 1)).unwrap();
+    let by_operator = [replica(1, 1), replica(2, 2)];
+    apply(&mut catalog, 3, place(7, &by_operator)).unwrap();
+
+    let repaired = [replica(1, 1), replica(3, 3)];
+    apply(&mut catalog, 4, repair(1, &repaired)).unwrap_err();
+    assert_eq!(catalog.groups[&7].replicas, by_operator);
+
+    apply(&mut catalog, 5, repair(3, &repaired)).unwrap();
+    assert_eq!(catalog.groups[&7].replicas, repaired);
+}
+
+#[test]
 fn moved_group_discards_old_replicas_when_settled() {
     let mut catalog = Catalog::default();
     let old = [replica(1, 1), replica(2, 2), replica(3, 3)];

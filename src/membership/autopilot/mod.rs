@@ -33,7 +33,8 @@ pub struct AutopilotConfig {
     pub last_contact_threshold: Duration,
     /// A server that lacks more log entries is unhealthy. Defaults to 250.
     pub max_trailing_logs: u64,
-    /// Failed voters are not removed if fewer voters would remain. Defaults to 0.
+    /// Failed voters are not removed if fewer voters would remain. Defaults to 0, which keeps
+    /// three: a cluster of two tolerates no failure, and a second voter may have failed unnoticed.
     pub min_quorum: u64,
     /// The time for which a learner must be healthy before it becomes a voter. Defaults to 0: it
     /// becomes a voter when it has caught up.
@@ -111,7 +112,8 @@ impl Membership {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum ServerHealth {
-    /// The server lacks more log entries than allowed.
+    /// The server lacks more log entries than allowed, or one that keeps the cluster from
+    /// [committing](crate::Health::CommitsStalled).
     Behind = 0,
     /// The server responds and has almost all log entries.
     Healthy = 1,
@@ -341,9 +343,14 @@ impl Observations {
 /// to keep, and a witness needs exactly two.
 fn has_spare_voter(membership: &Membership) -> bool {
     let voters = membership.voters().count() as u64;
-    voters > membership.autopilot.min_quorum.max(1) && !membership.has_witness()
+    let min_voters = match membership.autopilot.min_quorum {
+        0 => DEFAULT_MIN_VOTERS,
+        count => count,
+    };
+    voters > min_voters && !membership.has_witness()
 }
 
+const DEFAULT_MIN_VOTERS: u64 = 3;
 /// How many times as long a server may be silent after it has announced its shutdown.
 /// The documentation of [`AutopilotConfig::dead_server_timeout`] contains this number.
 const SHUTDOWN_FACTOR: u32 = 6;

@@ -7,6 +7,7 @@ fn config() -> AutopilotConfig {
     AutopilotConfig {
         cleanup_dead_servers: true,
         dead_server_timeout: 10 * SECOND,
+        min_quorum: 1,
         ..AutopilotConfig::default()
     }
 }
@@ -43,6 +44,14 @@ fn observation(silent_for: Duration) -> Observation {
 
 fn removes(id: u64) -> Option<Change> {
     Some(Change::Remove(NodeId::from(id)))
+}
+
+#[test]
+fn three_voters_remain_by_default() {
+    let default = || AutopilotConfig { min_quorum: 0, ..config() };
+    let [three, four] = [3, 4].map(|voters| cluster(voters, default()));
+    assert_eq!(observed(&three, &[(3, 11)]).next_removal(&three), None);
+    assert_eq!(observed(&four, &[(3, 11)]).next_removal(&four), removes(3));
 }
 
 #[test]

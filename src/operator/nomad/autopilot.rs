@@ -17,7 +17,7 @@ use crate::membership::{
 };
 use crate::operator::OperatorApi;
 use crate::operator::call::ApiReply;
-use crate::results::status::{Progress, Status};
+use crate::results::status::{Health, Progress, Status};
 
 /// The settings, with the keys and their order as in Nomad.
 #[derive(Serialize)]
@@ -45,6 +45,9 @@ struct Report {
     leader: String,
     servers: Vec<NomadServer>,
     voters: Vec<String>,
+    /// The reason why nothing commits. Nomad has no such field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outage: Option<String>,
 }
 
 /// The health of a server, with the keys and their order as in Nomad.
@@ -242,12 +245,14 @@ impl OperatorApi {
         let is_healthy_id =
             |id: NodeId| members.iter().any(|member| member.id == id && is_healthy(member));
         let voters = servers.iter().filter(|server| server.voter);
+        let outage = status.commit_stall.clone().map(|cause| Health::CommitsStalled { cause });
         let report = Report {
             failure_tolerance: self.tolerated_failures(&status.membership, is_healthy_id),
-            healthy: servers.iter().all(|server| server.healthy),
+            healthy: outage.is_none() && servers.iter().all(|server| server.healthy),
             leader: status.leader.map(|id| id.to_string()).unwrap_or_default(),
             voters: voters.map(|voter| voter.id.clone()).collect(),
             servers,
+            outage: outage.map(|health| health.to_string()),
         };
 
         let code = if report.healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };

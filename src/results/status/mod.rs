@@ -99,6 +99,9 @@ pub struct Status {
     /// members, a server without a leader knows only the failures that its transport reports. A
     /// follower lists at most its leader: use [`Raft::progress`](crate::Raft::progress) there.
     pub silent: Vec<NodeId>,
+    /// The errors of the transport that explain the [`silent`](Self::silent) members, or a missing
+    /// leader.
+    pub transport_error: Option<String>,
     /// The servers that have lost their disks and are not back yet, with what each one waits for.
     /// The members and the server itself know this.
     pub lost_disks: Vec<LostDisk>,
@@ -126,6 +129,8 @@ pub struct Status {
     /// had committed at their first contact.
     pub(crate) is_catching_up: bool,
     pub(crate) impairment: Option<Impairment>,
+    /// The reason why the leader commits nothing.
+    pub(crate) commit_stall: Option<String>,
     pub(crate) has_diverged: bool,
     /// Whether the state machine has not returned from a command for long, also if it is busy.
     pub(crate) is_busy_for_long: bool,
@@ -167,6 +172,7 @@ impl Status {
             stalled_at: None,
             progress: Vec::new(),
             silent: Vec::new(),
+            transport_error: None,
             lost_disks: Vec::new(),
             witness: None,
             alone_since: None,
@@ -178,6 +184,7 @@ impl Status {
             has_joined: false,
             is_catching_up: false,
             impairment: None,
+            commit_stall: None,
             has_diverged: false,
             is_busy_for_long: false,
             restore_notice: None,
@@ -260,6 +267,10 @@ impl Status {
                 Some(since) => Health::DiskStalled { since },
                 None => Health::NoLeader { since: no_leader_since },
             };
+        }
+
+        if let Some(cause) = &self.commit_stall {
+            return Health::CommitsStalled { cause: cause.clone() };
         }
 
         match self.impairment {
@@ -359,6 +370,13 @@ pub enum Health {
         /// The description of the work.
         work: String,
     },
+    /// The leader has committed none of its pending entries for a
+    /// [request timeout](crate::Config::request_timeout), for example because a proxy refuses a
+    /// large message. Full disks are no such cause, because their servers still serve reads.
+    CommitsStalled {
+        /// The voters that do not store the entries, with the errors of the leader's transport.
+        cause: String,
+    },
 }
 
 impl fmt::Display for Health {
@@ -366,6 +384,7 @@ impl fmt::Display for Health {
         match self {
             Self::Busy { work } => f.write_str(work),
             Self::CatchingUp => f.write_str("catching up with the leader"),
+            Self::CommitsStalled { cause } => write!(f, "nothing can commit: {cause}"),
             Self::DiskStalled { .. } => f.write_str("waiting for the disk"),
             Self::Diverged => f.write_str(DIVERGED),
             Self::ExecutorStalled => f.write_str(EXECUTOR_STALLED),

@@ -54,6 +54,8 @@ pub struct Connector {
     preferred: Mutex<BTreeMap<String, Preference>>,
     /// The result of the last successful lookup of each name.
     resolved: Mutex<BTreeMap<String, Resolved>>,
+    /// The time for which that result may replace a failed or slow lookup, if it is limited.
+    max_fallback_age: Option<Duration>,
 }
 
 /// The address with which the next connection to a name begins.
@@ -66,6 +68,7 @@ struct Preference {
 #[derive(Default)]
 struct Resolved {
     addresses: Vec<String>,
+    expires_at: Option<Instant>,
     /// The address of the last successful connection.
     last_used: Option<String>,
     has_failed_lookup: bool,
@@ -121,7 +124,20 @@ impl From<ConnectError> for io::Error {
 impl Connector {
     /// Creates a connector that uses the sockets of `net`.
     pub fn new(runtime: Arc<dyn Runtime>, net: Arc<dyn Net>) -> Self {
-        Self { runtime, net, preferred: Mutex::default(), resolved: Mutex::default() }
+        Self {
+            runtime,
+            net,
+            preferred: Mutex::default(),
+            resolved: Mutex::default(),
+            max_fallback_age: None,
+        }
+    }
+
+    /// Limits the use of the last known addresses, for callers that do not authenticate their
+    /// peer. The name may have been deleted, and its address given to a stranger.
+    #[cfg(feature = "http-client")]
+    pub(crate) fn limit_fallback(self, max_age: Duration) -> Self {
+        Self { max_fallback_age: Some(max_age), ..self }
     }
 
     /// Connects to `address`, performs `handshake` on the new connection, and returns its result.
@@ -207,6 +223,7 @@ impl Connector {
     /// A joining server needs several short-lived connections at the same time. If each of them
     /// waited for a slow lookup, they might never all be open together.
     async fn resolve(&self, name: &str) -> io::Result<Vec<String>> {
+        self.forget_if_expired(name);
         let pending_lookup = self.take_pending_lookup(name);
         let lookup = pending_lookup.unwrap_or_else(|| self.new_lookup(name));
 
@@ -225,6 +242,14 @@ impl Connector {
                 }
                 Ok(trusted)
             }
+        }
+    }
+
+    fn forget_if_expired(&self, name: &str) {
+        let mut cache = lock(&self.resolved);
+        let expires_at = cache.get(name).and_then(|known| known.expires_at);
+        if expires_at.is_some_and(|expires_at| expires_at <= self.runtime.now()) {
+            cache.remove(name);
         }
     }
 
@@ -283,6 +308,7 @@ impl Connector {
 
         let known = cache.entry(name.to_owned()).or_default();
         known.addresses = addresses;
+        known.expires_at = self.max_fallback_age.map(|age| self.runtime.now() + age);
         known.has_failed_lookup = false;
     }
 

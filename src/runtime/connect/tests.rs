@@ -40,11 +40,11 @@ async fn connect(connector: &Connector, address: &str) -> Result<BoxStream, Conn
     connector.connect(address, LIMIT, |stream| ready(Ok(stream))).await
 }
 
-/// Returns how long it takes to connect, in milliseconds.
+/// Returns how long it takes to connect, in milliseconds, without the short round trip.
 async fn duration(sim: &Sim, connector: &Connector, address: &str) -> u128 {
     let began = sim.elapsed();
     connect(connector, address).await.unwrap();
-    (sim.elapsed() - began).as_millis()
+    (sim.elapsed() - began).as_millis() / 10 * 10
 }
 
 fn text(error: &ConnectError) -> String {
@@ -116,6 +116,20 @@ fn addresses_that_have_never_worked_do_not_replace_a_slow_lookup() {
         assert!(connect(&connector, "db:1").await.is_err());
         sim.set_addresses("db", &["10.0.0.1"]);
         assert_eq!(duration(&sim, &connector, "db:1").await, 6_000);
+    });
+}
+
+#[cfg(feature = "http-client")]
+#[test]
+fn limited_fallback_forgets_the_addresses_of_a_deleted_name() {
+    with_connector(|sim, connector| async move {
+        let connector = connector.limit_fallback(10 * LIMIT);
+        connect(&connector, "db-1:1").await.unwrap();
+        sim.fail_lookups(true);
+        connect(&connector, "db-1:1").await.unwrap();
+
+        connector.runtime.timer(connector.runtime.now() + 10 * LIMIT).await;
+        assert!(connect(&connector, "db-1:1").await.is_err());
     });
 }
 

@@ -246,12 +246,12 @@ pub(super) async fn connect(process: &SimProcess, address: &str) -> io::Result<B
     establish(process, address)
 }
 
-/// Draws the time to reach `address`. Returns `None` if the traffic is cut in either direction.
+/// Draws the round trip to `address`. Returns `None` if the traffic is cut in either direction.
 fn connect_latency(process: &SimProcess, address: &str) -> Option<Duration> {
     let mut state = process.sim.lock();
     let peer = state.net.listeners.get(address).map(|queue| queue.process);
     let link = state.net.link(process.id, peer.unwrap_or(process.id));
-    let latency = draw(&mut state.rng, &link.latency);
+    let latency = 2 * draw(&mut state.rng, &link.latency);
 
     // A refusal cannot cross a partition either.
     let owner =

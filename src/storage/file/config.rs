@@ -10,6 +10,9 @@ use crate::storage::StorageError;
 pub struct FileStoreConfig {
     /// The size of a segment in bytes, from 4 KiB to 1 GiB. Defaults to 64 MiB. A larger batch gets
     /// a larger segment.
+    ///
+    /// Below 128 KiB, the log [reserves](crate::guide::sizing#when-the-disk-is-full) too little for
+    /// the membership changes on a full disk, and logs a warning. Such sizes are for tests.
     pub segment_bytes: u64,
 }
 
@@ -23,6 +26,13 @@ impl FileStoreConfig {
     /// Returns an error if a setting is out of range.
     pub(in crate::storage) fn check(&self) -> Result<(), StorageError> {
         if (4096..=1 << 30).contains(&self.segment_bytes) {
+            if self.segment_bytes < MIN_SAFE_SEGMENT_BYTES {
+                tracing::warn!(
+                    self.segment_bytes,
+                    "such small segments leave too little reserve for a full disk; use 128 KiB or \
+                     more"
+                );
+            }
             return Ok(());
         }
         let reason = format!("segment_bytes is {}, not 4 KiB to 1 GiB", self.segment_bytes);
@@ -30,3 +40,5 @@ impl FileStoreConfig {
         Err(StorageError::io("opening the log")(error))
     }
 }
+
+const MIN_SAFE_SEGMENT_BYTES: u64 = 128 << 10;

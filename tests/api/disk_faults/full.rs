@@ -7,12 +7,12 @@ use kontiki::{DiskSpace, EventKind, GroupId, ProposeError};
 use super::{Server, events, group, read, write};
 use crate::machines::{LIMIT, Machines, SECOND, run, start};
 
-fn set_free(machines: &Machines, bytes: u64) {
+pub(super) fn set_free(machines: &Machines, bytes: u64) {
     (1..=3).for_each(|n| machines.sim.set_free_disk_bytes(n, Some(bytes)));
 }
 
 /// Lets the state grow until it does not fit. Returns what was acknowledged.
-async fn fill(machines: &Machines, node: &Server) -> String {
+pub(super) async fn fill(machines: &Machines, node: &Server) -> String {
     let (command, mut all) = ("+".repeat(2_000), String::new());
     loop {
         match node.propose(&command).await {

@@ -21,6 +21,8 @@ mod descriptors;
 mod full;
 mod guards;
 #[cfg(feature = "slow-tests")]
+mod promises;
+#[cfg(feature = "slow-tests")]
 mod schedule;
 #[cfg(feature = "slow-tests")]
 mod ways_out;

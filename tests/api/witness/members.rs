@@ -189,6 +189,29 @@ fn removed_witness_is_retired_when_its_share_is_mounted_again() {
     });
 }
 
+/// The membership has forgotten the removed witness by then.
+#[test]
+fn removed_witness_is_retired_after_its_successor_and_a_restart() {
+    run(|machines| async move {
+        let (store, [(a, first), (b, _second)]) = machines.pair().await;
+        let name = store.names().remove(0);
+        let (before, _) = store.read(&name).await.unwrap().unwrap();
+        store.erase();
+        first.raft().change_membership(Change::RemoveWitness).await.unwrap();
+        first.raft().change_membership(Change::AddWitness).await.unwrap();
+        until(&first, WitnessStatus::Ready).await;
+
+        [a, b].into_iter().for_each(|n| machines.sim.kill(n));
+        assert!(store.replace(&name, None, before.clone()).await.unwrap());
+        let _nodes =
+            [machines.with_witness(a, &store).await, machines.with_witness(b, &store).await];
+        machines.pause(LIMIT).await;
+
+        let (after, _) = store.read(&name).await.unwrap().unwrap();
+        assert_ne!(after, before);
+    });
+}
+
 /// The witness has acknowledged the most entries, but cannot lead.
 #[test]
 fn leadership_goes_to_the_other_server() {

@@ -38,6 +38,7 @@ use self::net::MessageNet;
 /// - Messages may be duplicated, and each may be overtaken by up to four others.
 /// - Both methods are called concurrently. A message that waits in `send` delays only other
 ///   messages of the same connection.
+/// - A panic counts as an error. Lasting errors appear in the log and the status of the node.
 /// - The carrier must not corrupt messages or send them to others.
 /// - The carrier must receive only at the address of its server. With a loopback address, kontiki
 ///   assumes that no other machine can reach it.
@@ -116,7 +117,8 @@ impl Messages {
     }
 
     /// Sets the maximum length of a message in bytes. Defaults to 60,000, which fits in a datagram.
-    /// Longer data is split. The minimum is 1,000.
+    /// Longer data is split. The minimum is 1,000. If the carrier refuses messages of this length,
+    /// the transport sends shorter ones, but loses a few connections to find their length.
     #[must_use]
     pub fn max_message_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes: max_bytes.max(1_000), ..self }

@@ -12,6 +12,7 @@ use futures::channel::{mpsc, oneshot};
 use futures::future::{self, RemoteHandle};
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime};
+use kontiki_transport_tcp::supervise;
 
 use crate::connection::{Connection, MessageStream};
 use crate::packet::{HEAD_LEN, Key, Kind, Packet};
@@ -99,7 +100,8 @@ impl Net for MessageNet {
     }
 }
 
-type Accepted = (BoxStream, String);
+/// A new connection with the address of its peer, or an error of the carrier.
+type Accepted = io::Result<(BoxStream, String)>;
 
 struct MessageListener {
     connections: mpsc::Receiver<Accepted>,
@@ -112,7 +114,7 @@ struct MessageListener {
 #[async_trait]
 impl Listener for MessageListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
-        self.connections.next().await.ok_or_else(|| io::ErrorKind::NotConnected.into())
+        self.connections.next().await.unwrap_or_else(|| Err(io::ErrorKind::NotConnected.into()))
     }
 
     fn local_address(&self) -> io::Result<String> {
@@ -127,10 +129,11 @@ impl Listener for MessageListener {
 /// Passes each received message to its connection.
 async fn receive(shared: Arc<Shared>, mut accepted: mpsc::Sender<Accepted>) {
     loop {
-        let message = match shared.carrier.inner.receive().await {
+        let message = match supervise(async { shared.carrier.inner.receive().await }).await {
             Ok(message) => message,
             Err(error) => {
-                tracing::debug!(%error, "receiving a message failed");
+                // The transport reports the errors of its listener.
+                let _ = accepted.try_send(Err(error));
                 shared.runtime.timer(shared.runtime.now() + PAUSE).await;
                 continue;
             }
@@ -152,7 +155,7 @@ fn dispatch(shared: &Arc<Shared>, packet: Packet, accepted: &mut mpsc::Sender<Ac
     if opens_connection && !shared.lock().contains_key(&key) {
         let stream = shared.stream(key, packet.from.as_str().into());
         // If the accept queue is full, the stream is dropped, which closes the connection.
-        let _ = accepted.try_send((Box::new(stream), packet.from));
+        let _ = accepted.try_send(Ok((Box::new(stream), packet.from)));
         return;
     }
 
@@ -206,7 +209,7 @@ impl Shared {
         let to = to.to_owned();
         let from = self.address.clone();
         let packet = Packet { kind, key, number, from, data: data.unwrap_or_default() };
-        Box::pin(async move { carrier.inner.send(&to, packet.encode()).await })
+        Box::pin(supervise(async move { carrier.inner.send(&to, packet.encode()).await }))
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Connection>>> {
@@ -217,8 +220,8 @@ impl Shared {
 
 /// The maximum number of new connections that wait for the transport.
 const MAX_ACCEPTED: usize = 64;
-/// The pause after an error of the carrier.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The pause after an error of the carrier. The transport pauses for less, so no errors pile up.
+const PAUSE: Duration = Duration::from_millis(200);
 /// Longer durations have the same effect.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The time that the carrier may need to report that a connection was closed.

@@ -12,6 +12,7 @@ use futures::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
 use futures::stream;
+use kontiki::Chain;
 use kontiki::runtime::{BoxFuture, BoxStream, ByteReader, Listener};
 use kontiki::transport::frame::{FrameError, frame};
 use kontiki::transport::{Admission, Inbox, Message};
@@ -23,6 +24,7 @@ use crate::handshake::{
     MIN_VERSION, PEER_TOO_OLD, Purpose,
 };
 use crate::incoming::{Incoming, Slot};
+use crate::last_error::LastError;
 use crate::progress::Reporting;
 use crate::signal::timeout;
 use crate::stats::{Rejection, host_of};
@@ -36,18 +38,32 @@ pub(crate) async fn run(shared: Weak<Shared>, mut listener: Box<dyn Listener>) {
 
         match accepted {
             Ok((stream, from)) => {
+                shared.stats().accept_error = LastError::default();
                 admit(&shared, &*listener, stream, from);
                 yield_now().await;
             }
             Err(error) => {
-                tracing::debug!(%error, "failed to accept a connection");
-                if is_out_of_files(&error) {
-                    shared.report_out_of_files(&error);
-                    shared.make_room();
-                }
+                handle_accept_error(&shared, &error);
                 shared.runtime.timer(shared.runtime.now() + ACCEPT_PAUSE).await;
             }
         }
+    }
+}
+
+/// Records an error of the listener, and warns if it repeats. A single one is normal, for example
+/// if a peer resets its connection in the queue.
+fn handle_accept_error(shared: &Shared, error: &io::Error) {
+    tracing::debug!(%error, "failed to accept a connection");
+    let now = shared.runtime.now();
+    let is_repeated = shared.stats().accept_error.recent(now).is_some();
+    shared.stats().accept_error.set(error, now);
+
+    if is_out_of_files(error) {
+        shared.report_out_of_files(error);
+        shared.make_room();
+    } else if is_repeated && shared.may_warn("accept failed") {
+        let error = Chain(error).to_string();
+        tracing::warn!(error, "the transport fails to receive from other servers");
     }
 }
 

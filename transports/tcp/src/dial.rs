@@ -2,15 +2,14 @@
 //! reconnects after a failure.
 
 use std::future::poll_fn;
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::future::{Either, OptionFuture, select};
-use futures::io::{AsyncRead as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use futures::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::runtime::{BoxStream, ByteReader, ConnectError, Timer};
 use kontiki::transport::frame::{FrameError, frame, frame_head, read_frame};
 use kontiki::transport::{Inbox, Message, Peer, Traffic, TransportError};
@@ -22,11 +21,13 @@ use crate::handshake::{
 };
 use crate::machines::Machine;
 use crate::outbox::{Batch, Outbox};
+use crate::pieces::PieceSizes;
 use crate::readiness::Readiness;
 use crate::redial::{Redial, Retry};
 use crate::round_trip::{PONG_LEN, RoundTrip};
 use crate::signal::{Signal, timeout};
-use crate::{Shared, is_out_of_files, list};
+use crate::writer::{Writer, report_loss};
+use crate::{Shared, is_out_of_files, list, lock};
 
 /// Sends the messages of one outbox until it is closed or idle.
 pub(crate) async fn run(
@@ -46,6 +47,7 @@ pub(crate) async fn run(
         machine: peer.id.map(|id| shared.machines.get_or_add(id)).unwrap_or_default(),
         round_trip: RoundTrip::default(),
         readiness: Readiness::default(),
+        pieces: PieceSizes::new(shared.runtime.now()),
     };
 
     let mut dialer =
@@ -127,9 +129,12 @@ impl Dialer<'_> {
     /// Handles the loss of an open connection. Returns the pause before the next attempt.
     fn handle_connection_loss(&mut self, error: &io::Error, connected_at: Instant) -> Duration {
         tracing::debug!(peer = %self.peer.address, %error, "connection lost");
+        let now = self.shared.runtime.now();
+        self.source.outbox.record_error(error, now);
+        report_loss(self.shared, self.peer, &self.source.machine, &self.source.pieces, error);
 
         let is_member = self.peer.id.is_some() && self.source.outbox.usage().is_member;
-        let age = self.shared.runtime.now().saturating_duration_since(connected_at);
+        let age = now.saturating_duration_since(connected_at);
         let pause = self.redial.handle_loss(error, age, is_member);
 
         self.discard_messages();
@@ -140,6 +145,7 @@ impl Dialer<'_> {
     fn handle_connect_error(&mut self, error: &ConnectError, unsent: Option<&Batch>) -> Duration {
         let has_messages = unsent.is_some() || !self.source.outbox.is_empty();
         tracing::debug!(peer = %self.peer.address, error = %Chain(error), "connection failed");
+        self.source.outbox.record_error(error, self.shared.runtime.now());
         let Retry { pause, is_peer_gone } = self.redial.handle_failure(error);
 
         if has_messages {
@@ -170,6 +176,7 @@ struct MessageSource<'a> {
     machine: Arc<Machine>,
     round_trip: RoundTrip,
     readiness: Readiness,
+    pieces: PieceSizes,
 }
 
 impl MessageSource<'_> {
@@ -195,6 +202,7 @@ impl MessageSource<'_> {
     fn begin(&mut self, version: u8) {
         self.round_trip = RoundTrip::default();
         self.readiness = Readiness::default();
+        self.pieces = PieceSizes::new(self.shared.runtime.now());
 
         self.shared.count(|counters| counters.connected += 1);
         self.outbox.update_link(|link| {
@@ -210,10 +218,24 @@ impl MessageSource<'_> {
 
         let now = self.shared.runtime.now();
         self.round_trip.check(&self.shared.config, now)?;
-        self.round_trip.add_to(&mut parts, now);
+        if self.pieces.unconfirmed().is_some() {
+            // Find out soon that such writes arrive, or the next lost connection would count as
+            // their refusal.
+            self.round_trip.hurry();
+        }
+        let has_ping = self.round_trip.add_to(&mut parts, now);
 
-        let limit = self.round_trip.stall_timeout(&self.shared.config);
-        write_within(limit, self.shared, stream, parts).await?;
+        let mut writer = Writer {
+            runtime: &self.shared.runtime,
+            stream,
+            stall_timeout: self.round_trip.stall_timeout(&self.shared.config),
+            max_bytes: lock(&self.machine.piece_limit).max_bytes(now),
+            sizes: &mut self.pieces,
+        };
+        writer.write(&parts).await?;
+        if has_ping {
+            self.pieces.handle_ping();
+        }
         self.round_trip.write_ended(|| self.shared.runtime.now());
 
         self.shared.stats().sent.add(messages, bytes);
@@ -300,6 +322,7 @@ impl MessageSource<'_> {
                 Ok(None) => {}
                 Ok(Some(round_trip)) => {
                     self.machine.add_round_trip(round_trip);
+                    lock(&self.machine.piece_limit).handle_arrival(self.pieces.handle_pong());
                     self.outbox.update_link(|link| link.round_trip = Some(round_trip));
                 }
                 Err(error) => return Poll::Ready(error),
@@ -482,40 +505,6 @@ fn check_version(shared: &Shared, peer: &Peer, version: u8) -> io::Result<()> {
     Ok(())
 }
 
-async fn write(
-    shared: &Arc<Shared>,
-    stream: &mut (impl AsyncWrite + Unpin),
-    parts: Vec<Bytes>,
-) -> io::Result<()> {
-    write_within(shared.config.stall_timeout, shared, stream, parts).await
-}
-
-/// Writes and flushes `parts`. Fails if the write makes no progress for the time `limit`.
-async fn write_within(
-    limit: Duration,
-    shared: &Arc<Shared>,
-    stream: &mut (impl AsyncWrite + Unpin),
-    parts: Vec<Bytes>,
-) -> io::Result<()> {
-    let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
-    let mut rest = &mut slices[..];
-    while !rest.is_empty() {
-        let writing = stream.write_vectored(&rest[..rest.len().min(MAX_SLICES)]);
-        let written = match timeout(&shared.runtime, limit, writing).await {
-            Some(result) => result?,
-            None => return Err(io::ErrorKind::TimedOut.into()),
-        };
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        IoSlice::advance_slices(&mut rest, written);
-    }
-
-    // An encrypted connection may still have all the data in its buffer.
-    let flushed = timeout(&shared.runtime, limit, stream.flush()).await;
-    flushed.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
-}
-
 /// Sends a message with a large body, such as a snapshot, over a connection of its own. Waits until
 /// the receiver has accepted or rejected it.
 pub(crate) async fn send_stream(
@@ -529,7 +518,16 @@ pub(crate) async fn send_stream(
     let (mut stream, _version) =
         connected.map_err(|error| unreachable(Chain(&error).to_string()))?;
 
-    let sent = send_all(shared, &mut stream, head, body).await;
+    let machine = peer.id.map(|id| shared.machines.get_or_add(id)).unwrap_or_default();
+    let mut sizes = PieceSizes::new(shared.runtime.now());
+    let writer = Writer {
+        runtime: &shared.runtime,
+        stream: &mut stream,
+        stall_timeout: shared.config.stall_timeout,
+        max_bytes: lock(&machine.piece_limit).max_bytes(shared.runtime.now()),
+        sizes: &mut sizes,
+    };
+    let sent = send_all(shared, writer, head, body).await;
     if sent.is_err() {
         // Close the stream, so that the receiver does not wait for more data.
         let _ = timeout(&shared.runtime, shared.config.stall_timeout, stream.close()).await;
@@ -550,17 +548,22 @@ pub(crate) async fn send_stream(
     };
 
     // The result of the receiver takes precedence over a local error.
-    match (stream_result, sent) {
-        (Some(stream_result), _) => stream_result.map_err(TransportError::Rejected),
-        (None, Err(error)) => Err(unreachable(error.to_string())),
-        (None, Ok(())) => Err(unreachable("the stream was not acknowledged".to_owned())),
+    if let Some(stream_result) = stream_result {
+        if stream_result.is_ok() {
+            lock(&machine.piece_limit).handle_arrival(sizes.confirm_all());
+        }
+        return stream_result.map_err(TransportError::Rejected);
     }
+
+    let error = sent.err().unwrap_or_else(|| io::Error::other("the stream was not acknowledged"));
+    report_loss(shared, peer, &machine, &sizes, &error);
+    Err(unreachable(error.to_string()))
 }
 
 /// Writes the frames of a stream: the head, the chunks of the body, and the end.
 async fn send_all(
     shared: &Arc<Shared>,
-    stream: &mut BoxStream,
+    mut writer: Writer<'_>,
     head: Message,
     mut body: ByteReader,
 ) -> io::Result<()> {
@@ -568,21 +571,28 @@ async fn send_all(
     shared.stats().sent.add(1, encoded.len() as u64);
     let mut parts = vec![frame_head(KIND_MESSAGE, &encoded.parts)];
     parts.extend(encoded.parts);
-    write(shared, stream, parts).await?;
+    writer.write(&parts).await?;
 
     let mut chunk = vec![0; CHUNK_BYTES];
+    let mut sent_bytes = 0;
     loop {
-        let read = body.read(&mut chunk).await?;
+        // Neither a failure of the body nor one late in the stream is a refusal of large writes.
+        let read = body.read(&mut chunk).await;
+        if read.is_err() || sent_bytes > MAX_UNCONFIRMED_BYTES {
+            writer.sizes.confirm_all();
+        }
+        let read = read?;
         if read == 0 {
             break;
         }
-        write(shared, stream, vec![frame(KIND_CHUNK, &chunk[..read])]).await?;
+        writer.write(&[frame(KIND_CHUNK, &chunk[..read])]).await?;
+        sent_bytes += read;
 
         // A chunk counts as bytes, but not as a message.
         shared.stats().sent.add(0, read as u64);
     }
 
-    write(shared, stream, vec![frame(KIND_END, &[])]).await
+    writer.write(&[frame(KIND_END, &[])]).await
 }
 
 fn unreachable(reason: String) -> TransportError {
@@ -593,6 +603,6 @@ const CLOSED_IN_HANDSHAKE: &str = "the peer has closed the connection; unless it
     the two servers differ in their secret or certificates";
 /// The time after which the check of a closed connection bypasses the lookup.
 const MAX_CHECK_DELAY: Duration = Duration::from_millis(10);
-/// The maximum number of buffers in one write.
-const MAX_SLICES: usize = 64;
+/// More than a transport over HTTP or messages sends before it notices a refusal.
+const MAX_UNCONFIRMED_BYTES: usize = 1 << 20;
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;

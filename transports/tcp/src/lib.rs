@@ -24,20 +24,24 @@ mod dial;
 mod frames;
 mod handshake;
 mod incoming;
+mod last_error;
 mod list;
 mod machines;
 mod message_stream;
 #[cfg(feature = "options")]
 mod options;
 mod outbox;
+mod pieces;
 mod progress;
 mod readiness;
 mod redial;
 mod round_trip;
 mod signal;
 mod stats;
+mod supervised;
 mod tcp;
 mod vanished;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -64,6 +68,9 @@ pub use self::options::ServerOptions;
 use self::outbox::{Lane, Outbox};
 use self::signal::{Running, Signal};
 use self::stats::{Rejection, Stats, host_of};
+use self::supervised::Supervised;
+#[doc(hidden)]
+pub use self::supervised::supervise;
 pub use self::tcp::{Streams, Tcp};
 
 /// Configuration of a [`TcpTransport`].
@@ -107,10 +114,9 @@ pub struct TcpConfig {
     /// next message opens a new connection. Voters contact each other at least every 15 seconds, so
     /// that an election needs no new connection.
     pub idle_timeout: Duration,
-    /// The maximum number of servers to which a group is connected. Defaults to 64. It must be
-    /// higher than the number of members. If it is reached, a message to another server closes the
-    /// least needed connection: one to a server that is not a member, or else the least recently
-    /// used one.
+    /// The maximum number of servers to which a group is connected, unless it has more members.
+    /// Defaults to 64. If it is reached, a message to another server closes the least recently used
+    /// connection to a server that is not a member.
     pub max_outgoing_connections: usize,
     /// The maximum number of incoming connections. Defaults to 256. Further connections are closed
     /// immediately. Each server has one connection for each group that it shares with this server,
@@ -244,22 +250,22 @@ impl Group {
         now: Instant,
     ) -> (Arc<Outbox>, Option<NodeId>) {
         let config = &shared.config;
-        let mut evicted = None;
-        if self.outboxes.len() >= config.max_outgoing_connections {
-            let least_needed = self
-                .outboxes
-                .iter()
-                .min_by_key(|(to, outbox)| (shared.is_member(to, outbox), outbox.usage()))
-                .map(|(to, _)| to.clone());
-            if let Some(least_needed) = least_needed {
-                self.close_outboxes(|to| *to == least_needed);
-                evicted = least_needed.id;
-            }
-        }
+        let is_full = self.outboxes.len() >= config.max_outgoing_connections;
+        let evicted = if is_full { self.evict(shared).and_then(|to| to.id) } else { None };
 
         let outbox = Arc::new(Outbox::new(config, now));
         self.outboxes.insert(peer.clone(), Arc::clone(&outbox));
         (outbox, evicted)
+    }
+
+    /// Closes the least recently used outbox that no member needs, and returns its peer. Members
+    /// keep theirs, because their next heartbeat would open it again.
+    fn evict(&mut self, shared: &Shared) -> Option<Peer> {
+        let unneeded = self.outboxes.iter().filter(|(to, outbox)| !shared.is_member(to, outbox));
+        let (evicted, _) = unneeded.min_by_key(|(_, outbox)| outbox.usage())?;
+        let evicted = evicted.clone();
+        self.close_outboxes(|to| *to == evicted);
+        Some(evicted)
     }
 
     fn close_outboxes(&mut self, filter: impl Fn(&Peer) -> bool) {
@@ -289,6 +295,7 @@ impl TcpTransport {
     ) -> io::Result<Arc<Self>> {
         // Cap the timeouts, so that adding them to the current time cannot overflow.
         let config = config.limit_durations();
+        let net: Arc<dyn Net> = Arc::new(Supervised(net));
         let listener = net.listen(address).await?;
 
         // Only the listener knows for which address a name stands. It has accepted nothing yet.
@@ -446,14 +453,16 @@ impl Transport for TcpTransport {
     }
 
     fn stats(&self) -> TransportStats {
+        let now = self.shared.runtime.now();
         let state = lock(&self.shared.state);
         let outboxes = state.groups.values().flat_map(|group| &group.outboxes);
-        let peers = outboxes.map(|(peer, outbox)| outbox.stats(peer)).collect();
+        let peers = outboxes.map(|(peer, outbox)| outbox.stats(peer, now)).collect();
         drop(state);
 
         let stats = self.shared.stats();
         let Stats { sent, received, counters, .. } = *stats;
-        TransportStats { sent, received, counters, peers, rejections: stats.rejections() }
+        let error = stats.accept_error.recent(now);
+        TransportStats { sent, received, counters, peers, rejections: stats.rejections(), error }
     }
 
     async fn detach(&self, group: GroupId) {
@@ -511,15 +520,7 @@ impl Shared {
     /// hosts could prevent members from connecting.
     fn make_room(&self) {
         for group in lock(&self.state).groups.values_mut() {
-            let least_needed = group
-                .outboxes
-                .iter()
-                .filter(|(to, outbox)| !self.is_member(to, outbox))
-                .min_by_key(|(_, outbox)| outbox.usage())
-                .map(|(to, _)| to.clone());
-            if let Some(least_needed) = least_needed {
-                group.close_outboxes(|to| *to == least_needed);
-            }
+            group.evict(self);
         }
         self.incoming.evict();
     }

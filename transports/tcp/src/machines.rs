@@ -11,6 +11,7 @@ use kontiki::runtime::BoxFuture;
 use kontiki::transport::MachineState;
 
 use crate::lock;
+use crate::pieces::PieceLimit;
 
 /// A machine is remembered while it has a connection or an outbox, so their limits apply.
 #[derive(Default)]
@@ -24,6 +25,7 @@ pub(crate) struct Machine {
     is_identified: AtomicBool,
     /// The last round trips, which are measured about once per second.
     round_trips: Mutex<VecDeque<Duration>>,
+    pub(crate) piece_limit: Mutex<PieceLimit>,
     pub(crate) test: Mutex<TestState>,
 }
 
@@ -81,8 +83,12 @@ impl Machine {
         round_trips.push_front(time);
     }
 
-    pub(crate) fn longest_round_trip(&self) -> Option<Duration> {
-        lock(&self.round_trips).iter().copied().max()
+    /// Returns the second longest of the last round trips, or the only one. The longest may be a
+    /// ping that has waited for the end of an outage, and would make all tests too slow.
+    pub(crate) fn long_round_trip(&self) -> Option<Duration> {
+        let mut round_trips = Vec::from(lock(&self.round_trips).clone());
+        round_trips.sort_unstable();
+        round_trips.get(round_trips.len().saturating_sub(2)).copied()
     }
 }
 

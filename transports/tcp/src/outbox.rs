@@ -1,6 +1,7 @@
 //! The queue of messages to one peer.
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
@@ -8,6 +9,7 @@ use std::time::Instant;
 use kontiki::transport::{Frame, Message, Peer, PeerStats, RaftKind, Traffic, TransportError};
 
 use crate::TcpConfig;
+use crate::last_error::LastError;
 use crate::lock;
 use crate::signal::Signal;
 
@@ -51,6 +53,7 @@ struct State {
     peer_connected: Signal,
     /// The statistics of the connections. [`Outbox::stats`] adds the peer and the queued messages.
     link: PeerStats,
+    error: LastError,
 }
 
 /// The priority of an outbox. If there are too many, the one with the lowest priority is closed.
@@ -115,6 +118,7 @@ impl Outbox {
             usage: Usage { is_member: false, last_push: now },
             peer_connected: Signal::default(),
             link: PeerStats::default(),
+            error: LastError::default(),
         };
         Self {
             state: Mutex::new(state),
@@ -219,12 +223,17 @@ impl Outbox {
         change(&mut lock(&self.state).link);
     }
 
-    pub(crate) fn stats(&self, peer: &Peer) -> PeerStats {
+    pub(crate) fn record_error(&self, error: &(dyn Error + 'static), now: Instant) {
+        lock(&self.state).error.set(error, now);
+    }
+
+    pub(crate) fn stats(&self, peer: &Peer, now: Instant) -> PeerStats {
         let state = lock(&self.state);
         PeerStats {
             id: peer.id,
             address: peer.address.clone(),
             queued: state.queued(),
+            error: state.error.recent(now),
             ..state.link.clone()
         }
     }

@@ -35,8 +35,13 @@ struct Ping {
 }
 
 impl RoundTrip {
-    /// Adds a ping to the data of a write if one is due.
-    pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) {
+    /// Lets the next ping follow as soon as none is pending.
+    pub(crate) fn hurry(&mut self) {
+        self.next_at = None;
+    }
+
+    /// Adds a ping to the data of a write if one is due. Returns whether it has.
+    pub(crate) fn add_to(&mut self, parts: &mut Vec<Bytes>, now: Instant) -> bool {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(bytes);
         // The peer reports its progress, but gRPC and HTTP deliver a write in large pieces, or as a
@@ -51,6 +56,7 @@ impl RoundTrip {
             self.ping = Some(Ping { sent_at: now, silent_since: None, silent_bytes, bytes_before });
             self.next_at = Some(now + INTERVAL);
         }
+        is_ping_due
     }
 
     /// Starts to measure the silence of the peer if the write that has ended contained a ping.

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 
 use kontiki::transport::{ConnectionCounters, RejectionStats, Traffic};
 
+use crate::last_error::LastError;
+
 #[derive(Default)]
 pub(crate) struct Stats {
     pub(crate) sent: Traffic,
     pub(crate) received: Traffic,
     pub(crate) counters: ConnectionCounters,
+    /// The error of the listener, until it accepts a connection.
+    pub(crate) accept_error: LastError,
     /// The number of rejections by host and reason.
     rejections: BTreeMap<(String, &'static str), u64>,
 }

@@ -42,7 +42,7 @@ pub(crate) fn test(
 
     let test = Test {
         address: shared.connector.last_used(&peer.address)?,
-        round_trip: machine.longest_round_trip()?,
+        round_trip: machine.long_round_trip()?,
         reads_before: machine.reads(),
         shared: Arc::clone(shared),
         machine: Arc::clone(&machine),

@@ -26,13 +26,14 @@ fn data_is_deleted_after_a_wasted_allowance() {
         cluster.run(backup).await.unwrap();
 
         // A forgotten writer takes the first allowance.
-        let [allow, status] = commands("Delete data");
+        let [allow, status, end_allowance] = commands("Delete data");
         cluster.retry(allow).await;
         cluster.fill().await;
 
         cluster.retry(allow).await;
         assert_eq!(cluster.request("clear").await, "applied");
         cluster.wait_for_space(status).await;
+        cluster.retry(end_allowance).await;
         assert_eq!(cluster.request("grow").await, "applied");
         for server in &mut cluster.servers {
             assert_eq!(server.request("size").await, "5000 bytes");

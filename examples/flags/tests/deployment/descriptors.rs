@@ -21,11 +21,11 @@ fn clients_cannot_take_all_descriptors() {
 
         let write = Request::new(&http, "/flags/dark-mode").put("true");
         assert_eq!(Request::new(&http, "/live").send().await.0, 200);
-        assert_eq!(write.send().await, (503, "too many connections\n".to_owned()));
-        assert!(!process.log().contains("open files"));
 
-        drop(clients);
+        // An idle connection makes room.
         assert_eq!(write.succeed().await, "null");
+        assert!(!process.log().contains("open files"));
+        drop(clients);
     });
 }
 

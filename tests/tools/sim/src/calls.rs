@@ -30,6 +30,7 @@ impl Cluster {
         what: &str,
         call: impl Future<Output = T>,
     ) -> Option<T> {
+        self.checker.checks(Invariant::CallsEnd);
         let process = self.sim.process(0);
         let since = self.sim.elapsed();
         let timer = process.timer(process.now() + limit);
@@ -38,7 +39,9 @@ impl Cluster {
             return Some(result);
         }
 
-        if !self.checker.was_paused(server, since) {
+        if self.checker.was_paused(server, since) {
+            self.checker.excuse(Invariant::CallsEnd, "the server was paused");
+        } else {
             let what = format!("{what} at server {server} did not end within {limit:?}");
             self.checker.violated(Invariant::CallsEnd, what);
         }

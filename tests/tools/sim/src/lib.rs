@@ -89,6 +89,7 @@ pub use self::run::Report;
 pub use self::simulation::{Simulation, SimulationError, Summary};
 #[doc(hidden)]
 pub use self::{
+    checker::Leniency,
     database::DatabaseFault,
     disk_options::DiskOptions,
     features::lost_disks::{Disturbance, Loss, LossLimit, LossStep},
@@ -97,7 +98,7 @@ pub use self::{
     half_broken::{Defect, HalfBroken},
     options::{DiskKind, Kind, NetworkKind, Options},
     outgrowth::{Outgrowth, Remedy},
-    overload::{Overload, Trigger},
+    overload::{Interference, Overload, Trigger},
     pairs::Pair,
     plan::{Effect, Fault, MessageKind, Moment, Plan, Target, Timed},
     run::{run, run_traced, run_with_events, run_with_histories},

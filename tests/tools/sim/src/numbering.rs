@@ -30,6 +30,12 @@ impl Companion for UserCompanion {
         }
     }
 
+    fn restrict(&self, envelope: &mut [u8]) {
+        let user_bytes = split_number(envelope).map_or(envelope.len(), |(_, rest)| rest.len());
+        let head_bytes = envelope.len() - user_bytes;
+        self.0.restrict(&mut envelope[head_bytes..]);
+    }
+
     fn respond(&self, query: &[u8]) -> Option<Bytes> {
         self.0.respond(query)
     }

@@ -60,6 +60,7 @@ pub(crate) enum Stream {
     MachineLosses = 67,
     Outgrowth = 68,
     CorruptStates = 69,
+    Distances = 70,
 }
 
 pub(crate) fn stream(seed: u64, stream: Stream) -> Rng {

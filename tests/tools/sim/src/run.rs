@@ -13,7 +13,7 @@ use kontiki::{DiskSpace, NodeId, RaftRole, Status};
 use serde::Serialize;
 
 use crate::application::Application;
-use crate::checker::{Counts, Invariant, Violation, describe_members};
+use crate::checker::{Counts, Invariant, Leniency, Violation, describe_members};
 use crate::client::{CLIENTS, Client};
 use crate::cluster::{Cluster, Image, State};
 use crate::features::witness::WitnessFault;
@@ -44,6 +44,7 @@ mod outgrowth;
 mod overload;
 mod recovered;
 mod scenario;
+mod stalls;
 mod trials;
 
 pub(crate) use self::faults::spawn;
@@ -65,6 +66,9 @@ pub struct Report {
     pub counts: Counts,
     /// The number of occurrences of each situation.
     pub sometimes: BTreeMap<&'static str, u64>,
+    /// The invariants that were checked and excused.
+    #[doc(hidden)]
+    pub leniency: Leniency,
 }
 
 /// Runs a plan.
@@ -155,6 +159,7 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
         virtual_time: cluster.sim.elapsed(),
         counts,
         sometimes,
+        leniency: cluster.leniency(),
     };
 
     cluster.end();
@@ -498,6 +503,17 @@ impl Run {
         self.cluster.checker.violated(invariant, format!("{what}\n{state}"));
     }
 
+    /// Records a check whose failure its caller reports with [`Self::violated`].
+    pub(crate) fn checks(&self, invariant: Invariant) {
+        if !self.is_over() {
+            self.cluster.checker.checks(invariant);
+        }
+    }
+
+    pub(crate) fn excuse(&self, invariant: Invariant, reason: &'static str) {
+        self.cluster.checker.excuse(invariant, reason);
+    }
+
     pub(crate) fn now_ms(&self) -> u64 {
         u64::try_from(self.cluster.sim.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
@@ -533,7 +549,7 @@ impl Cluster {
             self.record_situations(&status);
             self.check_comparison(n, &status);
             if status.can_serve && machines.log_exceeds_room(n, &status) {
-                self.checker.leader_lacks_room(status.log_bytes);
+                self.checker.leader_lacks_room(status.term);
             }
             if status.role == RaftRole::Leader {
                 leaders += 1;

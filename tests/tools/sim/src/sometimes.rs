@@ -217,7 +217,7 @@ const COMMON_LIMITS: [&str; 4] =
     ["max_fetches", "max_inbound_per_turn", "max_requests_out_of_order", "max_stream_chunk_bytes"];
 
 #[rustfmt::skip]
-const SOMETIMES: [Sometimes; 180] = [
+const SOMETIMES: [Sometimes; 183] = [
     entry("a command without an envelope followed an envelope", Companions),
     entry("a query got a response", Companions),
     entry("a state machine waited for a query", Companions),
@@ -275,6 +275,8 @@ const SOMETIMES: [Sometimes; 180] = [
     entry("a leader crashed during a write", PROCESS_ENDS),
     entry("a leader sent a timeout-now message", Others),
     entry("a leader stepped down after a follower had failed", Others),
+    entry("a leader stepped down while its followers were paused", Others),
+    entry("the network refused a command", Others),
     entry("a leader was asked to remove itself", Kinds(&[Membership])),
     entry("a leader was elected in a joint configuration", Kinds(&[Membership])),
     entry("a leader was isolated", Kinds(&[Partition])),
@@ -366,6 +368,7 @@ const SOMETIMES: [Sometimes; 180] = [
     entry("an unacknowledged write survived", PROCESS_ENDS),
     entry("an unreadable state was reported", Kinds(&[Application])),
     entry("autopilot removed a server", Kinds(&[Membership])),
+    entry("an overload met another fault", Kinds(&[Overload])),
     entry("clients in an open loop met an outage", Kinds(&[Overload])),
     entry("damage at the end looked like a torn write", Kinds(&[BitFlip])),
     entry("scrubbing healed a disk", Kinds(&[BitFlip])),

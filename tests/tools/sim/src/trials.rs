@@ -23,6 +23,10 @@ pub enum Trial {
     MinorityAfterChanges,
     /// All servers return to disk images of different times.
     OldImages,
+    /// All followers are paused until their leader has stepped down.
+    PausedFollowers,
+    /// The network refuses a command, but passes the heartbeats.
+    RefusedCommand,
 }
 
 impl Trial {
@@ -36,6 +40,8 @@ impl Trial {
             (Self::MinorityAfterChanges, 75),
             (Self::OldImages, 10),
             (Self::LostVolumes, 20),
+            (Self::PausedFollowers, 75),
+            (Self::RefusedCommand, 30),
         ];
         let drawn = percentages.into_iter().filter(|(_, percent)| rng.u8(..100) < *percent);
         drawn.map(|(trial, _)| trial).collect()

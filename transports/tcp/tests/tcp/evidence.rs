@@ -107,6 +107,23 @@ fn test_follows_the_round_trip() {
 }
 
 #[test]
+fn one_short_outage_does_not_slow_the_test_down() {
+    in_sim(|sim| async move {
+        let [(one, _), _two] = two(&sim).await;
+        send_for(&sim, &one, 3).await;
+        sim.pause(2);
+        send_for(&sim, &one, 3).await;
+        sim.resume(2);
+        send_for(&sim, &one, 3).await;
+
+        sim.partition(1, 2);
+        let began = sim.elapsed();
+        assert!(has_vanished(&one).await);
+        assert!(sim.elapsed() - began < 3 * PATIENCE);
+    });
+}
+
+#[test]
 fn lost_attempts_are_repeated() {
     in_sim(|sim| async move {
         let [(one, _), _two] = two(&sim).await;

@@ -62,6 +62,30 @@ fn idle_connection_is_closed_and_opened_again() {
 }
 
 #[test]
+fn members_keep_their_connections_beyond_the_limit() {
+    in_sim(|sim| async move {
+        let mut config = TcpConfig::default();
+        config.max_outgoing_connections = 2;
+        let mut servers = Vec::new();
+        for n in 1..=5 {
+            let transport = bind(&sim.process(n), config.clone()).await;
+            transport.attach(FakeInbox::new(n));
+            servers.push(transport);
+        }
+
+        for _ in 0..10 {
+            for n in 2..=5 {
+                servers[0]
+                    .send(&peer(n, &format!("host-{n}:1")), heartbeat_response(1, n))
+                    .unwrap();
+                pause(&*sim.process(0), 50).await;
+            }
+        }
+        assert_eq!(servers[0].stats().counters.connected, 4);
+    });
+}
+
+#[test]
 fn messages_to_wrong_addresses_open_few_connections() {
     in_sim(|sim| async move {
         let mut config = TcpConfig::default();

@@ -77,7 +77,13 @@ impl State {
         self.sometimes("autopilot removed a server");
         let was_voter = before.member(id).is_some_and(|member| member.role == Role::Voter);
         let voters = after.voters().count() as u64;
-        let is_enough = !was_voter || voters >= before.autopilot().min_quorum;
+        let min_voters = match before.autopilot().min_quorum {
+            // It replaces a voter of a pair in one step.
+            0 if before.has_witness() => 2,
+            0 => 3,
+            count => count,
+        };
+        let is_enough = !was_voter || voters >= min_voters;
         self.check(Invariant::MembershipSafety, is_enough, || {
             format!("{voters} voters remained after autopilot had removed {id}")
         });

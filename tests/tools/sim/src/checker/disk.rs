@@ -327,6 +327,7 @@ impl Checker {
         let is_corrupt = state.damaged.contains(&id);
         if is_corrupt && !is_as_expected && old_model.may_become(&actual, window) {
             state.sometimes("damage at the end looked like a torn write");
+            state.excuse(Invariant::DamageFound, "it looked like a torn write");
             // Put the old model back: a leader may still count acknowledgements of the lost entries
             // that are in the network. `admitted` tolerates the same loss at the next start.
             state.disks.insert(id, Disk { admitted: Some(actual.summary()), ..old_model });
@@ -488,6 +489,7 @@ impl State {
             }
         }
 
+        self.checks(Invariant::LogMatching);
         if let Some(log_id) = first_mismatch {
             let what = format!("the log of server {id} before {log_id} differs from other logs");
             self.violated(Invariant::LogMatching, what);

@@ -42,8 +42,10 @@ pub(super) struct Leadership {
     resumed: BTreeMap<NodeId, Duration>,
     /// `true` if leaders start transfers themselves.
     starts_transfers: bool,
-    /// `true` if messages can be delayed for a long time. A late vote may then depose a leader.
-    late_messages: bool,
+    /// The last time at which a server granted a pre-vote, by voter, candidate and term.
+    pre_votes: BTreeMap<(NodeId, NodeId, u64), Duration>,
+    /// The last time at which a granted pre-vote arrived late, by the term that it permits.
+    late_pre_votes: BTreeMap<u64, Duration>,
     /// `true` if an operator has begun to remove this group.
     is_being_removed: bool,
 }
@@ -108,6 +110,13 @@ impl Checker {
         if matches!(summary.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse) {
             state.leadership.responses.insert((to, from), now);
         }
+
+        if summary.kind == RaftKind::PreVoteResponse
+            && let Some(&granted_at) = state.leadership.pre_votes.get(&(from, to, summary.term))
+            && arrival > granted_at + state.election_timeout
+        {
+            state.leadership.late_pre_votes.insert(summary.term, arrival);
+        }
     }
 
     /// Records evidence that `peer` is gone. Its receiver may then vote against that leader, as
@@ -149,11 +158,6 @@ impl Checker {
         (at >= since).then_some(successor)
     }
 
-    /// Records that a link delays its messages and later delivers them all at once.
-    pub(crate) fn link_clogged(&self) {
-        self.lock().leadership.late_messages = true;
-    }
-
     /// Records that an operator removes this group. Its followers may stop before their leader,
     /// which steps down as soon as their announcements leave it without a quorum.
     pub(crate) fn removal_requested(&self) {
@@ -190,15 +194,11 @@ impl Checker {
 
 impl Leadership {
     pub(super) fn new(options: &Options) -> Self {
-        let kinds = [Kind::Pause, Kind::SlowDisk];
-        let late_messages = options.bytes_per_second > 0
-            || options.echo_ppm > 0
-            || kinds.iter().any(|kind| options.kinds.contains(kind));
         // A full leader hands over by itself.
         let starts_transfers = options.priorities
             || options.has_full_disks()
             || options.kinds.contains(&Kind::Membership);
-        Self { late_messages, starts_transfers, ..Self::default() }
+        Self { starts_transfers, ..Self::default() }
     }
 
     /// Returns whether a leader may step down by "When the disk is full" in the guide: its writes
@@ -286,6 +286,11 @@ impl State {
                     self.leadership.successors.insert(from, (to, now));
                 }
             }
+            RaftKind::PreVoteResponse if !summary.reject => {
+                if let Some(to) = to {
+                    self.leadership.pre_votes.insert((from, to, summary.term), now);
+                }
+            }
             RaftKind::Vote => {
                 self.leadership.campaigns.entry(summary.term).or_insert(now);
                 self.disturbed();
@@ -333,6 +338,9 @@ impl State {
         if leads {
             let leader = self.track_leader(status, now);
             self.check_quorum_contact(status, leader, now);
+            if elapsed >= leader.leads_since + 3 * self.election_timeout {
+                self.checks(Invariant::LeaderStable);
+            }
         } else {
             self.leadership.leaders.remove(&id);
         }
@@ -492,6 +500,9 @@ impl State {
             |peer| peer == id || self.had_steady_contact(id, peer, leader.term, &period);
         let had_to_keep_role =
             leader.leads_since <= period.start && is_quorum(membership, had_contact);
+        if had_to_keep_role && let Some(reason) = self.late_election(leader.term, &period) {
+            return self.excuse(Invariant::LeaderStable, reason);
+        }
         self.check(Invariant::LeaderStable, !had_to_keep_role, || {
             format!(
                 "server {id} led in term {} and lost its role (now {:?} in term {}), although it \
@@ -501,20 +512,31 @@ impl State {
         });
     }
 
+    /// Returns why an election after `term` may have begun in `period` with the pre-votes of an
+    /// earlier outage. Raft cannot tell them from new ones.
+    fn late_election(&self, term: u64, period: &Range<Duration>) -> Option<&'static str> {
+        let Leadership { pre_votes, late_pre_votes, resumed, .. } = &self.leadership;
+        if late_pre_votes.range(term + 1..).any(|(_, at)| *at >= period.start) {
+            return Some("a granted pre-vote has arrived late");
+        }
+
+        let has_slept_on_vote = |&(_, candidate, later_term): &(NodeId, NodeId, u64)| {
+            later_term > term && resumed.get(&candidate).is_some_and(|at| *at >= period.start)
+        };
+        pre_votes.keys().any(has_slept_on_vote).then_some("a candidate was paused")
+    }
+
     /// Returns whether server `id`, the leader of `term`, may lose its role even while it is in
     /// contact with a quorum.
     fn may_lose_role(&self, id: NodeId, term: u64) -> bool {
         let Some((&index, membership)) = self.memberships.last_key_value() else { return true };
 
-        // In a run with long message delays, a late vote request can depose any leader.
-        let may_get_late_vote = self.leadership.late_messages;
         let has_lost_directory = self.places.replaced.contains(&id);
         let is_membership_changing =
             membership.is_joint() || self.changes.range(index + 1..).next().is_some();
         let is_voter = membership.voters().any(|voter| voter.id == id);
         let may_step_down = self.leadership.handed_over.contains(&(id, term));
-        may_get_late_vote
-            || self.leadership.is_being_removed
+        self.leadership.is_being_removed
             || has_lost_directory
             || is_membership_changing
             || !is_voter

@@ -44,10 +44,6 @@ impl Checker {
 impl State {
     /// Checks that the log begins before the newest checkpoint, which may become corrupt later.
     pub(super) fn check_log_precedes_checkpoint(&mut self, id: NodeId, batch: &WriteBatch) {
-        // "When the disk is full" and "Corruption" in the guide give up the older checkpoint.
-        if self.has_full_disks || self.damaged.contains(&id) {
-            return;
-        }
         let Some(base) = &batch.compact_to else { return };
         let Some(&SnapshotFile { log_id: mark, is_new_mark: true }) = self.newest_files.get(&id)
         else {
@@ -55,6 +51,10 @@ impl State {
         };
 
         let begins_earlier = base.log_id.index < self.entry_index_of(mark.index);
+        // "When the disk is full" and "Corruption" in the guide give up the older checkpoint.
+        if !begins_earlier && (self.has_full_disks || self.damaged.contains(&id)) {
+            return self.excuse(Invariant::IndexesInOrder, "a disk may be full or corrupt");
+        }
         self.check(Invariant::IndexesInOrder, begins_earlier, || {
             format!("the log of server {id} begins at its newest mark {mark}")
         });

@@ -20,6 +20,7 @@ mod disk;
 mod envelopes;
 mod images;
 mod leadership;
+mod leniency;
 mod marks;
 mod members;
 mod notices;
@@ -42,6 +43,7 @@ use self::disk::Disk;
 use self::envelopes::Envelopes;
 pub(crate) use self::images::DiskImage;
 use self::leadership::Leadership;
+pub use self::leniency::Leniency;
 use self::marks::SnapshotFile;
 use self::notices::Notices;
 use self::places::Places;
@@ -121,7 +123,7 @@ pub enum Invariant {
     /// incomplete write. The server is then replaced.
     DamageFound = 22,
     /// A leader that exchanges messages with a quorum for three election timeouts keeps its role,
-    /// unless it hands it over. Only checked in runs without late messages.
+    /// unless it hands it over, or a vote of an earlier outage arrives late.
     LeaderStable = 23,
     /// A leader without contact to a quorum steps down in time.
     LeaderIsolated = 24,
@@ -187,7 +189,8 @@ pub enum Invariant {
     /// All servers apply a command with the same method, and no envelope precedes the change that
     /// activates envelopes. A response belongs to its query, and comes from the member named.
     EnvelopesAgree = 47,
-    /// A server that cannot serve requests, while the others can, is not ready.
+    /// A server that cannot serve requests, while the others can, is not ready. If the network
+    /// refuses the commands, no server is.
     Readiness = 48,
     /// After a spike or an outage, the cluster serves promptly again if the new load is below its
     /// capacity, although the clients continue and retry.
@@ -243,6 +246,7 @@ pub(crate) struct State {
     places: Places,
     envelopes: Envelopes,
     violation: Option<Violation>,
+    leniency: Leniency,
     /// The readable trace, if it was requested.
     trace: Option<Vec<String>>,
     /// How often each situation of the coverage report has occurred.
@@ -370,6 +374,7 @@ impl Checker {
             places: Places::new(options),
             envelopes: Envelopes::default(),
             violation: None,
+            leniency: Leniency::default(),
             trace: None,
             sometimes: BTreeMap::new(),
             counts: Counts::default(),
@@ -437,8 +442,8 @@ impl Checker {
 
 impl State {
     pub(crate) fn violated(&mut self, invariant: Invariant, what: String) {
-        if !self.places.applies(invariant) {
-            return;
+        if let Some(reason) = self.places.reason_to_ignore(invariant) {
+            return self.excuse(invariant, reason);
         }
 
         let at = self.sim.elapsed();
@@ -456,6 +461,7 @@ impl State {
         what: impl FnOnce() -> String,
     ) {
         self.counts.checks += 1;
+        self.checks(invariant);
         if !holds {
             self.violated(invariant, what());
         }

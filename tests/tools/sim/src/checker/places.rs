@@ -33,16 +33,17 @@ impl Places {
         Self { limit: options.lost_disks, ..Self::default() }
     }
 
-    /// Returns whether an invariant still applies. The guide admits a second cluster if all disks
+    /// Returns why an invariant no longer applies. The guide admits a second cluster if all disks
     /// are hidden, or if an image of the first server starts in isolation. It has the same terms
     /// and indexes as the first one, so nothing that compares servers holds afterwards.
-    pub(super) fn applies(&self, invariant: Invariant) -> bool {
+    pub(super) fn reason_to_ignore(&self, invariant: Invariant) -> Option<&'static str> {
         use Invariant::{Canary, DirectoryWatched, LossNoticed, OldDataKept};
-        if self.has_lost_quorum {
-            return invariant == Canary;
+        match invariant {
+            Canary => None,
+            _ if self.has_lost_quorum => Some(QUORUM_LOSS),
+            DirectoryWatched | LossNoticed | OldDataKept => None,
+            _ => self.first_cluster_ended_at.map(|_| SECOND_CLUSTER),
         }
-        self.first_cluster_ended_at.is_none()
-            || matches!(invariant, Canary | DirectoryWatched | LossNoticed | OldDataKept)
     }
 
     pub(super) fn forget_messages_to(&mut self, id: NodeId) {
@@ -82,7 +83,7 @@ impl Checker {
 
     /// Ends the run after a loss that the guide admits, and that no budget can prevent.
     pub(crate) fn admit_quorum_loss(&self) {
-        self.note(|| "the run ends with an admitted loss of the quorum".to_owned());
+        self.excuse(Invariant::Progress, QUORUM_LOSS);
         self.lock().places.has_lost_quorum = true;
     }
 
@@ -155,7 +156,11 @@ impl State {
     }
 
     fn end_first_cluster(&mut self) {
+        self.excuse(Invariant::Progress, SECOND_CLUSTER);
         let last = self.last_command();
         self.places.first_cluster_ended_at.get_or_insert(last);
     }
 }
+
+const QUORUM_LOSS: &str = "the run ends with an admitted loss of the quorum";
+const SECOND_CLUSTER: &str = "the servers have formed an admitted second cluster";

@@ -198,8 +198,10 @@ impl Checker {
         what: impl FnOnce() -> String,
     ) {
         let mut state = self.lock();
-        let excused = state.may_be_unknown(at, since);
-        state.check(Invariant::OutcomeKnown, excused, || {
+        if state.may_be_unknown(at, since) {
+            return state.excuse(Invariant::OutcomeKnown, "a fault or a change may be the cause");
+        }
+        state.check(Invariant::OutcomeKnown, false, || {
             format!("{} at server {at} has an unknown outcome although no server failed", what())
         });
     }

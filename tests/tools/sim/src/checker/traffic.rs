@@ -12,14 +12,21 @@ use crate::requests::Request;
 
 #[derive(Default)]
 pub(super) struct Traffic {
-    /// For each follower: the term of the leader, and the number of snapshots since the follower
-    /// last acknowledged a later entry.
-    snapshots: BTreeMap<NodeId, (u64, u32)>,
+    snapshots: BTreeMap<NodeId, Snapshots>,
     rejections: BTreeMap<NodeId, Rejections>,
     /// The numbers of the requests with commands that each server has sent.
     proposals: BTreeMap<NodeId, BTreeSet<u64>>,
     /// Servers whose commands are rejected because the leader is overloaded.
     overloaded: BTreeMap<NodeId, Overloaded>,
+}
+
+/// The snapshots that a follower has received in a term since it last acknowledged a later entry.
+#[derive(Default)]
+struct Snapshots {
+    term: u64,
+    count: u32,
+    /// Whether the leader has had no room for its log since the last one.
+    leader_lacked_room: bool,
 }
 
 /// The appends that a follower has rejected in a term.
@@ -49,17 +56,19 @@ impl Checker {
     pub(crate) fn snapshot_arrived(&self, to: NodeId, term: u64) {
         let mut state = self.lock();
         if state.waits_for_marks {
-            return;
+            return state.excuse(Invariant::Progress, "snapshots repeat before the first mark");
         }
 
-        let (known_term, count) = state.traffic.snapshots.entry(to).or_insert((term, 0));
-        if *known_term != term {
-            *known_term = term;
-            *count = 0;
+        let snapshots = state.traffic.snapshots.entry(to).or_default();
+        if snapshots.term != term {
+            *snapshots = Snapshots { term, ..Snapshots::default() };
         }
-        *count += 1;
+        if std::mem::take(&mut snapshots.leader_lacked_room) {
+            return state.excuse(Invariant::Progress, "the leader had no room for its log");
+        }
+        snapshots.count += 1;
 
-        let count = *count;
+        let count = snapshots.count;
         state.check(Invariant::Progress, count <= MAX_SNAPSHOTS, || {
             format!("server {to} has received {count} snapshots in term {term}, but no entry")
         });
@@ -69,14 +78,18 @@ impl Checker {
     /// full" in the guide.
     pub(crate) fn disk_is_full(&self, id: NodeId) {
         self.sometimes("a server ran on a full disk");
-        self.lock().traffic.snapshots.remove(&id);
+        let mut state = self.lock();
+        if state.traffic.snapshots.remove(&id).is_some() {
+            state.excuse(Invariant::Progress, "a follower had no room for the entries");
+        }
     }
 
-    /// Excuses the repeated snapshots of a leader that has no room for the entries of lagging
-    /// followers ("When the disk is full" in the guide).
-    pub(crate) fn leader_lacks_room(&self, log_bytes: u64) {
-        self.note(|| format!("the leader has no room to keep its log of {log_bytes} bytes"));
-        self.lock().traffic.snapshots.clear();
+    /// Excuses the next snapshot of the followers that have just received one from the leader of
+    /// `term`, which has no room for their entries ("When the disk is full" in the guide).
+    pub(crate) fn leader_lacks_room(&self, term: u64) {
+        for snapshots in self.lock().traffic.snapshots.values_mut() {
+            snapshots.leader_lacked_room |= snapshots.term == term;
+        }
     }
 
     /// Records a proposal that server `from` forwards to the leader, and checks that the server

@@ -2,6 +2,7 @@
 
 mod causes;
 mod failures;
+mod leniency;
 mod processor;
 mod seeds;
 mod steps;

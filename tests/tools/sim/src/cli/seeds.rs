@@ -13,6 +13,7 @@ use kontiki_sim::{
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::leniency::LeniencyTotals;
 use crate::{Failed, failures, processor};
 
 /// Options that override those of a seed.
@@ -200,6 +201,7 @@ struct Totals {
     processor_seconds: f64,
     times_real: f64,
     counts: Counts,
+    leniency: LeniencyTotals,
     sometimes: BTreeMap<&'static str, u64>,
     /// The number of runs with each pair of a feature and a dangerous fault.
     pairs: BTreeMap<String, u64>,
@@ -337,6 +339,7 @@ impl Totals {
             counts.applied,
             counts.messages
         );
+        self.leniency.print(*seeds);
     }
 
     fn check_violations(&self) -> Result<(), Failed> {
@@ -388,6 +391,7 @@ impl Totals {
         self.virtual_seconds += report.virtual_time.as_secs_f64();
         self.processor_seconds += took.as_secs_f64();
         self.counts.add(&report.counts);
+        self.leniency.add(&report.leniency);
 
         if report.seed.is_multiple_of(100) {
             self.hashes.insert(report.seed, format!("{:016x}", report.trace));

@@ -69,6 +69,7 @@ impl Cluster {
         self.checker.note(|| format!("operator begins a backup at server {n}"));
         let Ok(results) = host.backup(&directory).await else { return };
         let Ok(files) = process.files(&directory).list().await else { return };
+        self.checker.checks(Invariant::BackupComplete);
         self.checker.note(|| format!("operator receives for the backup: {results:?}"));
 
         // Expect only groups whose count of removals is still the same as at their creation.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Group;
-use crate::checker::{Counts, Violation};
+use crate::checker::{Counts, Leniency, Violation};
 use crate::cluster::Cluster;
 
 impl Cluster {
@@ -21,6 +21,15 @@ impl Cluster {
         // A crash ends the nodes of all groups.
         counts.crashes = crashes;
         (counts, sometimes)
+    }
+
+    /// Returns what was checked and excused in any group.
+    pub(crate) fn leniency(&self) -> Leniency {
+        let mut leniency = self.checker.leniency();
+        for Group { cluster, .. } in self.groups.all() {
+            leniency.add(cluster.checker.leniency());
+        }
+        leniency
     }
 
     /// Returns the trace of the run, in which the lines of each group contain its number.

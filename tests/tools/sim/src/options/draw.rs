@@ -87,6 +87,7 @@ impl Options {
 
         options.draw_features(features);
         options.draw_overload();
+        options.draw_distance(&mut stream(seed, Stream::Distances));
         options
     }
 
@@ -191,6 +192,29 @@ impl Options {
             read_us: pick(rng, &[0, 0, 2_000, 50_000]),
             kinds,
             ..Self::default()
+        }
+    }
+
+    /// Puts the servers of some runs into distant regions, with a round trip of up to a quarter of
+    /// the election timeout. Pairs draw their own distances.
+    fn draw_distance(&mut self, rng: &mut Rng) {
+        // With few or small appends in flight, a distant follower could not keep up.
+        let fills_link = self.appends_in_flight >= 8 && self.append_bytes >= 1_000;
+        if self.witness || !fills_link || self.bytes_per_second > 0 || rng.bool() {
+            return;
+        }
+
+        let permille = match self.groups {
+            // A test of the leader's machine counts as slow after a fifth of the timeout.
+            0 if rng.bool() => rng.u64(100..108),
+            0 => rng.u64(25..125),
+            // Groups sleep only if a round trip is below a tenth of the timeout.
+            _ => rng.u64(10..40),
+        };
+        self.min_delay_us = self.election_ms() * permille;
+        self.delay_us = self.min_delay_us + 1_000;
+        if self.groups == 0 && rng.bool() {
+            self.network = NetworkKind::Streams;
         }
     }
 

@@ -10,6 +10,7 @@ use kontiki::runtime::Runtime as _;
 
 use super::Overload;
 use super::listener::Listener;
+use crate::checker::Invariant;
 use crate::client::{Client, Outcome};
 use crate::cluster::Cluster;
 use crate::run::spawn;
@@ -185,18 +186,21 @@ impl OpenLoop {
         // A low limit rejects some reads by chance, also in a healthy cluster.
         let is_rejected_read = operation == Operation::Read && outcome == Outcome::Overloaded;
         if is_rejected_read && group.options.has_low_request_limit() {
-            return;
+            return group.checker.excuse(Invariant::Available, "a low limit rejects reads");
         }
 
         // Likewise, a short inbox loses some forwarded commands. Most must still be prompt.
         let is_lost_write = operation == Operation::Write && outcome == Outcome::Unknown;
         if is_lost_write && !group.options.keeps_messages() {
-            return;
+            return group.checker.excuse(Invariant::OutcomeKnown, "a short inbox loses commands");
         }
 
         let is_prompt = group.sim.elapsed() - began <= group.options.election_timeout();
         // A snapshot replaces commands without their responses, and delays reads.
         let is_excused = group.checker.has_installed_since(group.id(n), began);
+        if is_excused && matches!(outcome, Outcome::Failed | Outcome::Unknown) {
+            group.checker.excuse(Invariant::OutcomeKnown, "the server has installed a snapshot");
+        }
 
         let tally = &mut self.lock().tally;
         if outcome != Outcome::Succeeded || !is_prompt {

@@ -27,6 +27,20 @@ pub struct Overload {
     pub impatient_percent: u8,
     /// How often a client repeats a request that has failed.
     pub retries: u32,
+    /// A fault in the second half of a spike.
+    pub interference: Option<Interference>,
+}
+
+/// A fault that meets an overload.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
+pub enum Interference {
+    /// A follower is cut off, and must then catch up under load.
+    IsolatedFollower,
+    /// The leader is paused, so the others elect a new one.
+    PausedLeader,
+    /// An operator transfers the leadership.
+    Transfer,
 }
 
 /// The cause of an overload.
@@ -81,6 +95,10 @@ pub(crate) fn draw(options: &Options) -> Option<Timed> {
         reads: pick(&mut rng, &[2, 4, 16]),
         impatient_percent: pick(&mut rng, &[0, 50, 100]),
         retries: pick(&mut rng, &[0, 2, 5, 5]),
+        interference: rng.choice(INTERFERENCES).filter(|_| rng.bool()),
     };
     Some(Timed { at_ms: rng.u64(..options.faults_ms.max(1)), fault: Fault::Overload(overload) })
 }
+
+const INTERFERENCES: [Interference; 3] =
+    [Interference::IsolatedFollower, Interference::PausedLeader, Interference::Transfer];

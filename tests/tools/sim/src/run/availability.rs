@@ -28,7 +28,7 @@ impl Run {
         }
         // A server with corrupt data can stop at any time, which would be a second failure.
         if cluster.lost_members().into_iter().any(|id| cluster.checker.is_damaged(id)) {
-            return;
+            return self.excuse(Invariant::Available, "a corrupt server may stop");
         }
 
         // A membership change would invalidate the result of `may_stop`, so block other operators.
@@ -39,15 +39,17 @@ impl Run {
                 && run.cluster.requested_changes.load(Ordering::Relaxed) == 0
         };
 
-        if self.until(20 * election_timeout, is_ready)
-            && let Some(n) = self.choose_server(target)
-        {
+        if !self.until(20 * election_timeout, is_ready) {
+            self.excuse(Invariant::Available, "the cluster is not ready for a stop");
+        } else if let Some(n) = self.choose_server(target) {
             let voter_and_delay =
                 replaces.and_then(|(old, delay_us)| Some((self.choose_server(old)?, delay_us)));
             let has_stopped =
                 self.as_operator(Arc::clone(&cluster).stop_if_permitted(n, voter_and_delay));
             if has_stopped {
                 self.check_without(n);
+            } else {
+                self.excuse(Invariant::Available, "the stop was not permitted");
             }
         }
 
@@ -60,8 +62,11 @@ impl Run {
         let is_idle = cluster.requested_changes.load(Ordering::Relaxed) == 0;
         // A pair and a group need more than a quorum of running servers, which `may_stop` checks.
         let is_plain = !cluster.options.witness && cluster.options.groups == 0;
-        if !is_idle || !is_plain || self.has_loss() || !self.can_lose(&[n]) {
+        if !is_plain {
             return;
+        }
+        if !is_idle || self.has_loss() || !self.can_lose(&[n]) {
+            return self.excuse(Invariant::Available, "the cluster cannot spare a server");
         }
 
         let was_running = cluster.kill(n);
@@ -110,6 +115,7 @@ impl Run {
     /// Checks that the cluster is available while server `n` is off, and then starts the server.
     fn check_without(&mut self, n: u64) {
         self.cluster.checker.sometimes("a server stayed off in the middle of a run");
+        self.checks(Invariant::Available);
         // The first command could be committed before the others have noticed anything.
         self.run_for(2 * self.cluster.options.election_timeout());
         if self.cluster.options.groups > 0 {
@@ -159,6 +165,7 @@ impl Cluster {
             // lags. That already counts as the one failure that such a cluster tolerates.
             let followers_may_lag = !self.options.is_fast();
             if followers_may_lag && self.works_alone() {
+                self.checker.excuse(Invariant::Available, "the new voter of a pair lags");
                 return false;
             }
         }

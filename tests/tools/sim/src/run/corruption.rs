@@ -103,6 +103,7 @@ impl Run {
     fn check_healing(&mut self, n: u64) {
         let cluster = Arc::clone(&self.cluster);
         let Some(raft) = self.flip_while_running(n) else { return };
+        self.checks(Invariant::DamageFound);
         let counters_before = raft.status().counters;
 
         // An unreadable entry that is not applied yet stops the server.

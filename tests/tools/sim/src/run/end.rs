@@ -68,6 +68,8 @@ impl Run {
         self.check_quiet();
         self.change_while_behind();
         self.check_dead_successor();
+        self.pause_followers();
+        self.refuse_command();
         self.exceed_pending_limit();
         self.check_leader_search();
         self.shut_down_and_recover();
@@ -322,6 +324,7 @@ impl Run {
     /// Returns whether writes and reads succeed in time at the running members, other than those
     /// in `except`.
     pub(crate) fn serves(&mut self, except: &[u64]) -> bool {
+        self.checks(Invariant::Progress);
         let cluster = Arc::clone(&self.cluster);
         let number = if except.is_empty() { FINAL_CLIENT + 1 } else { FINAL_CLIENT };
         let process = cluster.sim.process(number);
@@ -356,6 +359,7 @@ impl Run {
     /// Checks that the state of the cluster does not change without load and faults.
     fn check_quiet(&mut self) {
         self.wait_until_idle();
+        self.checks(Invariant::Quiet);
 
         let before = self.leader_state();
         self.run_for(20 * self.cluster.options.election_timeout());
@@ -622,6 +626,7 @@ impl Cluster {
 
     /// Checks that the requests of the clients are linearizable.
     pub(crate) fn check_history(&self) {
+        self.checker.checks(Invariant::Linearizable);
         let history = self.checked_history();
         let in_log_order = check_log_order(&history);
         let result = check(&history, Budget::default());

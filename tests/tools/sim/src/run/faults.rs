@@ -8,6 +8,7 @@ use kontiki::Change;
 use kontiki::runtime::Runtime as _;
 
 use super::{Action, Run};
+use crate::checker::Invariant;
 use crate::cluster::{Cluster, State};
 use crate::options::Kind;
 use crate::plan::{Fault, Target};
@@ -169,10 +170,14 @@ impl Run {
             Fault::HalfBroken(fault) => self.half_break(fault),
             Fault::LoseHost { server } => self.lose_host(server),
             Fault::LostResponse { has_own_session } => {
-                self.with_healthy_group(|run, group| run.lose_response(group, has_own_session));
+                self.with_healthy_group(Invariant::OutcomeKnown, |run, group| {
+                    run.lose_response(group, has_own_session);
+                });
             }
             Fault::Overload(fault) => {
-                self.with_healthy_group(|run, group| run.overload(group, fault));
+                self.with_healthy_group(Invariant::Recovers, |run, group| {
+                    run.overload(group, fault);
+                });
             }
             Fault::RestoreImage { server } => self.restore_image(server),
             Fault::StayOff { target, replaces } => self.stay_off(target, replaces),
@@ -491,7 +496,6 @@ impl Run {
             Fault::Clog { from, to, ms } => {
                 let until = self.cluster.sim.elapsed() + Duration::from_millis(ms);
                 self.cluster.links.clog(from, to, until);
-                self.cluster.checker.link_clogged();
             }
             Fault::Mute { server, speech, ms } => {
                 self.cluster.links.mute(server, speech);

@@ -154,8 +154,9 @@ impl Cluster {
         let is_fast = options.lookup_ms == 0 && !options.has_lost_addresses;
         let max_delay = Duration::from_micros(options.delay_us);
         if !is_known || !is_fast || 4 * max_delay > options.election_timeout() {
-            return;
+            return self.checker.excuse(Invariant::LossNoticed, "a founder may respond too late");
         }
+        self.checker.checks(Invariant::LossNoticed);
 
         let members = (1..=options.voters).map(|n| self.member(n)).collect();
         match empty.bootstrap(members, "sim").await {

@@ -141,6 +141,7 @@ impl Run {
 
     /// Waits until all servers have the same groups, and the members of each group agree.
     pub(crate) fn wait_for_groups(&mut self) {
+        self.checks(Invariant::GroupsAgree);
         let agree = |run: &Self| run.cluster.agrees() && run.cluster.agreed_groups().is_ok();
         if self.until(MAX_SETTLE_TIME, agree) {
             return;
@@ -238,6 +239,7 @@ impl Run {
     /// Checks that all idle groups fall asleep, which stops their heartbeats, and that they then
     /// send no messages at all.
     fn check_sleep(&mut self) {
+        self.checks(Invariant::GroupsSleep);
         // Remove what would wake a group: reordered heartbeats, and leases or sessions that expire.
         self.cluster.keep_message_order();
         let groups = self.cluster.current_groups().into_iter().map(|group| group.cluster);
@@ -315,6 +317,7 @@ impl Run {
 
     /// Checks that broken groups do not disturb the others.
     fn check_isolation(&mut self) {
+        self.checks(Invariant::GroupsIsolated);
         self.expire_sessions();
         let result = Arc::new(OnceLock::new());
         let cluster = Arc::clone(&self.cluster);
@@ -333,6 +336,7 @@ impl Run {
 
     /// Removes all groups. Their data must disappear from all servers.
     fn remove_groups(&mut self) {
+        self.checks(Invariant::GroupsRemoved);
         for group in 1..=self.cluster.options.groups {
             self.fault(Fault::RemoveGroup { group }, self.now_ms());
         }

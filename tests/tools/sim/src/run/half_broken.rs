@@ -23,7 +23,11 @@ impl Run {
         cluster.holds_changes.store(true, Ordering::Relaxed);
         cluster.holds_clients.store(fault.is_idle, Ordering::Relaxed);
 
-        if self.can_be_whole() && self.until(20 * timeout, Self::is_whole) && !self.is_over() {
+        if !self.can_be_whole() {
+            self.excuse(Invariant::Available, "a server has lost data, or a group is small");
+        } else if !self.until(20 * timeout, Self::is_whole) {
+            self.excuse(Invariant::Available, "the cluster is not ready for a lasting fault");
+        } else if !self.is_over() {
             self.operate_during(fault);
         }
 
@@ -69,7 +73,7 @@ impl Run {
         // `FollowersApart` leaves only the links to the leader's server, so a group without a voter
         // there would have no link at all.
         if fault.defect == Defect::FollowersApart && !self.all_groups_vote_at_leader() {
-            return;
+            return self.excuse(Invariant::Available, "a group would have no link");
         }
 
         // The cluster must tolerate a fault of a minority, and slow disks everywhere.
@@ -173,6 +177,7 @@ impl Run {
 
     /// Checks that the cluster, or each group, commits a new command through some server.
     fn check_commits(&mut self, fault: HalfBroken, what: &str) {
+        self.checks(Invariant::Available);
         let client_groups = self.client_groups();
         let proposed = client_groups.len();
         let pending = Arc::new(AtomicUsize::new(proposed));
@@ -200,12 +205,12 @@ impl Run {
         let had_room = pending.load(Ordering::Relaxed) < proposed;
         let is_full_now = self.cluster.statuses().any(|it| it.disk_space == DiskSpace::Full);
         if were_all_filled && had_room && is_full_now {
-            return;
+            return self.excuse(Invariant::Available, "other groups have taken the last room");
         }
 
         // Only the last leader still reaches a quorum, and Raft cannot elect it with a shorter log.
         if fault.defect == Defect::FollowersApart && self.cluster.has_leader_lost_entries() {
-            return;
+            return self.excuse(Invariant::Available, "only a shorter log reaches a quorum");
         }
 
         let groups = self.cluster.describe_groups();
@@ -241,6 +246,7 @@ impl Run {
             return;
         }
 
+        self.checks(Invariant::Readiness);
         let is_ready = |_: &Self| raft.status().health() == Health::Ready;
         let timeout = options.election_timeout();
         let becomes_unready = self.until(10 * timeout, |run| !is_ready(run));
@@ -319,7 +325,7 @@ impl Cluster {
     }
 
     /// Returns whether the newest leader has lost entries in a crash, which at least half of the
-    /// voters have.
+    /// voters have. With fewer than four voters, a follower can win with that leader's vote.
     fn has_leader_lost_entries(&self) -> bool {
         let leader = self.checker.newest_leader();
         let Some(leader) = self.statuses().find(|status| Some(status.id) == leader) else {
@@ -329,7 +335,7 @@ impl Cluster {
         let voters: Vec<_> = leader.membership.voters().map(|voter| voter.id).collect();
         let is_ahead =
             |status: &Status| voters.contains(&status.id) && status.last.index > leader.last.index;
-        2 * self.statuses().filter(is_ahead).count() >= voters.len()
+        voters.len() >= 4 && 2 * self.statuses().filter(is_ahead).count() >= voters.len()
     }
 
     pub(crate) fn statuses(&self) -> impl Iterator<Item = Status> {

@@ -45,6 +45,8 @@ impl Run {
         let is_ready = self.until(10 * timeout, |run| is_settled(run) && run.can_lose(&[n]));
         if is_ready && image.id == cluster.id(n) {
             self.set_back_if_detectable(n, image);
+        } else {
+            self.excuse(Invariant::LossNoticed, "the cluster is not ready for an old image");
         }
     }
 
@@ -64,6 +66,8 @@ impl Run {
                 self.crash(leader, self.now_ms() + 1);
                 self.crash(follower, self.now_ms() + 1);
                 self.set_back(n, image);
+            } else {
+                self.excuse(Invariant::LossNoticed, UNDETECTABLE);
             }
             return;
         }
@@ -80,7 +84,7 @@ impl Run {
         let cluster = Arc::clone(&self.cluster);
         let was_only_voter = voters(&image.members) == [image.id].into();
         if !was_only_voter || !self.responds_at_once() {
-            return;
+            return self.excuse(Invariant::LossNoticed, UNDETECTABLE);
         }
 
         // Only with a list of addresses can the server find the grown cluster before it leads.
@@ -107,7 +111,8 @@ impl Run {
         let is_safe =
             |run: &Self| run.cluster.checker.may_forget(image.id) && run.cluster.leader().is_some();
         if !self.until(6 * timeout, is_safe) || !self.can_lose(&[n]) || cluster.id(n) != image.id {
-            return;
+            return self
+                .excuse(Invariant::LossNoticed, "the voters depend on the old image's disk");
         }
 
         // The leader may need a moment to connect again, so the server must not rely on it.
@@ -125,6 +130,7 @@ impl Run {
     fn set_back(&mut self, n: u64, image: Image) {
         let cluster = Arc::clone(&self.cluster);
         let id = image.id;
+        self.checks(Invariant::LossNoticed);
         cluster.restore_image(n, image, cluster.sim.process(0).random().is_multiple_of(2));
         cluster.start(n);
 
@@ -243,3 +249,5 @@ impl Run {
 fn voters(members: &Membership) -> BTreeSet<NodeId> {
     members.voters().map(|voter| voter.id).collect()
 }
+
+const UNDETECTABLE: &str = "such an old image may not be detected";

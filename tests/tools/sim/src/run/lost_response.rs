@@ -41,8 +41,9 @@ impl Cluster {
         let outcome = self.write_with_one_call(raft, id(1)).await;
         let is_prompt = self.sim.elapsed() - began < self.options.election_timeout();
         if outcome != Outcome::Succeeded || !is_prompt {
-            return;
+            return self.checker.excuse(Invariant::OutcomeKnown, "a second attempt would be late");
         }
+        self.checker.checks(Invariant::OutcomeKnown);
 
         self.links.lose_next_response(raft.id());
         let outcome = self.write_with_one_call(raft, id(2)).await;

@@ -22,9 +22,12 @@ impl Run {
         let options = self.cluster.options.clone();
         let mut rng = stream(options.seed, Stream::Minority);
 
-        // Skip the runs in which even a healthy majority may be too slow, and half of the others.
-        if self.may_majority_be_slow() || rng.bool() {
+        // Half of the runs have this trial.
+        if rng.bool() {
             return;
+        }
+        if self.may_majority_be_slow() {
+            return self.excuse(Invariant::Progress, "even a healthy majority may be too slow");
         }
         let voters = self.settled_voters();
         if voters.len() < 3 {

@@ -23,8 +23,9 @@ impl Run {
 
         // Unnoticed corruption would be a further fault.
         if self.is_over() || self.has_loss() {
-            return;
+            return self.excuse(Invariant::WayOut, "a server has lost data");
         }
+        self.checks(Invariant::WayOut);
         self.wait_until_normal("before the state grows");
         let Some(growing) = self.choose_growing_state() else { return };
 

@@ -7,14 +7,15 @@ use super::Run;
 use crate::checker::Invariant;
 use crate::cluster::Cluster;
 use crate::options::Options;
-use crate::overload::{OpenLoop, Overload, Tally, Trigger};
+use crate::overload::{Interference, OpenLoop, Overload, Tally, Trigger};
+use crate::plan::{Fault, Target};
 
 impl Run {
     /// Makes the state machines of `group` slow, and overloads it with clients in an open loop.
     pub(super) fn overload(&mut self, group: Arc<Cluster>, fault: Overload) {
         let capacity = catch_up_capacity(&group.options).min(compaction_capacity(&group.options));
         if capacity <= u64::from(normal_writes(fault)) {
-            return;
+            return self.excuse(Invariant::Recovers, "the settings do not permit the normal load");
         }
 
         let election_timeout = group.options.election_timeout();
@@ -30,6 +31,8 @@ impl Run {
                 Trigger::Outage => self.check_outage(&clients),
                 Trigger::Spike(times) => self.check_spike(&clients, times),
             }
+        } else {
+            self.excuse(Invariant::Recovers, "the cluster fails at half of its capacity");
         }
 
         clients.stop();
@@ -43,28 +46,41 @@ impl Run {
         let OpenLoop { group, fault, .. } = clients;
         group.checker.sometimes("a spike exceeded the capacity");
         clients.set_writes(times * fault.capacity);
-        self.run_for(Duration::from_millis(fault.ms));
+        let half = Duration::from_millis(fault.ms / 2);
+        self.run_for(half);
+        if let Some(interference) = fault.interference {
+            self.interfere(group, interference, fault.ms / 2);
+        }
+        self.run_for(half);
         clients.set_writes(normal_writes(*fault));
 
+        // A server that has missed half of the spike catches up with its spare capacity.
+        let catching_up = 2 * half + group.options.max_connection_time();
+        let allowance = if fault.interference.is_some() { catching_up } else { Duration::ZERO };
         let mut tallies = vec![clients.take_tally()];
-        tallies.extend(self.check_recovery(clients, Duration::ZERO));
+        tallies.extend(self.check_recovery(clients, allowance));
 
-        // The spike itself exceeds what a lagging follower can get.
-        if catch_up_capacity(&group.options) < u64::from(fault.capacity) {
-            return;
+        if fault.interference.is_none() {
+            check_outcomes(clients, &tallies);
         }
+    }
 
-        let unknown: u32 = tallies.iter().map(|tally| tally.unknown).sum();
-        if unknown > 0 && group.options.keeps_responses() && group.options.keeps_messages() {
-            let what = format!("{unknown} outcomes are unknown");
-            report(clients, Invariant::OutcomeKnown, &what);
-        }
+    /// Injects a fault into an overloaded group.
+    fn interfere(&mut self, group: &Arc<Cluster>, interference: Interference, ms: u64) {
+        let Some(leader) = group.leader() else { return };
+        let follower = group.running_voters().into_iter().find(|&n| n != leader);
+        group.checker.sometimes("an overload met another fault");
 
-        // If the leader's own reads reach a low `max_pending_requests`, those of followers fail.
-        let failed_reads: u32 = tallies.iter().map(|tally| tally.failed_reads).sum();
-        if failed_reads > 0 && !group.options.has_low_request_limit() {
-            report(clients, Invariant::Available, &format!("{failed_reads} reads have failed"));
-        }
+        let fault = match (interference, follower) {
+            (Interference::IsolatedFollower, Some(n)) => {
+                Fault::Isolate { target: Target::Server(n), ms }
+            }
+            (Interference::Transfer, Some(to)) if group.options.groups == 0 => {
+                Fault::Transfer { via: leader, to }
+            }
+            _ => Fault::Pause { target: Target::Server(leader), ms },
+        };
+        self.fault(fault, self.now_ms());
     }
 
     /// Cuts all links under the normal load. The servers have descriptors for the calls that may
@@ -109,6 +125,7 @@ impl Run {
 
     /// Checks that the service becomes normal again. Returns the results up to then.
     fn check_recovery(&mut self, clients: &OpenLoop, reconnecting: Duration) -> Vec<Tally> {
+        self.checks(Invariant::Recovers);
         let options = &clients.group.options;
         // Until the clients from the time of the fault have used up their retries, the load may
         // still exceed the capacity.
@@ -145,20 +162,42 @@ impl Run {
     }
 }
 
+/// Checks that all outcomes during a spike were known, and that reads continued.
+fn check_outcomes(clients: &OpenLoop, tallies: &[Tally]) {
+    let Cluster { options, checker, .. } = &*clients.group;
+    let unknown: u32 = tallies.iter().map(|tally| tally.unknown).sum();
+    let failed_reads: u32 = tallies.iter().map(|tally| tally.failed_reads).sum();
+
+    let lag = catch_up_capacity(options) < u64::from(clients.fault.capacity);
+    let lag = lag.then_some("the spike exceeds what a lagging follower can get");
+    let loss = !options.keeps_responses() || !options.keeps_messages();
+    let loss = loss.then_some("a low limit drops responses or messages");
+    // If the leader's own reads reach a low `max_pending_requests`, those of followers fail.
+    let limit = options.has_low_request_limit().then_some("a low limit rejects reads");
+
+    let judge = |invariant, failures: u32, excuse: Option<&'static str>, what: &str| match excuse {
+        Some(reason) if failures > 0 => checker.excuse(invariant, reason),
+        None if failures > 0 => report(clients, invariant, &format!("{failures} {what}")),
+        _ => checker.checks(invariant),
+    };
+    judge(Invariant::OutcomeKnown, unknown, lag.or(loss), "outcomes are unknown");
+    judge(Invariant::Available, failed_reads, lag.or(limit), "reads have failed");
+}
+
 /// Returns the new commands in an election timeout. If all of them are retried five times, they
 /// exceed the capacity.
 fn normal_writes(fault: Overload) -> u32 {
     fault.capacity / 4
 }
 
-/// Returns how many commands a lagging follower gets in an election timeout. The leader reads each
-/// append from its disk, so tiny appends and slow reads can make this less than the normal load.
+/// Returns how many commands a lagging follower gets in an election timeout. The leader reads them
+/// from its disk, so tiny appends and slow reads can make this less than the normal load.
 fn catch_up_capacity(options: &Options) -> u64 {
     let command_bytes = (options.command_bytes as u64).max(MIN_COMMAND_BYTES);
-    let per_append = (options.append_bytes / command_bytes).max(1);
+    let per_read = (APPENDS_PER_READ * options.append_bytes / command_bytes).max(1);
     let reads = 1_000 * options.election_ms() / options.read_us.max(1);
     let sharing_followers = if options.limits.contains_key("max_fetches") { 2 } else { 1 };
-    per_append.saturating_mul(reads) / sharing_followers
+    per_read.saturating_mul(reads) / sharing_followers
 }
 
 /// Returns how many commands a small volume takes in an election timeout, in the long run. Each one
@@ -178,3 +217,5 @@ fn report(clients: &OpenLoop, invariant: Invariant, what: &str) {
 const SPARE_DESCRIPTORS: usize = 12;
 /// The size of a command without padding, in its entry.
 const MIN_COMMAND_BYTES: u64 = 64;
+/// The appends that the leader reads at once for a lagging follower.
+const APPENDS_PER_READ: u64 = 64;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::{Action, Run};
+use crate::checker::Invariant;
 use crate::cluster::Cluster;
 
 impl Run {
@@ -24,8 +25,13 @@ impl Run {
     }
 
     /// Runs `steps` with the cluster or one of its groups, as soon as all servers are healthy. The
-    /// operators and the usual clients of this group pause, because `steps` has its own.
-    pub(super) fn with_healthy_group(&mut self, steps: impl FnOnce(&mut Self, Arc<Cluster>)) {
+    /// operators and the usual clients of this group pause, because `steps` has its own. If the
+    /// servers do not become healthy, `invariant` is excused.
+    pub(super) fn with_healthy_group(
+        &mut self,
+        invariant: Invariant,
+        steps: impl FnOnce(&mut Self, Arc<Cluster>),
+    ) {
         let cluster = Arc::clone(&self.cluster);
         cluster.holds_changes.store(true, Ordering::Relaxed);
         cluster.holds_clients.store(true, Ordering::Relaxed);
@@ -42,6 +48,8 @@ impl Run {
             group.holds_clients.store(true, Ordering::Relaxed);
             steps(self, Arc::clone(&group));
             group.holds_clients.store(false, Ordering::Relaxed);
+        } else {
+            self.excuse(invariant, "no group is healthy");
         }
 
         cluster.holds_clients.store(false, Ordering::Relaxed);

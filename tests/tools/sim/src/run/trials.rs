@@ -114,7 +114,7 @@ impl Run {
         self.cluster.options.trials.contains(&trial) && !self.is_over()
     }
 
-    fn end_trial(&mut self) {
+    pub(super) fn end_trial(&mut self) {
         if !self.reaches_agreement() {
             self.violated(Invariant::Progress, "the servers do not agree after a trial");
         }
@@ -139,8 +139,8 @@ impl Cluster {
         up.into_iter().filter(|&n| members.member(self.id(n)).is_some()).collect()
     }
 
-    fn write_in_background(self: &Arc<Self>, raft: &Raft) {
-        let mut client = self.new_client();
+    pub(super) fn write_in_background(self: &Arc<Self>, raft: &Raft) {
+        let mut client = self.new_old_client();
         let raft = raft.clone();
         spawn(&self.sim.process(0), async move {
             client.write(&raft).await;

@@ -53,6 +53,7 @@ impl Cluster {
             self.losses().replaced_at.remove(&id);
         } else if cannot_look || cannot_report {
             // The time to notice begins again.
+            self.checker.excuse(Invariant::DirectoryWatched, "the server or its disk hangs");
             self.losses().replaced_at.insert(id, now);
         } else {
             let deadline =

@@ -27,6 +27,8 @@ impl Run {
         if self.stays_in_sync_under_load() {
             self.expect_ready_pair("under load");
             self.check_return_under_load();
+        } else {
+            self.excuse(Invariant::Progress, "the follower of a pair may lag under load");
         }
 
         self.stop_clients();
@@ -196,8 +198,9 @@ impl Run {
         let operations = cluster.objects().operations_of(&servers) - operations_before;
 
         if !self.has_pair_stayed_idle(term, new_record) {
-            return;
+            return self.excuse(Invariant::Quiet, "the pair has not stayed idle");
         }
+        self.checks(Invariant::Quiet);
 
         if all_have_leader && operations > Self::max_idle_operations(&servers, period) {
             self.violated(Invariant::Quiet, &format!("{operations} operations"));
@@ -260,6 +263,7 @@ impl Run {
     /// Checks that the object of a removed witness gets a final record. Otherwise, it would elect
     /// an old image of a disk.
     fn check_witness_is_retired(&mut self) {
+        self.checks(Invariant::RecordKept);
         let is_final = |run: &Self| {
             run.cluster.checker.membership().has_witness()
                 || run.cluster.objects().record().is_none_or(|record| record.server == 0)
