@@ -9,13 +9,13 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kontiki::runtime::sim::SimProcess;
 use kontiki::runtime::{BoxStream, Listener, Net};
-use kontiki::{Health, Node, Status};
+use kontiki::{DiskSpace, Health, Node, Status};
 use kontiki_transport_messages::{Carrier, Messages};
 use kontiki_transport_tcp::Tcp;
 
 use crate::brokers::{Broker, Topics};
 use crate::harness::{Journal, address};
-use crate::machines::{LIMIT, Machines, SECOND, leader, run, start};
+use crate::machines::{LIMIT, Machines, SECOND, leader, other_than, run, start};
 
 #[derive(Debug, Default)]
 struct Faults {
@@ -172,6 +172,25 @@ fn command_above_the_limit_of_a_broker_arrives_in_pieces() {
         machines.pause(20 * SECOND).await;
         assert_all_serve(&nodes).await;
         assert_eq!(nodes[0].read(|journal| journal.0[0].clone()).await, Ok(large));
+    });
+}
+
+#[test]
+fn full_disk_of_a_minority_hides_no_stall() {
+    run(|machines| async move {
+        let (nodes, faults) = with_broker(&machines).await;
+        let first = leader(&nodes);
+        let (leader, full) = (&nodes[first as usize - 1], other_than(&nodes, first));
+        machines.sim.set_free_disk_bytes(first % 3 + 1, Some(0));
+        while full.status().disk_space != DiskSpace::Full {
+            leader.propose(&"x".repeat(500_000)).await.unwrap();
+            machines.pause(SECOND).await;
+        }
+
+        limit_messages(&faults, 500);
+        leader.propose(&"x".repeat(20_000)).await.unwrap_err();
+        let is_stalled = |status: &Status| matches!(status.health(), Health::CommitsStalled { .. });
+        leader.raft().wait_until(20 * SECOND, is_stalled).await.unwrap();
     });
 }
 

@@ -8,6 +8,11 @@ use std::process::Command;
 /// Starts the current test again in a process that may mount disks. Returns whether this is that
 /// process, or `None` if the system permits none.
 pub(crate) fn enter_namespace() -> Option<bool> {
+    enter_namespace_with(|_| ())
+}
+
+/// Like [`enter_namespace`]. The result of `prepare` lasts until that process has ended.
+pub(crate) fn enter_namespace_with<T>(prepare: impl FnOnce(&mut Command) -> T) -> Option<bool> {
     if std::env::var_os(IN_NAMESPACE).is_some() {
         return Some(true);
     }
@@ -27,6 +32,7 @@ pub(crate) fn enter_namespace() -> Option<bool> {
     let test = std::thread::current().name().unwrap().to_owned();
     let mut again = unshare();
     again.arg(std::env::current_exe().unwrap()).args(["--exact", &test]).env(IN_NAMESPACE, "1");
+    let _prepared = prepare(&mut again);
     let output = again.output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && text.contains(" 1 passed"), "{text}");

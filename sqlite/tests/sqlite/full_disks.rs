@@ -1,5 +1,6 @@
 //! Databases on real disks that become full.
 
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -157,6 +158,55 @@ fn command_waits_for_a_file_descriptor() {
         join(servers.execute(&sql), provide).await;
 
         assert_eq!(servers.number(2, COUNT).await, 1_000);
+        servers.stop_all().await;
+    });
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn command_waits_at_a_quota_as_on_a_full_disk() {
+    let preload = |command: &mut std::process::Command| {
+        let layer = crate::layers::Layer::compile("quota.c");
+        command.env("LD_PRELOAD", layer.path());
+        layer
+    };
+    if disks::enter_namespace_with(preload) != Some(true) {
+        return;
+    }
+
+    run(async |servers| {
+        let quota = |n| servers.path(n).with_file_name("quota");
+        (0..3).for_each(|n| fs::write(quota(n), "").unwrap());
+        let lift = async {
+            until_all_wait(&servers).await;
+            (0..3).for_each(|n| fs::remove_file(quota(n)).unwrap());
+        };
+        join(servers.execute(&insert(500)), lift).await;
+
+        assert_eq!(servers.number(2, COUNT).await, 500);
+        servers.stop_all().await;
+    });
+}
+
+/// With another connection, the new state must also pass through the WAL.
+#[test]
+fn state_that_does_not_fit_beside_another_connection_waits_for_its_end() {
+    run(async |servers| {
+        servers.lead(0).await;
+        servers.disks.iter().for_each(|disk| disk.resize(100));
+        add_ten_megabytes(&servers).await;
+        let backup = servers.backup(0).await;
+        servers.execute("DELETE FROM t").await;
+        servers[2].database().vacuum().await.unwrap();
+
+        let other = Connection::open(servers.path(2)).unwrap();
+        other.execute_batch(COUNT).unwrap();
+        servers.disks[2].resize(30);
+        servers.restore(0, &backup).await;
+        servers.problem(2, "another connection has it open").await;
+
+        drop(other);
+        assert_eq!(servers.number(2, COUNT).await, 2_500);
         servers.stop_all().await;
     });
 }

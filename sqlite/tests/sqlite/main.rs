@@ -30,6 +30,9 @@ mod full_disks;
 mod functions;
 #[cfg(feature = "slow-tests")]
 mod kill_options;
+#[cfg(target_os = "linux")]
+#[cfg(feature = "slow-tests")]
+mod layers;
 mod migrations;
 mod needs;
 mod neighbours;

@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fastrand::Rng;
 use kontiki_conformance::KillTest;
-use tempfile::TempDir;
 
+use crate::layers::Layer;
 use crate::{COMPARED_COMMANDS, memory_if_available};
 
 #[test]
@@ -25,7 +24,7 @@ fn power_failure_keeps_position_owner_and_state() {
         .in_directory(memory_if_available())
         .before_start(move |directory, command| {
             fs::create_dir(synced(directory)).unwrap();
-            command.env("LD_PRELOAD", layer.get_or_init(compile_layer).path().join(LAYER));
+            command.env("LD_PRELOAD", layer.get_or_init(|| Layer::compile("power.c")).path());
             command.env("POWER_SYNCED", synced(directory));
             command.env("POWER_FAILS_AT", moments.u32(1..50).to_string());
         })
@@ -41,16 +40,6 @@ fn power_failure_keeps_position_owner_and_state() {
 
 fn synced(directory: &Path) -> PathBuf {
     directory.with_extension("synced")
-}
-
-/// Returns the directory of the compiled layer. Containers do not execute files in `/dev/shm`.
-fn compile_layer() -> TempDir {
-    let directory = tempfile::tempdir().unwrap();
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sqlite/power.c");
-    let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", source, "-o"]).arg(directory.path().join(LAYER));
-    assert!(cc.status().unwrap().success());
-    directory
 }
 
 /// Returns each name, and the content of each file, to its last sync. Some keep their changes,
@@ -77,5 +66,3 @@ fn lose_power(directory: &Path, rng: &mut Rng) {
     }
     fs::remove_dir_all(synced).unwrap();
 }
-
-const LAYER: &str = "power.so";

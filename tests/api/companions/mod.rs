@@ -15,7 +15,7 @@ use kontiki::{
 };
 
 use crate::harness::address;
-use crate::machines::{LIMIT, Machines};
+use crate::machines::{LIMIT, Machines, SECOND};
 
 mod envelopes;
 mod peers;
@@ -106,6 +106,11 @@ impl StateMachine for Machine {
                 "count" => query("x").await?.len().to_string().into(),
                 "poison" => return Err("no server can apply it".into()),
                 "hang" => std::future::pending().await,
+                "slow" => {
+                    let raft = self.0.peers.get().unwrap().raft();
+                    raft.wait_until(15 * SECOND, |_| false).await.unwrap_err();
+                    Bytes::new()
+                }
                 "wait" => loop {
                     query("unknown").await?;
                 },

@@ -23,6 +23,19 @@ fn reader(state: String) -> ByteReader {
     Box::pin(Cursor::new(state))
 }
 
+/// SQLite shrinks its file with such an envelope.
+#[test]
+fn own_envelope_may_take_longer_than_the_request_timeout() {
+    run(|machines| async move {
+        for server in &three(&machines, Database::default).await {
+            let began = machines.sim.elapsed();
+            server.peers().propose_envelope("[slow]".into()).await.unwrap();
+            assert!(machines.sim.elapsed() - began >= 15 * SECOND);
+            machines.pause(SECOND).await;
+        }
+    });
+}
+
 #[test]
 fn query_returns_when_all_members_have_responded() {
     run(|machines| async move {
