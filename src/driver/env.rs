@@ -9,7 +9,24 @@ use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;
 use crate::runtime::{Files, Runtime};
-use crate::storage::{Identity, Maintain, SnapshotStore};
+use crate::storage::{DataDir, Identity, Maintain, SnapshotStore, StorageError};
+
+/// The data directory of the server, or else the directory of its log.
+#[derive(Clone)]
+pub(super) enum ServerDirectory {
+    Data(Arc<DataDir>),
+    Log(Arc<dyn Files>),
+}
+
+impl ServerDirectory {
+    /// An open directory has threads, so the groups of a `Host` must not each keep one.
+    pub(super) fn open(&self) -> Result<Arc<dyn Files>, StorageError> {
+        match self {
+            Self::Data(data_dir) => data_dir.files(""),
+            Self::Log(files) => Ok(Arc::clone(files)),
+        }
+    }
+}
 
 /// Stays the same while the node runs, except for the settings in `config`.
 pub(super) struct Env {
@@ -23,8 +40,7 @@ pub(super) struct Env {
     pub(super) incarnation: u64,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) snapshots: Arc<dyn SnapshotStore>,
-    /// The data directory of the server, or else the directory of its log.
-    pub(super) directory: Option<Arc<dyn Files>>,
+    pub(super) directory: Option<ServerDirectory>,
     /// `None` unless the log is in files.
     pub(super) maintenance: Option<Arc<dyn Maintain>>,
     /// `None` if this node does not run in a [`Host`](crate::Host).

@@ -27,6 +27,7 @@ mod overload;
 mod servers;
 #[cfg(feature = "slow-tests")]
 mod tasks;
+mod threads;
 
 const LIMIT: Duration = Duration::from_secs(100);
 

@@ -52,6 +52,7 @@ mod joining;
 mod key_values;
 mod leadership;
 mod lifecycle;
+mod like_real;
 mod logs;
 mod lost_disks;
 mod machines;

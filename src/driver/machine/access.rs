@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use futures::lock::{Mutex, MutexGuard, MutexLockFuture, OwnedMutexLockFuture};
 
 use crate::common::id::LogId;
-use crate::driver::env::Env;
+use crate::driver::env::{Env, ServerDirectory};
 use crate::driver::jobs::{call_application, spawn_job};
 use crate::driver::messages::JobDone;
 use crate::driver::shared::SharedNode;
-use crate::runtime::{Files, Runtime};
+use crate::runtime::Runtime;
 use crate::state::machine::{BoxError, StateMachine};
 use crate::storage::{LogReader, SnapshotStore};
 
@@ -66,7 +66,7 @@ pub(super) struct NodeAccess {
     pub(super) snapshots: Arc<dyn SnapshotStore>,
     pub(super) shared: Arc<SharedNode>,
     /// The directory for a state that a quorum has outvoted.
-    pub(super) directory: Option<Arc<dyn Files>>,
+    pub(super) directory: Option<ServerDirectory>,
 }
 
 impl NodeAccess {

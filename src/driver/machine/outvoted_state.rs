@@ -28,7 +28,7 @@ impl Applier {
         self.node.spawn_job(async move {
             let prefix = format!("diverged-{}-", shared.local().group);
             let kept = async {
-                let directory = directory.ok_or("the server has no data directory")?;
+                let directory = directory.ok_or("the server has no data directory")?.open()?;
                 let name = format!("{prefix}{since}");
                 replace_files(&*directory, &prefix, &name, state?, &shared).await?;
                 Ok::<_, BoxError>(name)

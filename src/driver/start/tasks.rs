@@ -11,7 +11,7 @@ use crate::core::witness::WitnessVote;
 use crate::core::{ApplyJob, Core};
 use crate::driver::comparison_record::ComparisonRecord;
 use crate::driver::context::Shutdown;
-use crate::driver::env::Env;
+use crate::driver::env::{Env, ServerDirectory};
 use crate::driver::forming::permit::Permit;
 use crate::driver::machine::applier::Applier;
 use crate::driver::machine::queue::ApplyQueue;
@@ -52,7 +52,8 @@ pub(super) async fn spawn_tasks(
     let now = parts.runtime.now();
     // Identifies this start, so that responses to the requests of an earlier one are ignored.
     let incarnation = parts.runtime.random();
-    let directory = data_directory(&settings)?.or_else(|| log_directory.clone());
+    let directory =
+        data_directory(&settings).or_else(|| log_directory.clone().map(ServerDirectory::Log));
     let mut env = Env {
         config: parts.config,
         ticks: settings.ticks,
@@ -127,11 +128,11 @@ impl RestoreSummary {
 }
 
 /// Returns the data directory of the server, which the groups of a `Host` share.
-fn data_directory(settings: &Settings) -> Result<Option<Arc<dyn Files>>, StorageError> {
+fn data_directory(settings: &Settings) -> Option<ServerDirectory> {
     let data_dir = settings.server.data_dir.as_ref();
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     let data_dir = data_dir.or_else(|| settings.host.as_ref()?.data_dir.get());
-    data_dir.map(|data_dir| data_dir.files("")).transpose()
+    data_dir.cloned().map(ServerDirectory::Data)
 }
 
 /// Returns whether this server may form a cluster with other listed servers.

@@ -14,7 +14,7 @@ use kontiki::transport::Bind;
 use kontiki_transport_messages::{Carrier, Messages};
 use kontiki_transport_tcp::Tcp;
 
-use super::LikeReal;
+use crate::like_real::LikeReal;
 use crate::secrets::Settings;
 
 mod tcp {
@@ -36,7 +36,7 @@ fn open_tcp(settings: Settings) -> BoxFuture<'static, Box<dyn Bind>> {
 }
 
 fn open_streams(settings: Settings) -> BoxFuture<'static, Box<dyn Bind>> {
-    Box::pin(async move { Box::new(tcp(&settings).over(LikeReal(settings.process))) as _ })
+    Box::pin(async move { Box::new(tcp(&settings).over(LikeReal::new(settings.process))) as _ })
 }
 
 fn tcp(settings: &Settings) -> Tcp {
