@@ -76,7 +76,11 @@ impl Options {
         let is_limited =
             self.disks.is_small && self.disk == DiskKind::Bytes && self.snapshot_after > 0;
         // The third copy is a backup on its way through the log.
-        is_limited.then_some((3 + self.groups) * self.max_snapshot_bytes() + 150_000)
+        let usual_bytes = (3 + self.groups) * self.max_snapshot_bytes() + 150_000;
+        // One host may get all groups. The guide demands two snapshots and 4 kB for each, and the
+        // catalog needs 2 kB.
+        let min_bytes = self.groups * (2 * self.max_snapshot_bytes() + 6_000) + 60_000;
+        is_limited.then_some(usual_bytes.max(min_bytes))
     }
 
     /// Returns the largest size of a snapshot that the usual clients cause.

@@ -435,6 +435,7 @@ impl Run {
         }
 
         cluster.observe_status(&cluster);
+        cluster.release_files_on_short_volumes();
         self.readmit_failed_servers();
         for plugin in self.plugins.clone() {
             (plugin.check)(self);

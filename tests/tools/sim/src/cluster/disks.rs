@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use kontiki::runtime::sim::{SimFiles, SimProcess};
 
 use super::Cluster;
+use crate::checker::Invariant;
 use crate::failing_disk::DiskFailures;
 use crate::log_files::create_old_log;
 use crate::options::DiskKind;
@@ -70,6 +71,19 @@ impl Cluster {
         self.with(n, |server| server.has_files_in_use = part.is_some());
         let [log_files, _] = self.directories(n, &self.sim.process(n));
         log_files.set_files_in_use(part);
+    }
+
+    /// Lets other programs release the files of a log before it takes the room of its snapshot. The
+    /// guide admits that the server may otherwise stay full.
+    pub(crate) fn release_files_on_short_volumes(&self) {
+        let Some(volume_bytes) = self.options.volume_bytes() else { return };
+        for n in self.options.servers() {
+            let is_short = || self.free_bytes(n).is_some_and(|free| free < volume_bytes / 2);
+            if self.with(n, |server| server.has_files_in_use) && is_short() {
+                self.checker.excuse(Invariant::Progress, "files in use would fill a small volume");
+                self.set_files_in_use(n, None);
+            }
+        }
     }
 
     /// Makes the next write of a server's log fail.

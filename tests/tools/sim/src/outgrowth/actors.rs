@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::{DiskSpace, GroupId, MembershipError};
+use kontiki::{Change, DiskSpace, GroupId, MembershipError};
 
 use crate::cluster::Cluster;
 
@@ -88,10 +88,18 @@ impl Cluster {
                 Ok(()) => return servers.remove(0),
                 Err(MembershipError::WouldLoseQuorum { .. }) => servers.sort_by_key(has_space),
                 // A non-voter must first free its machine for the successor of the only voter.
-                Err(MembershipError::LastVoter) => servers.rotate_left(1),
+                Err(MembershipError::LastVoter) if servers.len() > 1 => servers.rotate_left(1),
+                Err(MembershipError::LastVoter) => self.promote_other_than(servers[0]).await,
                 Err(_) => {}
             }
             self.wait_election_timeout().await;
+        }
+    }
+
+    /// Lets a learner succeed the only voter, `n`.
+    async fn promote_other_than(&self, n: u64) {
+        if let Some(learner) = self.running_members().into_iter().find(|&other| other != n) {
+            let _ = self.request_change(Change::Promote(self.id(learner))).await;
         }
     }
 

@@ -435,9 +435,6 @@ impl Run {
             Fault::FilesInUse { server, ref part, ms } if cluster.raft(server).is_some() => {
                 cluster.checker.sometimes("files of a log could not be removed");
                 cluster.set_files_in_use(server, Some(part));
-                // The guide admits that a log which has filled its volume meanwhile may stay full.
-                let is_small = cluster.options.volume_bytes().is_some();
-                let ms = if is_small { ms.min(MAX_IN_USE_MS) } else { ms };
                 let crash = Fault::Crash { target: Target::Server(server), down_ms: 100 };
                 let last_quarter_begins = now + ms - ms / 4;
                 self.schedule_at(last_quarter_begins, Action::Fault(crash));
@@ -746,6 +743,3 @@ fn links_across_ring(servers: &[u64]) -> Vec<(u64, u64)> {
     }
     links
 }
-
-/// The longest time for which another program keeps the files on a small volume in use.
-const MAX_IN_USE_MS: u64 = 5_000;

@@ -38,6 +38,10 @@ impl Run {
         self.has_begun_to_grow = true;
         self.cluster.begin_outgrowth();
         self.fill_disks(&growing, outgrowth);
+        if has_lost_two_of_three_votes(&growing) && !growing.checker.membership().has_witness() {
+            // The leader had begun to exchange the witness, so it no longer works alone.
+            return self.excuse(Invariant::WayOut, "a pair has lost its witness and its follower");
+        }
         self.apply_remedy(&growing, outgrowth);
         self.wait_until_normal(&format!("after {outgrowth:?}"));
 
