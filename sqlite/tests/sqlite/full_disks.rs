@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join;
+use kontiki::runtime::Smol;
 use kontiki::{DiskSpace, Health, ProposeError};
 use kontiki_conformance::TestRuntime;
 use kontiki_sqlite::{Connection, Error, Options};
@@ -23,10 +24,13 @@ const COUNT: &str = "SELECT count(*) FROM t";
 
 /// Runs a test with three servers, whose disks have 24 MiB.
 fn run(test: impl AsyncFnOnce(Servers)) {
+    run_on(TestRuntime::fast_forward(Smol::new()), test);
+}
+
+fn run_on(runtime: TestRuntime, test: impl AsyncFnOnce(Servers)) {
     if disks::enter_namespace() != Some(true) {
         return;
     }
-    let runtime = TestRuntime::fast_forward(kontiki::runtime::Smol::new());
     smol::block_on(runtime.run(async {
         let mut servers = Servers::new(&runtime, 3);
         servers.mount_disks(24);
@@ -191,7 +195,8 @@ fn command_waits_at_a_quota_as_on_a_full_disk() {
 /// With another connection, the new state must also pass through the WAL.
 #[test]
 fn state_that_does_not_fit_beside_another_connection_waits_for_its_end() {
-    run(async |servers| {
+    // The wait blocks the thread that loads the state. A fast-forward runtime has no such thread.
+    run_on(TestRuntime::new(Smol::new()), async |servers| {
         servers.lead(0).await;
         servers.disks.iter().for_each(|disk| disk.resize(100));
         add_ten_megabytes(&servers).await;
@@ -202,10 +207,11 @@ fn state_that_does_not_fit_beside_another_connection_waits_for_its_end() {
         let other = Connection::open(servers.path(2)).unwrap();
         other.execute_batch(COUNT).unwrap();
         servers.disks[2].resize(30);
-        servers.restore(0, &backup).await;
-        servers.problem(2, "another connection has it open").await;
+        let problem = servers.problem(2, "another connection has it open");
+        join(problem, servers.restore(0, &backup)).await;
 
         drop(other);
+        servers.until(async || stale_count(&servers, 2).await > 0).await;
         assert_eq!(servers.number(2, COUNT).await, 2_500);
         servers.stop_all().await;
     });
