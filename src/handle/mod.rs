@@ -164,6 +164,12 @@ impl Raft {
         &*self.handle.runtime
     }
 
+    /// Returns the runtime for a task that may exist longer than this handle.
+    #[cfg(any(feature = "operator", feature = "typed"))]
+    pub(crate) fn shared_runtime(&self) -> Arc<dyn Runtime> {
+        Arc::clone(&self.handle.runtime)
+    }
+
     #[cfg(feature = "http-service")]
     pub(crate) fn net(&self) -> Option<Arc<dyn Net>> {
         self.handle.net.get().cloned()

@@ -8,7 +8,6 @@ use super::Raft;
 use crate::common::version::Version;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::{Freshness, ReadError};
-use crate::runtime::Runtime;
 
 /// The reason why a server applies no further commands.
 #[derive(Clone, Debug)]
@@ -27,11 +26,6 @@ impl End {
 }
 
 impl Raft {
-    /// Returns the runtime for a task that may exist longer than this handle.
-    pub(crate) fn shared_runtime(&self) -> Arc<dyn Runtime> {
-        Arc::clone(&self.handle.runtime)
-    }
-
     pub(crate) fn max_command_bytes(&self) -> usize {
         self.shared().max_command_bytes
     }
