@@ -22,6 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         part:
+          - test
           - sim
           - sim-quick
           - sim-objects
@@ -29,6 +30,7 @@ jobs:
           - sim-groups
           - sim-lost-disks
           - sim-hidden-disks
+          - sim-outgrown
           - sim-witness
           - sim-cases
           - sim-dark
@@ -52,6 +54,7 @@ jobs:
           - console
           - monitoring
           - nginx
+          - fjall
           - frameworks
           - image
           - kubernetes

@@ -1,13 +1,14 @@
 //! Runs the steps of CI, and reports where the time went.
 
 mod compilations;
+mod second_tier;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use self::compilations::{Compilations, Kind};
 use crate::commands;
-use crate::steps::{cargo, chaos_command, output, run};
+use crate::steps::{self, cargo, cargo_command, chaos_command, output};
 
 /// Runs everything that must pass before a change is merged, or a quick part of it.
 pub(crate) fn check(options: &[&str]) -> Result<(), String> {
@@ -35,7 +36,7 @@ fn all_steps(report: &mut Report) -> Result<(), String> {
     std::thread::scope(|scope| {
         let simulation = scope.spawn(simulate_in_background);
         let tested = test_everything(report);
-        let simulated = report.run("the rest of mutants and sim", || {
+        let simulated = report.run("the rest of sim", || {
             let log = simulation.join().map_err(|_| "the simulation has panicked")??;
             print!("{log}");
             Ok(())
@@ -47,7 +48,10 @@ fn all_steps(report: &mut Report) -> Result<(), String> {
 /// These commands run first and alone, so that their times are those of a newcomer.
 fn commands_of_the_readme(report: &mut Report) -> Result<(), String> {
     let demo = "run --example three_nodes -- --demo";
-    report.run(&format!("cargo {demo}"), || cargo(demo))?;
+    report.run(&format!("cargo {demo}"), || {
+        // No other step compiles the library with the features of the demo and denies warnings.
+        steps::run(cargo_command(demo).env("CARGO_BUILD_WARNINGS", "deny"))
+    })?;
 
     let builds_for_demo = report.compilations.count(Kind::Build);
     report.run("cargo test", || cargo("test"))?;
@@ -58,13 +62,18 @@ fn commands_of_the_readme(report: &mut Report) -> Result<(), String> {
 }
 
 fn test_everything(report: &mut Report) -> Result<(), String> {
-    report.run_commands(&["clippy", "test --no-run", "test", "fjall"])?;
+    report.run_commands(&["clippy"])?;
+    report.run("lints of the example on fjall", steps::lint_fjall)?;
+    report.run("build of the second tier", || second_tier::test(&["--no-run"]))?;
+    report.run("second tier", || second_tier::test(&[]))?;
 
     // Real processes.
     report.run_commands(&["crash --cycles 10", "replace --rounds 1 --wait 5"])?;
     if cfg!(target_os = "linux") {
         // The command `witness` would also need Go.
-        report.run("a pair with a witness", || run(&mut chaos_command("witness --kills 3")?))?;
+        report.run("a pair with a witness", || {
+            steps::run(&mut chaos_command("witness --kills 3")?)
+        })?;
     }
     report.run_commands(&["nomad-clients curl"])?;
 
@@ -74,20 +83,13 @@ fn test_everything(report: &mut Report) -> Result<(), String> {
 /// Runs the simulator in the time that the other steps leave idle. Returns its output.
 fn simulate_in_background() -> Result<String, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let mut log = String::new();
-    for name in ["mutants", "sim"] {
-        let mut command = Command::new(&program);
-        if cfg!(unix) {
-            // With equal priority, it would delay the tests that use real sockets.
-            command = Command::new("nice");
-            command.args(["-n", "19"]).arg(&program);
-        }
-
-        let (printed, duration) = timed(|| output(command.arg(name)));
-        log += &printed?;
-        log += &format!("== {name}: ok after {} s in the background\n", duration.as_secs());
+    let mut command = Command::new(&program);
+    if cfg!(unix) {
+        // With equal priority, it would delay the tests that use real sockets.
+        command = Command::new("nice");
+        command.args(["-n", "19"]).arg(&program);
     }
-    Ok(log)
+    output(command.arg("sim"))
 }
 
 struct Report {

@@ -13,12 +13,12 @@ pub(crate) fn run_command(arguments: &[&str]) -> Result<(), String> {
     if arguments.is_empty() { check() } else { run(simulator().args(arguments)) }
 }
 
-/// Runs fixed seeds, in which all pairs of features must occur, and some of the long ones again in
-/// another process. Also checks that a failure is reported, and that no excuse is more frequent.
-/// Only the long test suite uses new seeds, so that the result of CI is deterministic.
+/// Runs fixed seeds of each preset, and some of the long ones again in another process. Also checks
+/// that a failure is reported, and that no excuse is more frequent. Only the long test suite uses
+/// new seeds, so that the result of CI is deterministic.
 ///
-/// To save a build of several minutes, this uses the simulator with the planted defects, none of
-/// which is active.
+/// This uses the simulator with the planted defects, none of which is active. It thus shows that
+/// the patches compile, and shares a build of several minutes with `mutants`.
 fn check() -> Result<(), String> {
     patches::build()?;
     let simulator = || patches::simulator("");
@@ -35,9 +35,6 @@ fn check() -> Result<(), String> {
         let first = REPEATED_SEED + 1 - count;
         let report = run_seeds(format!("--first {first} --count {count} {preset}"))?;
         let preset = Some(preset).filter(|preset| !preset.is_empty());
-        if preset.is_none() {
-            check_pairs(&report)?;
-        }
         check_in_other_process(preset, &report)?;
     }
     for (options, count) in SHORT_RUNS {
@@ -79,15 +76,6 @@ fn canary() -> Result<(), String> {
         Ok(())
     } else {
         Err(format!("an intentional failure was not reported: {stderr}"))
-    }
-}
-
-/// Checks that each feature has met each fault that is dangerous for it.
-fn check_pairs(report: &Value) -> Result<(), String> {
-    let pairs = report["pairs"].as_object().ok_or("the report has no pairs")?;
-    match pairs.iter().find(|(_, runs)| runs.as_u64() == Some(0)) {
-        Some((pair, _)) => Err(format!("no run has {pair}")),
-        None => Ok(()),
     }
 }
 
@@ -134,19 +122,19 @@ fn simulator() -> Command {
 
 const REPORT: &str = "target/sim-report.json";
 /// The presets of CI, each with its number of seeds. The first one lets the seed select everything.
-/// The release check runs more seeds.
-const FULL_RUNS: [(&str, usize); 3] = [("", 100), ("--bytes", 30), ("--groups", 30)];
+/// The release check runs more seeds, and requires that they reach all situations.
+const FULL_RUNS: [(&str, usize); 3] = [("", 40), ("--bytes", 8), ("--groups", 8)];
 /// A report has the hash of every hundredth seed, so the seeds of each preset end with this one.
 const REPEATED_SEED: usize = 100;
 /// The options of the short runs of CI, each with its number of seeds.
 const SHORT_RUNS: [(&str, usize); 9] = [
-    ("--quick --pairs 1", 1500),
+    ("--quick", 600),
     ("--short AimedCrash", 50),
     ("--short Membership", 50),
     ("--short Partition", 50),
-    ("--short Wipe --set database=true --set batches=true", 200),
-    ("--lost-disks Minority --must-see", 400),
-    ("--lost-disks OnlyHidden --must-see", 100),
-    ("--outgrown --must-see", 100),
-    ("--witness --must-see", 600),
+    ("--short Wipe --set database=true --set batches=true", 100),
+    ("--lost-disks Minority", 150),
+    ("--lost-disks OnlyHidden", 50),
+    ("--outgrown", 40),
+    ("--witness", 250),
 ];

@@ -7,6 +7,9 @@ use std::process::Command;
 /// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
+/// The example on fjall, which is a workspace of its own.
+const FJALL: &str = "examples/fjall/Cargo.toml";
+
 /// The features of the library that need no check of their own.
 const NO_OWN_CODE: [&str; 2] = ["default", "slow-tests"];
 
@@ -41,13 +44,16 @@ pub(crate) fn formation() -> Result<(), String> {
     run(tests.env("FORMATION_SEEDS", "2000"))
 }
 
-/// Lints and tests the example on fjall, which is a separate workspace.
+/// Lints and tests the example on fjall.
 pub(crate) fn fjall() -> Result<(), String> {
-    let manifest = "--manifest-path examples/fjall/Cargo.toml";
-    cargo(&format!("fmt --check {manifest}"))?;
-    let options = format!("--locked --target-dir target {manifest}");
-    cargo(&format!("clippy --all-targets {options} -- -D warnings"))?;
-    cargo(&format!("test {options}"))
+    lint_fjall()?;
+    cargo(&format!("test --locked --target-dir target --manifest-path {FJALL}"))
+}
+
+pub(crate) fn lint_fjall() -> Result<(), String> {
+    cargo(&format!("fmt --check --manifest-path {FJALL}"))?;
+    let options = format!("--locked --target-dir target --manifest-path {FJALL}");
+    cargo(&format!("clippy --all-targets {options} -- -D warnings"))
 }
 
 /// Tests the examples for other web frameworks, which are a separate workspace.
@@ -196,8 +202,6 @@ pub(crate) fn tree() -> Result<(), String> {
 
 /// Checks the library with each single feature, and with none. The other steps use all features.
 pub(crate) fn features() -> Result<(), String> {
-    // The first command of the README.
-    cargo("clippy --example three_nodes -- -D warnings")?;
     let packages = packages()?;
     let library = packages.iter().find(|package| package["name"] == "kontiki");
     let features =

@@ -17,6 +17,12 @@ pub(super) struct Requirement {
 
 pub(super) const PARTS: &[Part] = &[
     Part {
+        name: "test",
+        command: "test",
+        summary: "both tiers of tests, including those that are too long for CI",
+        needs: &[],
+    },
+    Part {
         name: "sim",
         command: "sim seeds --first SEED --count 4000 --must-see",
         summary: "full simulations, in which the seed selects features and faults",
@@ -56,6 +62,12 @@ pub(super) const PARTS: &[Part] = &[
         name: "sim-hidden-disks",
         command: "sim seeds --first SEED --count 3000 --lost-disks OnlyHidden --must-see",
         summary: "simulations in which disks are mounted late",
+        needs: &[],
+    },
+    Part {
+        name: "sim-outgrown",
+        command: "sim seeds --first SEED --count 1000 --outgrown --must-see",
+        summary: "simulations in which the state outgrows the disks",
         needs: &[],
     },
     Part {
@@ -196,6 +208,7 @@ pub(super) const PARTS: &[Part] = &[
         summary: "the gRPC transport behind a proxy",
         needs: &[NGINX],
     },
+    Part { name: "fjall", command: "fjall", summary: "the example on fjall", needs: &[] },
     Part {
         name: "frameworks",
         command: "frameworks",

@@ -64,9 +64,8 @@ fn resume(
 }
 
 const HEAD: &str = "| `cargo xtask` | result | seconds |\n|---|---|---|\n";
-/// What fits into three hours on two cores, with all builds. The parts that CI lacks fail more
-/// often, so the short ones come first.
-const COMMANDS: [&str; 20] = [
+/// The parts that CI lacks fail more often, so the short ones come first.
+const COMMANDS: [&str; 28] = [
     "book",
     "console",
     "monitoring",
@@ -75,12 +74,21 @@ const COMMANDS: [&str; 20] = [
     "protoc",
     "package",
     "check",
+    "test",
+    "fjall",
+    "mutants",
     "instructions",
     // CI simulates the copy with the mutations. These runs use the real sources.
     "sim seeds --first SEED --count 300",
     "sim seeds --first SEED --count 70 --bytes",
     "sim seeds --first SEED --count 70 --groups",
     "sim seeds --first SEED --count 1000 --quick",
+    // These seeds are fixed, because others could miss a rare situation by chance.
+    "sim seeds --count 1500 --quick --pairs 1",
+    "sim seeds --count 400 --lost-disks Minority --must-see",
+    "sim seeds --count 100 --lost-disks OnlyHidden --must-see",
+    "sim seeds --count 100 --outgrown --must-see",
+    "sim seeds --count 600 --witness --must-see",
     "porcupine 50",
     "chaos",
     "upgrade",

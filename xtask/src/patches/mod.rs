@@ -57,7 +57,7 @@ enum Way {
 }
 
 /// Checks that each defect is found, or the one selected by `--only`. The defects that only tests
-/// find need another build, so they are not part of CI.
+/// find need another build, so only `--fresh` tries them.
 pub(crate) fn find(options: &[&str]) -> Result<(), String> {
     let (way, options) = match options {
         ["--fresh", others @ ..] => (Way::Fresh, others),
