@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::nomad::{Connection, Format};
+use crate::output;
 
 /// Let a cluster with full disks accept a few commands, so that you can delete data.
 ///
@@ -41,7 +42,7 @@ struct Allowance {
 pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let response = request(options).await?;
     if options.format.json {
-        println!("{response:#}");
+        output::print_json(&response);
         return Ok(());
     }
 

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::go_flags::parse_bool;
 use crate::nomad::{Connection, Format, failed, print_table};
+use crate::output;
 
 /// Show and change how the leader judges and maintains the servers.
 #[derive(Subcommand)]
@@ -187,7 +188,7 @@ async fn health(format: &Format, connection: &Connection) -> Result<(), Box<dyn 
     let report: Report = serde_json::from_slice(&body)?;
     let is_healthy = report.healthy;
     if format.json {
-        println!("{}", String::from_utf8_lossy(&body));
+        output::print_lines(&String::from_utf8_lossy(&body));
     } else {
         report.print();
     }

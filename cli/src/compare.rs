@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::nomad::{Connection, Format, print_table};
-use crate::output::escape;
+use crate::output;
 
 /// Compare the states of all servers now, and name those that differ.
 ///
@@ -46,16 +46,17 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     let response = request(&options.connection).await?;
     let comparison = Comparison::deserialize(&response)?;
     if options.format.json {
-        println!("{response:#}");
+        output::print_json(&response);
     } else {
-        println!("Compared at position {}\n", comparison.index);
+        println!("Compared at position {}", comparison.index);
+        println!();
         let mut rows = vec![["Name", "Result", "Fingerprint"].map(str::to_owned)];
         rows.extend(comparison.servers.iter().map(Server::row));
         print_table(&rows);
     }
 
     match comparison.failure() {
-        Some(failure) => Err(escape(&failure, &[]).into()),
+        Some(failure) => Err(failure.into()),
         None => Ok(()),
     }
 }
@@ -76,7 +77,7 @@ impl Comparison {
     pub(crate) fn summary(&self) -> String {
         let result = |server: &Server| format!("{} {}", server.name, server.result);
         let results: Vec<String> = self.servers.iter().map(result).collect();
-        escape(&format!("{} ({})", self.time, results.join(", ")), &[])
+        format!("{} ({})", self.time, results.join(", "))
     }
 
     fn failure(&self) -> Option<String> {
@@ -100,7 +101,7 @@ impl Comparison {
 impl Server {
     fn row(&self) -> [String; 3] {
         let fingerprint = self.fingerprint.as_deref().unwrap_or("none");
-        [&self.name, &self.result, fingerprint].map(|cell| escape(cell, &[]))
+        [&self.name, &self.result, fingerprint].map(str::to_owned)
     }
 }
 

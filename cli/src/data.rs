@@ -16,7 +16,6 @@ use kontiki::tls::Tls;
 use kontiki::transport::Bind as _;
 use kontiki::{ClusterId, LogId, Member, NodeId, Role};
 use kontiki_transport_tcp::Tcp;
-use serde::Deserialize;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -26,6 +25,7 @@ use crate::witness::Retirement;
 
 mod host;
 mod init;
+mod peers;
 mod restore;
 
 /// Initialize, inspect and recover the data directory of a server.
@@ -102,15 +102,6 @@ pub(crate) struct Recover {
     skip_leader_check: bool,
     #[command(flatten)]
     witness: Retirement,
-}
-
-/// An entry of a peers.json file.
-#[derive(Deserialize)]
-struct ListedPeer {
-    id: String,
-    address: String,
-    #[serde(default)]
-    non_voter: bool,
 }
 
 pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
@@ -272,10 +263,7 @@ async fn check_others(
     options: &Recover,
     server: &StoppedServer,
 ) -> Result<Vec<String>, Box<dyn Error>> {
-    let others = match &options.peers {
-        Some(file) => others_in(file, server.id())?,
-        None => server.others().map(describe).collect(),
-    };
+    let others = other_servers(options, server)?;
     if !options.skip_leader_check {
         check_leader(options, server).await?;
     }
@@ -361,19 +349,19 @@ fn listen_addresses(options: &Recover, advertised: &str) -> Vec<String> {
     }
 }
 
-/// Returns the other servers in a peers.json file.
-fn others_in(file: &Path, id: NodeId) -> Result<Vec<String>, Box<dyn Error>> {
-    let failed = |error: &dyn Error| format!("{}: {error}", file.display());
-    let text = kontiki::read_text(file).map_err(|error| failed(&error))?;
-    let peers: Vec<ListedPeer> = serde_json::from_str(&text).map_err(|error| failed(&error))?;
-
-    let (local, others): (Vec<_>, Vec<_>) =
-        peers.into_iter().partition(|peer| peer.id.parse() == Ok(id));
-    let is_voter = local.iter().any(|peer| !peer.non_voter);
-    if !is_voter {
-        return Err(format!("{} does not list server {id} as a voter", file.display()).into());
+/// Describes the servers that could form the old cluster again.
+fn other_servers(options: &Recover, server: &StoppedServer) -> Result<Vec<String>, String> {
+    // A peers.json usually lists only the survivors, but the lost members are the danger.
+    let mut others: Vec<String> = server.others().map(describe).collect();
+    if let Some(file) = &options.peers {
+        for peer in peers::others_in(file, server.id())? {
+            let is_stored = server.others().any(|member| peer.id.parse() == Ok(member.id));
+            if !is_stored {
+                others.push(format!("{} at {}", peer.id, peer.address));
+            }
+        }
     }
-    Ok(others.into_iter().map(|peer| format!("{} at {}", peer.id, peer.address)).collect())
+    Ok(others)
 }
 
 fn describe(member: &Member) -> String {
@@ -390,33 +378,6 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// P47.
-    #[test]
-    fn peers_must_contain_this_server_as_a_voter() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        let file = directory.path().join("peers.json");
-        let own = "adc3370f-37e2-4a1e-bd6c-6deee3d8f5a7";
-        let other = "988ad30c-58e8-4715-8261-d07305dfc938";
-        let check = |own_role: &str| {
-            let text = format!(
-                r#"[{{"id": "{own}", "address": "10.1.0.1:4647", "non_voter": {own_role}}},
-                   {{"id": "{other}", "address": "10.1.0.2:4647"}}]"#
-            );
-            fs::write(&file, text).expect("the directory is writable");
-            others_in(&file, own.parse().expect("a valid id"))
-        };
-        let others = check("false").expect("the server is listed");
-        assert_eq!(others, [format!("{other} at 10.1.0.2:4647")]);
-        // As Notepad saves it.
-        let text = fs::read_to_string(&file).expect("the file exists").replace('\n', "\r\n");
-        fs::write(&file, format!("\u{feff}{text}")).expect("the directory is writable");
-        let same = others_in(&file, own.parse().expect("a valid id"));
-        assert_eq!(same.expect("the server is listed"), others);
-        assert!(check("true").is_err());
-        fs::write(&file, "[]").expect("the directory is writable");
-        assert!(others_in(&file, own.parse().expect("a valid id")).is_err());
-    }
 
     #[test]
     fn data_is_moved_once() {

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nomad::{Endpoint, Format, failed, print_table};
+use crate::output;
 
 /// Show the groups of a running cluster, those with problems first, or change them.
 ///
@@ -124,7 +125,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 async fn list(options: &Options) -> Result<(), Box<dyn Error>> {
     let response = fetch(&options.endpoint).await?;
     if options.format.json {
-        println!("{response:#}");
+        output::print_json(&response);
         return Ok(());
     }
 

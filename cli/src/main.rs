@@ -5,6 +5,7 @@ mod output;
 
 mod allow_cleanup;
 mod autopilot;
+mod backup_source;
 mod certificates;
 mod compare;
 mod data;
@@ -25,6 +26,7 @@ mod versions;
 mod witness;
 
 use std::error::Error;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
@@ -64,13 +66,14 @@ enum Command {
 
 fn main() -> ExitCode {
     let arguments = go_flags::convert(std::env::args_os(), &Options::command());
-    let options = match Options::try_parse_from(arguments) {
+    let options = match Options::try_parse_from(&arguments) {
         Ok(options) => options,
-        Err(error) => {
-            // If the error cannot be printed, the exit code still shows it.
-            let _ = error.print();
-            return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+        Err(error) if error.use_stderr() => {
+            output::print_error_lines(&without_logins(error.to_string(), &arguments));
+            return ExitCode::FAILURE;
         }
+        // The help or the version.
+        Err(text) => text.exit(),
     };
 
     match run(options.command) {
@@ -80,6 +83,18 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Removes the logins of URLs from an error, which may quote a misplaced argument.
+fn without_logins(mut error: String, arguments: &[OsString]) -> String {
+    for argument in arguments.iter().filter_map(|argument| argument.to_str()) {
+        if argument.contains("://")
+            && let (_, Some(login)) = nomad::split_login(argument)
+        {
+            error = error.replace(&format!("{login}@"), "");
+        }
+    }
+    error
 }
 
 fn run(command: Command) -> Result<(), Box<dyn Error>> {

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::nomad::{Connection, Endpoint, Format};
+use crate::output;
 use crate::status::find_id;
 
 /// Check whether a server may be stopped now without quorum loss.
@@ -65,7 +66,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     };
 
     if options.format.json {
-        println!("{response:#}");
+        output::print_json(&response);
     }
     let Verdict { may_stop, text } = Verdict::deserialize(&response)?;
     let server = options.server.as_deref();

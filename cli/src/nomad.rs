@@ -1,20 +1,28 @@
 //! Sends requests to the operator API, with the options of Nomad's command line.
 
-use std::error::Error;
-use std::ffi::OsString;
-use std::io;
-use std::path::Path;
-use std::sync::Arc;
+mod tls;
+mod url;
 
+use std::error::Error;
+use std::sync::Arc;
+use std::{env, io};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use http::header::HOST;
-use http::{Method, Request, Response, StatusCode, Uri};
+use futures::io::Cursor;
+use http::header::{AUTHORIZATION, HOST};
+use http::{Method, Request, Response, StatusCode};
 use kontiki::Chain;
 use kontiki::http::{Body, Client};
-use kontiki::runtime::{Net, Smol};
-use kontiki::tls::{https_client, https_client_trusting};
+use kontiki::runtime::{ByteReader, Net, Smol};
 use serde::de::DeserializeOwned;
 
+use self::tls::TlsOptions;
+pub(crate) use self::tls::trusting_file_or_system;
+use self::url::Server;
+pub(crate) use self::url::split_login;
+use crate::go_flags::parse_bool;
 use crate::output::escape;
 
 /// The server that receives the requests, and the group that they concern.
@@ -32,8 +40,9 @@ pub(crate) struct Connection {
 #[derive(Args, Clone)]
 pub(crate) struct Endpoint {
     /// The address of a server, by default `http://127.0.0.1:4646`. Without a port, it is 80 for
-    /// http and 443 for https.
-    #[arg(long, env = "NOMAD_ADDR")]
+    /// http and 443 for https. A login for a proxy comes before the host (`USER:PASSWORD@`), or
+    /// from NOMAD_HTTP_AUTH.
+    #[arg(long, env = "NOMAD_ADDR", hide_env_values = true)]
     address: Option<String>,
     /// The region of the cluster.
     #[arg(long, env = "NOMAD_REGION")]
@@ -41,10 +50,8 @@ pub(crate) struct Endpoint {
     /// The token that authorizes the requests.
     #[arg(long, env = "NOMAD_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// A file with the certificate authority of the server, for HTTPS. By default, the authorities
-    /// that the system trusts.
-    #[arg(long, env = "NOMAD_CACERT")]
-    ca_cert: Option<OsString>,
+    #[command(flatten)]
+    tls: TlsOptions,
 }
 
 impl Endpoint {
@@ -78,6 +85,7 @@ impl Connection {
         let text = String::from_utf8_lossy(body);
         let text = if text.is_empty() { String::new() } else { format!(" ({})", text.trim()) };
         let hint = match status {
+            StatusCode::UNAUTHORIZED => ": check the login in NOMAD_HTTP_AUTH or in the address",
             StatusCode::FORBIDDEN if self.token().is_none() => ": set NOMAD_TOKEN or -token",
             StatusCode::FORBIDDEN => ": the token in NOMAD_TOKEN or -token does not permit this",
             _ => "",
@@ -95,11 +103,10 @@ impl Connection {
         // The runtime also provides the plain network, which HTTPS wraps in TLS.
         let runtime = Arc::new(Smol::new());
         let mut net: Arc<dyn Net> = runtime.clone();
-        let Server { is_https, host, address } =
+        let Server { is_https, host, address, login } =
             Server::parse(self.address().unwrap_or(DEFAULT_ADDRESS))?;
         if is_https {
-            let ca_file = self.endpoint.ca_cert.as_ref().filter(|file| !file.is_empty());
-            net = https_sockets(net, ca_file.map(Path::new), "-ca-cert")?;
+            net = self.endpoint.tls.wrap(net)?;
         }
 
         let mut uri = path.to_owned();
@@ -114,6 +121,9 @@ impl Connection {
         if let Some(token) = self.token() {
             request = request.header("x-nomad-token", token);
         }
+        if let Some(authorization) = basic_authorization(login) {
+            request = request.header(AUTHORIZATION, authorization);
+        }
 
         let response = Client::new(runtime, net).open(&address, request.body(body)?).await;
         response.map_err(|error| self.explain(&address, &error).into())
@@ -121,7 +131,12 @@ impl Connection {
 
     /// Returns the message for a failed connection.
     fn explain(&self, address: &str, error: &io::Error) -> String {
+        let skips_verification =
+            env::var("NOMAD_SKIP_VERIFY").is_ok_and(|value| parse_bool(&value) == Ok(true));
         let hint = match self.address() {
+            Some(url) if skips_verification && url.starts_with("https:") => {
+                "; NOMAD_SKIP_VERIFY has no effect, so set NOMAD_CACERT and NOMAD_TLS_SERVER_NAME"
+            }
             Some(_) => "",
             None => "; select a server with --address or NOMAD_ADDR",
         };
@@ -153,64 +168,30 @@ pub(crate) fn failed(what: &str) -> impl FnOnce(Box<dyn Error>) -> String {
     move |error| format!("{what}: {}", Chain(&*error))
 }
 
-/// The server in a URL.
-struct Server {
-    is_https: bool,
-    /// The host, and the port if the URL contains it.
-    host: String,
-    /// The host and the port.
-    address: String,
-}
-
-impl Server {
-    /// Splits a URL into its scheme, the value of the `Host` header, and the address to connect to.
-    fn parse(url: &str) -> Result<Self, String> {
-        let invalid = || format!("{url} is not an http:// or https:// address");
-        let uri: Uri = url.parse().map_err(|_| invalid())?;
-        let (is_https, default_port) = match uri.scheme_str() {
-            Some("http") => (false, 80),
-            Some("https") => (true, 443),
-            _ => return Err(invalid()),
-        };
-        if uri.path() != "/" || uri.query().is_some() {
-            return Err(format!("{url} may only contain a host and a port"));
-        }
-
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?;
-        // `Uri` treats an invalid port like a missing one. The request, with its secret token,
-        // would then go to the default port. So reject any text after the host that is not a port.
-        let authority = uri.authority().ok_or_else(invalid)?.as_str();
-        let host_and_port = authority.rsplit('@').next().unwrap_or(authority);
-        if uri.port().is_none() && host_and_port.trim_end_matches(':') != host {
-            return Err(format!("{url} has an invalid port"));
-        }
-
-        let address = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
-        let host = match uri.port() {
-            Some(port) => format!("{host}:{port}"),
-            None => host.to_owned(),
-        };
-        Ok(Self { is_https, host, address })
+/// Returns the bytes of a body as a stream.
+pub(crate) fn body_reader(body: Body) -> Result<ByteReader, &'static str> {
+    match body {
+        Body::Full(bytes) => Ok(Box::pin(Cursor::new(bytes))),
+        Body::Stream(reader) => Ok(reader),
+        _ => Err("unexpected response"),
     }
 }
 
-/// Returns sockets for HTTPS that trust the authorities in `ca_file`, or else those of the system.
-/// `SSL_CERT_FILE` selects other ones, as for Go programs. `flag` is the flag that sets `ca_file`.
-pub(crate) fn https_sockets(
-    net: Arc<dyn Net>,
-    ca_file: Option<&Path>,
-    flag: &str,
-) -> Result<Arc<dyn Net>, Box<dyn Error>> {
-    if let Some(file) = ca_file {
-        return Ok(https_client(net, file)?);
+/// Returns the `Authorization` header for a proxy. As in Nomad, the login in the address comes
+/// before that in `NOMAD_HTTP_AUTH`, and the password is optional.
+fn basic_authorization(login_in_address: Option<Vec<u8>>) -> Option<String> {
+    let variable = env::var("NOMAD_HTTP_AUTH").unwrap_or_default();
+    // A variable from a Kubernetes secret keeps the line break of its file.
+    let variable = variable.trim_end_matches(['\r', '\n']);
+    let mut login = login_in_address.unwrap_or_else(|| variable.into());
+    if login.is_empty() {
+        return None;
     }
 
-    let found = rustls_native_certs::load_native_certs();
-    if found.certs.is_empty() {
-        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-        return Err(format!("no trusted authorities were found{cause}: set {flag}").into());
+    if !login.contains(&b':') {
+        login.push(b':');
     }
-    Ok(https_client_trusting(net, found.certs.iter().map(|der| der.to_vec()).collect()))
+    Some(format!("Basic {}", STANDARD.encode(login)))
 }
 
 /// The format of the output.
@@ -229,9 +210,9 @@ pub(crate) fn print_table<const N: usize>(rows: &[[String; N]]) {
 }
 
 fn table_lines<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    // Servers choose their own names. With a line break, a name could forge a row.
+    // Escapes change the width of a cell.
     let rows: Vec<[String; N]> =
-        rows.iter().map(|row| row.each_ref().map(|cell| escape(cell, &[]))).collect();
+        rows.iter().map(|row| row.each_ref().map(|cell| escape(cell))).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..N).map(|column| width(column).unwrap_or_default()).collect();
 
@@ -264,7 +245,8 @@ mod tests {
     fn failure_of_the_default_address_names_the_settings() {
         for (address, has_hint) in [(None, true), (Some(""), true), (Some("http://a"), false)] {
             let address = address.map(str::to_owned);
-            let endpoint = Endpoint { address, region: None, token: None, ca_cert: None };
+            let endpoint =
+                Endpoint { address, region: None, token: None, tls: TlsOptions::default() };
             let text =
                 endpoint.connection().explain("a:80", &io::ErrorKind::ConnectionRefused.into());
             assert_eq!(text.contains("--address or NOMAD_ADDR"), has_hint, "{text}");
@@ -272,31 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn invalid_port_is_not_replaced_by_the_default() {
-        for url in ["http://flags:99999", "https://[::1]:46x6"] {
-            assert!(Server::parse(url).is_err(), "{url}");
-        }
-    }
-
-    #[test]
     fn cell_cannot_forge_a_row() {
         let rows = [["Node", "State"], ["a\nb", "leader"]].map(|row| row.map(str::to_owned));
         assert_eq!(table_lines(&rows), ["Node  State", "a\\nb  leader"]);
-    }
-
-    #[test]
-    fn ports_of_addresses_are_optional() {
-        let server = |url| Server::parse(url).map(|server| (server.is_https, server.address));
-        for (url, is_https, address) in [
-            ("http://flags.example.com", false, "flags.example.com:80"),
-            ("https://flags.example.com/", true, "flags.example.com:443"),
-            ("http://[::1]:4646", false, "[::1]:4646"),
-            ("https://[::1]", true, "[::1]:443"),
-        ] {
-            assert_eq!(server(url), Ok((is_https, address.to_owned())), "{url}");
-        }
-        for url in ["127.0.0.1:4646", "flags", "ftp://flags", "http://flags/api", "http://"] {
-            assert!(server(url).is_err(), "{url}");
-        }
     }
 }

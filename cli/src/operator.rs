@@ -1,43 +1,30 @@
 //! `kontiki operator`
 
-use std::error::Error;
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+mod api;
+mod snapshot;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use std::error::Error;
+
 use clap::{Args, Subcommand};
-use futures::io::{AsyncReadExt as _, Cursor};
-use http::{Method, Response};
+use http::Method;
 use kontiki::http::Body;
-use kontiki::runtime::{Runtime as _, Smol};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use crate::autopilot;
-use crate::new_file::NewFile;
 use crate::nomad::{Connection, Format, escaped, failed, print_table};
-use crate::output;
-use crate::progress::{self, Counted};
 use crate::status::find_id;
 
 /// Manage a running cluster through the operator API.
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Send a GET request to the API, and print the response.
-    Api {
-        /// The path, for example /v1/agent/self.
-        path: String,
-        #[command(flatten)]
-        connection: Connection,
-    },
+    Api(api::Options),
     #[command(subcommand)]
     Autopilot(autopilot::Command),
     #[command(subcommand)]
     Raft(Raft),
     #[command(subcommand)]
-    Snapshot(Snapshot),
+    Snapshot(snapshot::Command),
 }
 
 /// Show and change the members.
@@ -60,9 +47,8 @@ pub(crate) enum Raft {
     },
     /// Remove a member.
     RemovePeer {
-        /// The id of the member.
-        #[arg(long)]
-        peer_id: Option<String>,
+        #[command(flatten)]
+        target: Target,
         #[command(flatten)]
         connection: Connection,
     },
@@ -87,37 +73,27 @@ pub(crate) enum Raft {
     },
 }
 
-/// The next leader.
+/// Selects a member.
 #[derive(Args)]
 pub(crate) struct Target {
-    /// The id of the next leader.
+    /// The id of the member.
     #[arg(long)]
     peer_id: Option<String>,
-    /// The address of the next leader.
+    /// The address of the member.
     #[arg(long)]
     peer_address: Option<String>,
 }
 
-/// Write and restore backups.
-#[derive(Subcommand)]
-pub(crate) enum Snapshot {
-    /// Write a backup to a new file.
-    Save {
-        /// The file. The default name contains the time.
-        file: Option<PathBuf>,
-        /// Accept the state of a server that has no leader.
-        #[arg(long)]
-        stale: bool,
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Replace the state of the cluster with a backup.
-    Restore {
-        /// The backup.
-        file: PathBuf,
-        #[command(flatten)]
-        connection: Connection,
-    },
+impl Target {
+    /// Returns the name and the value of the query parameter, or the error `if_missing`.
+    fn parameter(&self, if_missing: &'static str) -> Result<(&'static str, &str), &'static str> {
+        match (&self.peer_id, &self.peer_address) {
+            (Some(_), Some(_)) => Err("cannot give both an address and id"),
+            (Some(id), None) => Ok(("id", id)),
+            (None, Some(address)) => Ok(("address", address)),
+            (None, None) => Err(if_missing),
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -141,19 +117,10 @@ struct Peer {
 
 pub(crate) async fn run(command: &Command) -> Result<(), Box<dyn Error>> {
     match command {
-        Command::Api { path, connection } => {
-            let response = connection.open(Method::GET, path, Body::empty()).await?;
-            let body = response.into_body().collect(usize::MAX).await?;
-            Ok(output::write(&body)?)
-        }
+        Command::Api(options) => api::run(options).await,
         Command::Autopilot(command) => autopilot::run(command).await,
         Command::Raft(command) => raft(command).await,
-        Command::Snapshot(Snapshot::Restore { file, connection }) => {
-            restore(file, connection).await
-        }
-        Command::Snapshot(Snapshot::Save { file, stale, connection }) => {
-            save(file.clone(), *stale, connection).await
-        }
+        Command::Snapshot(command) => snapshot::run(command).await,
     }
 }
 
@@ -166,9 +133,7 @@ async fn raft(command: &Raft) -> Result<(), Box<dyn Error>> {
         Raft::ListPeers { stale, format, connection } => {
             list_peers(*stale, format, connection).await
         }
-        Raft::RemovePeer { peer_id, connection } => {
-            remove_peer(peer_id.as_deref(), connection).await
-        }
+        Raft::RemovePeer { target, connection } => remove_peer(target, connection).await,
         Raft::TransferLeadership { target, connection } => {
             transfer_leadership(target, connection).await
         }
@@ -202,12 +167,12 @@ async fn remove_witness(
     Ok(())
 }
 
-async fn remove_peer(peer_id: Option<&str>, connection: &Connection) -> Result<(), Box<dyn Error>> {
-    let peer_id = peer_id.ok_or("Missing peer id required")?;
-    let path = format!("/v1/operator/raft/peer?id={}", escaped(peer_id));
+async fn remove_peer(target: &Target, connection: &Connection) -> Result<(), Box<dyn Error>> {
+    let (key, value) = target.parameter("Missing peer id required")?;
+    let path = format!("/v1/operator/raft/peer?{key}={}", escaped(value));
     let removed = connection.send(Method::DELETE, &path, Body::empty()).await;
     removed.map_err(failed("Error removing peer"))?;
-    println!("Removed peer with id {peer_id:?}");
+    println!("Removed peer with {key} {value:?}");
     Ok(())
 }
 
@@ -215,18 +180,9 @@ async fn transfer_leadership(
     target: &Target,
     connection: &Connection,
 ) -> Result<(), Box<dyn Error>> {
-    let invalid = |error: &str| format!("Error transferring leadership to peer: {error}");
-    let (key, value) = match (&target.peer_id, &target.peer_address) {
-        (Some(_), Some(_)) => {
-            return Err(invalid("cannot give both an address and id").into());
-        }
-        (Some(id), None) => ("id", id),
-        (None, Some(address)) => ("address", address),
-        (None, None) => {
-            let text = "an address or id is required for the destination peer";
-            return Err(invalid(text).into());
-        }
-    };
+    let (key, value) = target
+        .parameter("an address or id is required for the destination peer")
+        .map_err(|error| format!("Error transferring leadership to peer: {error}"))?;
 
     let path = format!("/v1/operator/raft/transfer-leadership?{key}={}", escaped(value));
     let transferred = connection.send(Method::PUT, &path, Body::empty()).await;
@@ -269,81 +225,3 @@ async fn list_peers(
     print_table(&rows);
     Ok(())
 }
-
-/// Writes a backup to a temporary file, and renames it if its hash is correct.
-async fn save(
-    file: Option<PathBuf>,
-    stale: bool,
-    connection: &Connection,
-) -> Result<(), Box<dyn Error>> {
-    let now = Smol::new().wall_clock().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
-    let group = connection.group.map(|group| format!("-group-{group}")).unwrap_or_default();
-    let file = file.unwrap_or_else(|| format!("kontiki-state-{now}{group}.snap").into());
-    if file.exists() {
-        return Err(format!("Destination file already exists: {file:?}").into());
-    }
-
-    let query = if stale { "?stale=" } else { "" };
-    let path = format!("/v1/operator/snapshot{query}");
-    let response = connection.send(Method::GET, &path, Body::empty()).await;
-    let response = response.map_err(failed("Failed to get snapshot file"))?;
-
-    // Without a handler, a signal would end the process and leave the temporary file.
-    let signal = kontiki::shutdown_signal()?;
-    let interrupted = async {
-        signal.await;
-        Err(format!("interrupted before {} was complete", file.display()).into())
-    };
-    smol::future::or(interrupted, download(response, &file)).await?;
-
-    println!("State file written to {}", file.display());
-    Ok(())
-}
-
-/// Writes the body of a response to a file, which gets its name only if the digest is correct.
-async fn download(response: Response<Body>, file: &Path) -> Result<(), Box<dyn Error>> {
-    let (head, body) = response.into_parts();
-    let reader = match body {
-        Body::Stream(reader) => reader,
-        Body::Full(bytes) => Box::pin(Cursor::new(bytes)),
-        _ => return Err("unexpected response".into()),
-    };
-    let mut stream = Counted { reader, bar: progress::bar(None) };
-
-    let mut out = NewFile::create(file)?;
-    let mut hash = Sha256::new();
-    let mut chunk = vec![0; CHUNK_BYTES];
-    loop {
-        let read = stream.read(&mut chunk).await.map_err(Into::into);
-        let read = read.map_err(failed("Failed to download snapshot file"))?;
-        if read == 0 {
-            break;
-        }
-        hash.update(&chunk[..read]);
-        out.write(&chunk[..read])?;
-    }
-
-    let digest = format!("sha-256={}", STANDARD.encode(hash.finalize()));
-    if head.headers.get("digest").is_none_or(|expected| *expected != digest) {
-        return Err("Failed to download snapshot file: mismatch checksum".into());
-    }
-    Ok(out.finish()?)
-}
-
-async fn restore(file: &Path, connection: &Connection) -> Result<(), Box<dyn Error>> {
-    let opened = smol::fs::File::open(file).await;
-    let backup = opened.map_err(|error| format!("{}: {error}", file.display()))?;
-    let bar = progress::bar(Some(backup.metadata().await?.len()));
-    let body = Body::Stream(Box::pin(Counted { reader: backup, bar }));
-
-    let restored = connection.send(Method::PUT, "/v1/operator/snapshot", body).await;
-    let response = restored.map_err(failed("Failed to get restore snapshot"))?;
-    println!("Snapshot Restored");
-
-    if let Some(notice) = response.headers().get("kontiki-notice") {
-        println!("Note: {}", String::from_utf8_lossy(notice.as_bytes()));
-    }
-    Ok(())
-}
-
-const CHUNK_BYTES: usize = 64 << 10;

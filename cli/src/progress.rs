@@ -14,7 +14,7 @@ pub(crate) fn bar(total: Option<u64>) -> ProgressBar {
         Some(total) => {
             ProgressBar::new(total).with_style(style("{bar:40} {bytes} of {total_bytes}"))
         }
-        None => ProgressBar::new_spinner().with_style(style("{bytes} received")),
+        None => ProgressBar::new_spinner().with_style(style("{bytes} transferred")),
     }
 }
 

@@ -7,6 +7,8 @@ use kontiki::LogId;
 use kontiki::recovery::{SkipError, SkippedCommand, SkippedKind, StoppedServer};
 use kontiki::typed::tools::to_json;
 
+use crate::output;
+
 /// The result of [`select`].
 #[derive(Debug, PartialEq)]
 pub(crate) enum Selection {
@@ -27,7 +29,8 @@ pub(crate) async fn select(
     for &position in &positions {
         match server.skip(position).await {
             Ok(command) => {
-                println!("{}", describe(&command, &positions));
+                output::print_lines(&describe(&command, &positions));
+                println!();
                 selected += 1;
             }
             Err(error @ SkipError::AlreadySkipped { .. }) => println!("{error}"),

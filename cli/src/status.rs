@@ -12,7 +12,6 @@ use serde_json::Value;
 use crate::compare::Comparison;
 use crate::nomad::{Connection, Format, print_table};
 use crate::output;
-use crate::output::escape;
 use crate::versions::Versions;
 
 /// Show the leader of a running cluster, the unhealthy servers, and how many more may fail.
@@ -120,7 +119,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
 async fn print(options: &Options) -> Result<(), Box<dyn Error>> {
     let response: Value = options.connection.get(PATH).await?;
     if options.format.json {
-        println!("{response:#}");
+        output::print_json(&response);
     }
 
     let status = Status::deserialize(&response)?;
@@ -142,6 +141,9 @@ fn print_text(status: &Status) {
     if !status.ready {
         println!("The server is not ready: {}", status.health);
     }
+    if status.majority_lost {
+        output::print_lines(WITHOUT_QUORUM);
+    }
     if status.overloaded {
         println!("The server is overloaded: commands arrive faster than it applies them");
     }
@@ -161,7 +163,7 @@ fn print_text(status: &Status) {
         println!("TTLs do not expire: {reason}");
     }
     for server in status.servers.iter().filter(|server| server.has_corrupt_files) {
-        let name = escape(server.title(), &[]);
+        let name = server.title();
         println!("{name} has corrupt files: do not restart it before it has replaced them");
     }
     if status.servers.iter().any(|server| server.problem.as_deref() == Some("has a full disk")) {
@@ -184,7 +186,8 @@ fn print_text(status: &Status) {
         Some(count) => count.to_string(),
         None => "unknown".to_owned(),
     };
-    println!("Servers that may still fail: {tolerated}\n");
+    println!("Servers that may still fail: {tolerated}");
+    println!();
 
     let mut rows = vec![["Name", "Address", "Role", "State", "Log", "ID"].map(str::to_owned)];
     rows.extend(status.servers.iter().map(|server| server.row(status)));
@@ -206,7 +209,7 @@ impl Status {
             "the server knows no leader"
         } else {
             let difference = self.comparison.as_ref()?.difference.as_ref()?;
-            return Some(escape(difference, &[]));
+            return Some(difference.clone());
         };
 
         let silent = self.servers.iter().filter(|server| server.responds == Some(false));
@@ -231,7 +234,7 @@ impl Server {
         });
         let log = self.log_state(status);
         let role = if self.leader { "leader" } else { &self.role };
-        [self.title(), &self.address, role, state, &log, &self.id].map(|cell| escape(cell, &[]))
+        [self.title(), &self.address, role, state, &log, &self.id].map(str::to_owned)
     }
 
     /// Describes how far the log of this server is behind.
@@ -254,6 +257,10 @@ impl Server {
 }
 
 const PATH: &str = "/v1/kontiki/status";
+const WITHOUT_QUORUM: &str = "\
+Without a quorum, this server accepts no commands. Start the servers that do not respond, or repair
+the network. Only if their disks are lost for good, stop all servers, and run `kontiki data recover`
+on one of them. A peers.json in the data directory has no effect.";
 
 #[cfg(test)]
 mod tests {

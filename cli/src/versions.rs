@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nomad::{Connection, Format, print_table};
+use crate::output;
 
 /// Show the version that the cluster uses, and those that its servers support. Pin it during an
 /// upgrade, so that a rollback stays possible.
@@ -75,7 +76,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     }
 
     if options.format.json {
-        println!("{status:#}");
+        output::print_json(&status);
         return Ok(());
     }
     print_versions(Versions::deserialize(&status)?);
@@ -88,8 +89,9 @@ fn print_versions(versions: Versions) {
     println!("State: {}", versions.note().unwrap_or("all servers support the active version"));
     println!(
         "\"kontiki\" is the data version. Servers announce 6 only with a witness, and 7 or higher \
-         only with a companion (SQLite).\n"
+         only with a companion (SQLite)."
     );
+    println!();
 
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
     for Server { address, kontiki_version, name, version } in versions.servers {

@@ -12,7 +12,7 @@ use kontiki::recovery::{OldWitness, RecoveryLoss, StoppedServer};
 use kontiki::runtime::Smol;
 use kontiki::witness::{SharedFolder, Witness};
 
-use crate::nomad::https_sockets;
+use crate::nomad::trusting_file_or_system;
 
 /// Serve the witness of clusters with two servers, until Ctrl-C.
 ///
@@ -171,7 +171,8 @@ impl Store {
             Some(("https", _)) => {
                 let runtime = Arc::new(Smol::new());
                 let ca_file = self.witness_ca_cert.as_deref();
-                let net = https_sockets(runtime.clone(), ca_file, "--witness-ca-cert")?;
+                let tls = trusting_file_or_system(ca_file, "--witness-ca-cert")?;
+                let net = tls.wrap(runtime.clone())?;
                 HttpWitness::https(Client::new(runtime, net), location)?
             }
             Some(_) => return Err(OTHER_STORE.into()),

@@ -39,8 +39,9 @@ use std::sync::{Arc, Mutex};
 
 use futures_rustls::pki_types::CertificateDer;
 use futures_rustls::rustls::crypto::{CryptoProvider, ring};
-use futures_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+use futures_rustls::rustls::{ClientConfig, ServerConfig};
 
+mod https;
 mod load;
 mod names;
 mod net;
@@ -50,7 +51,10 @@ mod stream;
 mod tests;
 mod verify;
 
-use self::load::{FileVersions, HTTPS_VERSIONS, Loaded, usable_roots};
+#[doc(hidden)]
+pub use self::https::HttpsClient;
+pub use self::https::https_client;
+use self::load::{FileVersions, Loaded};
 use self::names::DnsNames;
 use self::net::{RemoteEnds, TlsNet};
 #[doc(hidden)]
@@ -226,35 +230,6 @@ impl fmt::Debug for Tls {
             .field("directory", &self.shared.directory)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns sockets for an HTTPS client, with TLS 1.2 and 1.3. They check that the certificate of
-/// the server contains the host name in the address. `ca` is a file with the certificates of the
-/// trusted authorities.
-///
-/// # Errors
-///
-/// Returns an error if the file is missing or invalid.
-pub fn https_client(net: Arc<dyn Net>, ca: &Path) -> Result<Arc<dyn Net>, TlsError> {
-    Ok(https_client_with_roots(net, usable_roots(ca)?))
-}
-
-/// Like [`https_client`], with certificates in DER format. Those that cannot be used are skipped.
-/// Only the CLI uses it. Not part of the API.
-#[doc(hidden)]
-pub fn https_client_trusting(net: Arc<dyn Net>, authorities: Vec<Vec<u8>>) -> Arc<dyn Net> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities.into_iter().map(Into::into));
-    https_client_with_roots(net, Arc::new(roots))
-}
-
-fn https_client_with_roots(net: Arc<dyn Net>, roots: Arc<RootCertStore>) -> Arc<dyn Net> {
-    let config = ClientConfig::builder_with_provider(Arc::new(provider()))
-        .with_protocol_versions(HTTPS_VERSIONS)
-        .expect("the provider supports these versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Arc::new(TlsNet { net, peers: RemoteEnds::HttpsServers(Arc::new(config)) })
 }
 
 #[expect(deprecated, reason = "it has no post-quantum algorithms, but needs no cmake")]

@@ -25,9 +25,9 @@ pub(super) struct TlsNet {
 pub(super) enum RemoteEnds {
     /// HTTP clients, which need no certificate.
     Clients(Tls),
-    /// HTTPS servers, whose certificates contain the host name in their address. Connections that
-    /// are accepted are not encrypted.
-    HttpsServers(Arc<ClientConfig>),
+    /// HTTPS servers, whose certificates contain `name`, or else the host name in their address.
+    /// Connections that are accepted are not encrypted.
+    HttpsServers { config: Arc<ClientConfig>, name: Option<String> },
     /// Servers with a certificate of the cluster.
     Servers(Tls),
 }
@@ -36,9 +36,10 @@ impl TlsNet {
     /// Performs the client side of the TLS handshake on a connection to `address`.
     async fn encrypt(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
         let (config, name, tls) = match &self.peers {
-            RemoteEnds::HttpsServers(config) => {
+            RemoteEnds::HttpsServers { config, name } => {
                 let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-                (Arc::clone(config), host.trim_start_matches('[').trim_end_matches(']'), None)
+                let host = host.trim_start_matches('[').trim_end_matches(']');
+                (Arc::clone(config), name.as_deref().unwrap_or(host), None)
             }
             // The verifier ignores this name, and it is not sent.
             RemoteEnds::Clients(tls) | RemoteEnds::Servers(tls) => {
@@ -69,7 +70,7 @@ impl Net for TlsNet {
         let listener = self.net.listen(address).await?;
         let (tls, needs_certificate) = match &self.peers {
             RemoteEnds::Clients(tls) => (tls.clone(), false),
-            RemoteEnds::HttpsServers(_) => return Ok(listener),
+            RemoteEnds::HttpsServers { .. } => return Ok(listener),
             RemoteEnds::Servers(tls) => (tls.clone(), true),
         };
         Ok(Box::new(TlsListener { tls, listener, needs_certificate, handshakes: VecDeque::new() }))

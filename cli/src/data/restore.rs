@@ -11,6 +11,7 @@ use kontiki::runtime::Smol;
 
 use crate::new_file::sync_name;
 use crate::witness::Store;
+use crate::{backup_source, output};
 
 /// Create the data of a new server from a backup.
 ///
@@ -21,7 +22,7 @@ use crate::witness::Store;
 /// continue.
 #[derive(Args)]
 pub(crate) struct Restore {
-    /// The backup.
+    /// The backup, or - for the standard input.
     file: PathBuf,
     /// The data directory. It must not contain data of a server, except data that `reset` has moved
     /// aside.
@@ -43,8 +44,7 @@ pub(crate) struct Restore {
 pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     let backup_name = options.file.display();
     let directory = &options.directory;
-    let opened = smol::fs::File::open(&options.file).await;
-    let backup = Box::pin(opened.map_err(|error| format!("{backup_name}: {error}"))?);
+    let backup = backup_source::open(&options.file).await?;
 
     // Find the name of the witness object in the old data, which `kontiki data reset` moves aside.
     // A backup does not show whether there is a witness, so without old data, assume there may be.
@@ -63,7 +63,7 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
         recovery::restore(backup, &Smol::new(), log, snapshots).await?;
         println!("restored {backup_name} to {}", directory.display());
         if may_have_witness {
-            eprintln!("{WITNESS_NOT_RETIRED}");
+            output::print_error_lines(WITNESS_NOT_RETIRED);
         }
         return Ok(());
     };
@@ -103,11 +103,11 @@ pub(super) async fn reset(directory: &Path) -> Result<(), Box<dyn Error>> {
 
     println!("moved the data to {}", old.display());
     println!("The server joins as a new one at its next start.");
-    println!("{DATABASE_STAYS}");
+    output::print_lines(DATABASE_STAYS);
 
     // Corrupt data is a common reason for a reset, so it is no error.
     if recovery::open(&old).await.is_ok_and(|server| server.needs_witness()) {
-        eprintln!("{STILL_VOTES}");
+        output::print_error_lines(STILL_VOTES);
     }
     Ok(())
 }

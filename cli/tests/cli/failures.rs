@@ -16,7 +16,8 @@ fn start(directory: &Path, limits: &str, arguments: &str) -> (Child, TcpStream) 
         env!("CARGO_BIN_EXE_kontiki"),
     ]);
     command.env("NOMAD_ADDR", format!("http://{}", listener.local_addr().unwrap()));
-    let child = command.current_dir(directory).stderr(Stdio::piped()).spawn().unwrap();
+    command.current_dir(directory).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = command.spawn().unwrap();
     (child, listener.accept().unwrap().0)
 }
 
@@ -24,7 +25,8 @@ fn start(directory: &Path, limits: &str, arguments: &str) -> (Child, TcpStream) 
 fn begin_backup(stream: &mut TcpStream, length: usize) {
     let lines = BufReader::new(&*stream).lines();
     lines.map(Result::unwrap).take_while(|line| !line.is_empty()).for_each(drop);
-    write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n").unwrap();
+    let headers = format!("Content-Length: {length}\r\nDigest: {DIGEST_OF_ABC}");
+    write!(stream, "HTTP/1.1 200 OK\r\n{headers}\r\n\r\n").unwrap();
 }
 
 fn error_of(child: Child) -> String {
@@ -34,6 +36,7 @@ fn error_of(child: Child) -> String {
 }
 
 const SAVE: &str = "operator snapshot save backup.tgz";
+const DIGEST_OF_ABC: &str = "sha-256=ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=";
 
 #[test]
 fn failed_backup_leaves_no_file() {
@@ -52,6 +55,24 @@ fn failed_backup_leaves_no_file() {
         let text = error_of(child);
         assert!(text.contains(expected), "{text}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "{text}");
+    }
+}
+
+#[test]
+fn backup_in_a_pipe_succeeds_only_if_it_is_correct_and_was_written() {
+    for (sent, has_reader, code) in [("abc", true, 0), ("abd", true, 1), ("abc", false, 1)] {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut child, mut stream) = start(directory.path(), "", "operator snapshot save -");
+        if !has_reader {
+            child.stdout = None;
+        }
+        begin_backup(&mut stream, sent.len());
+        stream.write_all(sent.as_bytes()).unwrap();
+
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(!has_reader || output.stdout == sent.as_bytes(), "{output:?}");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 }
 

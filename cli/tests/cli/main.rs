@@ -15,6 +15,7 @@ mod fragile;
 mod full_disk;
 mod groups;
 mod guide;
+mod hostile_text;
 mod live;
 mod options;
 mod output;

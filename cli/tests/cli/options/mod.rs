@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 mod live;
 mod offline;
+mod proxies;
 mod requests;
 
 /// Returns a command that runs in `directory`.

@@ -13,7 +13,7 @@ use kontiki::{LogId, Node};
 use kontiki_transport_tcp::Tcp;
 use tempfile::TempDir;
 
-use super::{first_lines, run};
+use super::{command, first_lines, run};
 use crate::data::{RELEASED, copy};
 use crate::ports;
 
@@ -82,6 +82,40 @@ fn recovery_needs_this_server_in_the_peers_file() {
 
     let error = run(root.path(), &format!("{RECOVER} --peers=peers.json")).unwrap_err();
     assert!(error.contains("peers.json does not list server"), "{error}");
+}
+
+#[test]
+fn recovery_warns_of_stored_members_that_the_peers_file_omits() {
+    let root = pair();
+    let inspected = run(root.path(), "data inspect data").unwrap();
+    let own = inspected.split_whitespace().nth(1).unwrap();
+    let recover = format!("{RECOVER} --skip-witness");
+    let without_file = run(root.path(), &recover).unwrap();
+    assert!(without_file.contains("must not start with their old data"), "{without_file}");
+
+    let survivor = format!(r#"{{"id": "{own}", "address": "new:1"}}"#);
+    fs::write(root.path().join("peers.json"), format!("[{survivor}]")).unwrap();
+    let recover = format!("{recover} --peers=peers.json");
+    assert_eq!(run(root.path(), &recover).unwrap(), without_file);
+
+    let both = format!(r#"[{survivor}, {{"id": "unknown", "address": "new:2"}}]"#);
+    fs::write(root.path().join("peers.json"), both).unwrap();
+    let text = run(root.path(), &recover).unwrap();
+    assert_eq!(
+        text.split_once("  unknown at new:2\n").map(|(a, b)| [a, b].concat()),
+        Some(without_file)
+    );
+}
+
+#[test]
+fn new_server_is_restored_from_the_standard_input() {
+    let root = pair();
+    let backup = fs::File::open(root.path().join("backup")).unwrap();
+    let output = command(root.path(), "data restore - from-input").stdin(backup).output().unwrap();
+
+    assert!(output.status.success(), "{output:?}");
+    let inspected = run(root.path(), "data inspect from-input").unwrap();
+    assert!(inspected.contains(" bytes, valid"), "{inspected}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Options that change the requests of the CLI.
 
+use std::fs::{self, File};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
@@ -8,9 +9,9 @@ use kontiki::http::{Body, Handler, Server, ServerConfig};
 use kontiki::runtime::{BoxFuture, Net, Smol};
 use kontiki::tls::Tls;
 
-use super::{first_lines, run};
+use super::{command, first_lines, run};
 
-/// Reports each request as a line with its method, URI, body and token, and rejects it.
+/// Reports each request as a line with its method, URI, body, token and login, and rejects it.
 struct Recorder(mpsc::Sender<String>);
 
 impl Handler for Recorder {
@@ -19,15 +20,16 @@ impl Handler for Recorder {
             let (head, body) = request.into_parts();
             let body = body.collect(1 << 20).await.unwrap();
             let body = String::from_utf8_lossy(&body);
-            let token = head.headers.get("x-nomad-token").map_or("", |it| it.to_str().unwrap());
-            self.0.send(format!("{} {} {body} {token}", head.method, head.uri)).unwrap();
+            let header = |name| head.headers.get(name).map_or("", |it| it.to_str().unwrap());
+            let credentials = format!("{} {}", header("x-nomad-token"), header("authorization"));
+            self.0.send(format!("{} {} {body} {credentials}", head.method, head.uri)).unwrap();
 
             Response::builder().status(500).body(Body::empty()).unwrap()
         })
     }
 }
 
-fn serve(net: Arc<dyn Net>) -> (Server, mpsc::Receiver<String>) {
+pub(super) fn serve(net: Arc<dyn Net>) -> (Server, mpsc::Receiver<String>) {
     let (sender, requests) = mpsc::channel();
     let handler = Arc::new(Recorder(sender));
     let runtime = Arc::new(Smol::new());
@@ -38,7 +40,7 @@ fn serve(net: Arc<dyn Net>) -> (Server, mpsc::Receiver<String>) {
 #[track_caller]
 fn assert_first_request(arguments: &str, parts: &[&str]) {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("backup"), "").unwrap();
+    fs::write(directory.path().join("backup"), "").unwrap();
     let (server, requests) = serve(Arc::new(Smol::new()));
     let arguments = format!("{arguments} --address=http://{}", server.local_address());
 
@@ -88,12 +90,46 @@ fn options_become_query_parameters() {
         (&format!("may-stop --server={ID}"), &format!("/may-stop-server?server={ID}&")),
         ("operator raft list-peers", "/configuration "),
         ("operator raft list-peers --stale", "/configuration?stale= "),
+        ("operator raft remove-peer --peer-address=a", "DELETE /v1/operator/raft/peer?address=a "),
+        ("operator raft remove-peer --peer-id=a", "DELETE /v1/operator/raft/peer?id=a "),
         ("operator raft transfer-leadership --peer-address=a", "/transfer-leadership?address=a "),
         ("operator raft transfer-leadership --peer-id=a", "/transfer-leadership?id=a "),
         ("operator snapshot save", "/snapshot "),
         ("operator snapshot save --stale", "/snapshot?stale= "),
     ] {
         assert_first_request(arguments, &[expected]);
+    }
+}
+
+#[test]
+fn standard_input_is_sent_only_where_a_request_has_a_body() {
+    let directory = tempfile::tempdir().unwrap();
+    let input = directory.path().join("input");
+    fs::write(&input, "content").unwrap();
+    let (server, requests) = serve(Arc::new(Smol::new()));
+
+    for (arguments, expected) in [
+        ("operator api /a", "GET /a"),
+        ("operator api -X DELETE /a", "DELETE /a"),
+        ("operator api -X=PUT /a", "PUT /a content"),
+        ("operator snapshot restore -", "PUT /v1/operator/snapshot content"),
+    ] {
+        let arguments = format!("{arguments} --address=http://{}", server.local_address());
+        let mut command = command(directory.path(), &arguments);
+        command.stdin(File::open(&input).unwrap()).output().unwrap();
+        assert_eq!(requests.try_recv().unwrap().trim_end(), expected);
+    }
+}
+
+#[test]
+fn api_reports_an_error_status_and_fails_only_on_request() {
+    let (server, _requests) = serve(Arc::new(Smol::new()));
+    for (option, code) in [("", 0), ("-fail", 1)] {
+        let arguments =
+            format!("operator api {option} /a -address=http://{}", server.local_address());
+        let output = command(Path::new("."), &arguments).output().unwrap();
+        assert_eq!(output.status.code(), Some(code));
+        assert_eq!(output.stderr, b"kontiki: Unexpected response code: 500\n");
     }
 }
 
