@@ -183,6 +183,8 @@ pub enum MachineState {
     label = "expected the settings of a transport, such as `Tcp::listen(address)`",
     note = "if `{Self}` implements `Net`, pass `Streams::listen(address).over(sockets)` of the \
             crate `kontiki-transport-tcp`",
+    note = "if `{Self}` implements `Carrier`, pass `Messages::new(carrier, address)` of the crate \
+            `kontiki-transport-messages`",
     note = "if you have an open `Transport`, pass `Bound::new(transport, address)`"
 )]
 pub trait Bind: Send + 'static {

@@ -32,8 +32,9 @@ impl<S: State> Node<S> {
     /// # use kontiki::{Node, ReadError};
     /// /// Returns the next version of the configuration.
     /// async fn next_version(node: &Node<Config>, known: u64) -> Result<String, ReadError> {
-    ///     let newer = |config: &Config| (config.version > known).then(|| config.text.clone());
-    ///     node.wait_until(Duration::from_secs(60), newer).await
+    ///     // A restored backup can lower the version, so `>` would miss that change.
+    ///     let next = |config: &Config| (config.version != known).then(|| config.text.clone());
+    ///     node.wait_until(Duration::from_secs(60), next).await
     /// }
     /// ```
     ///
