@@ -106,6 +106,10 @@ const TESTED_THROUGH_CALLERS: &[&str] = &[
     // The CLI.
     "ensure_majority_lost",
     "needs_witness",
+    "set_identity",
+    "set_server_name",
+    "trusting",
+    "trusting_file",
     // The operator API.
     "autopilot_index",
     // `kontiki-sqlite`.

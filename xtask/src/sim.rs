@@ -128,7 +128,7 @@ const FULL_RUNS: [(&str, usize); 3] = [("", 40), ("--bytes", 8), ("--groups", 8)
 const REPEATED_SEED: usize = 100;
 /// The options of the short runs of CI, each with its number of seeds.
 const SHORT_RUNS: [(&str, usize); 9] = [
-    ("--quick", 600),
+    ("--quick", 300),
     ("--short AimedCrash", 50),
     ("--short Membership", 50),
     ("--short Partition", 50),

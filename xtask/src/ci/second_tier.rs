@@ -20,22 +20,37 @@ pub(super) fn test(options: &[&str]) -> Result<(), String> {
 const WITHOUT_UNIT_TESTS_OF_LIBRARY: [&str; 4] =
     ["--exclude", "kontiki", "--features", "kontiki/slow-tests"];
 
-/// These tests take from ten seconds to two minutes each.
-const LONG_TESTS: [&str; 14] = [
+/// These tests take from seven seconds to two minutes each.
+const LONG_TESTS: [&str; 29] = [
+    "backup_of_the_state_can_be_restored_on_a_disk_that_has_room_for_it",
     "cluster_is_stable_on_slow_links",
     "data_is_deleted_after_a_wasted_allowance",
+    "disk_that_the_wal_has_filled_has_space_again_when_its_reader_ends",
     "full_cluster_deletes_its_data_in_a_cleanup_again_and_again",
+    "full_host_opens_a_new_replica_only_when_it_has_space",
     "full_hosts_delete_a_group_that_is_removed_or_moved",
+    "full_link_causes_no_unknown_outcome_and_fails_no_read",
     "groups_grow_while_their_leaders_are_spread",
+    "impatient_clients_that_retry_do_not_sustain_an_overload",
     "interrupted_restore_of_a_group_is_repeated",
+    "large_state_starts_from_its_older_snapshot",
+    "leader_balancing_does_not_undo_a_placement",
+    "learner_that_an_unsettled_group_needs_stays",
+    "log_leaves_space_for_the_next_snapshot",
     "no_change_is_missed_or_repeated",
     "no_outcome_is_unknown_on_any_server",
     "overload_ends_with_its_cause_at_any_server_and_speed",
+    "permits_on_all_servers_form_one_cluster_despite_a_power_failure",
     "queue_may_be_longer_than_the_memory_of_a_session",
+    "read_fails_instead_of_getting_the_old_schema_if_the_leader_loads_for_long",
     "reads_know_how_long_a_key_still_lasts",
     "runs_with_many_groups_succeed",
+    "server_that_could_not_vote_takes_no_place",
     "slightly_slower_server_keeps_up_with_a_long_overload",
     "state_may_be_larger_than_the_volume_of_the_log",
+    "state_that_does_not_fit_beside_another_connection_waits_for_its_end",
+    "thousand_resets_of_all_connections_cause_no_election",
+    "unfinished_restore_does_not_prevent_the_skip",
 ];
 
 #[cfg(test)]

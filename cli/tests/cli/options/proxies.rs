@@ -71,6 +71,11 @@ fn server_that_requires_a_certificate_is_reached_with_all_settings() {
     let output = run_with(directory, &status, &all);
     assert!(requests.try_recv().is_ok(), "{output:?}");
 
+    let options = "--ca-path=certs --client-cert=certs/n2/tls.crt --client-key=certs/n2/tls.key \
+                   --tls-server-name=n1.flags";
+    let output = run_with(directory, &format!("{status} {options}"), &[]);
+    assert!(requests.try_recv().is_ok(), "{output:?}");
+
     for omitted in ["NOMAD_CAPATH", "NOMAD_CLIENT_", "NOMAD_CLIENT_KEY", "NOMAD_TLS_SERVER_NAME"] {
         let mut variables = Vec::from(all);
         variables.retain(|(name, _)| !name.starts_with(omitted));
