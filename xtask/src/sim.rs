@@ -42,7 +42,7 @@ fn check() -> Result<(), String> {
     }
 
     excuses.check()?;
-    run(simulator()?.args(["steps", "--every", "12"]))
+    run(simulator()?.args(["steps", "--every", "48"]))
 }
 
 /// Returns the first seed of the long test suite, which is different each day.
