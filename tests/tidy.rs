@@ -29,6 +29,9 @@ fn sources(under: &[&str], ending: &str) -> Vec<(PathBuf, String)> {
     let mut all = Vec::new();
     let mut open: Vec<PathBuf> = under.iter().map(|name| root.join(name)).collect();
     while let Some(path) = open.pop() {
+        if path.ends_with("node_modules") {
+            continue;
+        }
         if path.is_dir() {
             open.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         } else if with_slashes(&path).ends_with(ending) {
@@ -340,7 +343,10 @@ fn files_and_lines_are_short() {
 #[test]
 fn no_unfinished_code_or_skipped_examples() {
     let marks = [concat!("to", "do!("), concat!("unim", "plemented!("), concat!("#[ig", "nore")];
-    each(rust(), |_, text| {
+    each(rust(), |path, text| {
+        // `carrier_tests!` marks the tests that do not apply to a user's transport.
+        let is_kit = path == Path::new("tests/tools/conformance/src/lib.rs");
+        let marks = if is_kit { &marks[..2] } else { &marks[..] };
         let found = marks.iter().filter(|mark| text.contains(**mark));
         let mut problems: Vec<String> = found.map(|mark| format!("contains {mark}")).collect();
         let skipped = text.lines().filter(|line| line.contains("```") && has_word(line, SKIPPED));

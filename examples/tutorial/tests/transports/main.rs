@@ -64,7 +64,7 @@ mod udp_tests {
         }
     }
 
-    kontiki_conformance::transport_tests!(Network {
+    kontiki_conformance::carrier_tests!(Network {
         runtime: TestRuntime::new(Smol::new()),
         silent: UdpSocket::bind("127.0.0.1:0").unwrap(),
     });

@@ -83,6 +83,28 @@ macro_rules! ensure {
     };
 }
 
+/// Defines a macro that creates a test for each of these cases.
+macro_rules! test_macro {
+    (
+        ($d:tt) $(#[$doc:meta])* $macro:ident, $suite:ident, $fixture:ident;
+        $($(#[$attribute:meta])? $case:ident)*
+    ) => {
+        $(#[$doc])*
+        #[macro_export]
+        macro_rules! $macro {
+            ($d fixture:expr) => {$(
+                #[test]
+                $(#[$attribute])?
+                fn $case() {
+                    let fixture: ::std::sync::Arc<dyn $crate::$fixture> =
+                        ::std::sync::Arc::new($d fixture);
+                    $crate::run_case($crate::$suite::CASES, stringify!($case), fixture);
+                }
+            )*};
+        }
+    };
+}
+
 /// Defines the list of cases of a suite, and the macro that creates their tests.
 ///
 /// The module of the suite has a function `execute`, which runs each case.
@@ -103,17 +125,23 @@ macro_rules! suite {
             },
         )*)*];
 
-        $(#[$doc])*
-        #[macro_export]
-        macro_rules! $macro {
-            ($d fixture:expr) => {$($(
-                #[test]
-                fn $case() {
-                    let fixture: ::std::sync::Arc<dyn $crate::$fixture> =
-                        ::std::sync::Arc::new($d fixture);
-                    $crate::run_case($crate::$suite::CASES, stringify!($case), fixture);
-                }
-            )*)*};
+        test_macro! { ($d) $(#[$doc])* $macro, $suite, $fixture; $($($case)*)* }
+    };
+    // A second macro creates the same tests, but marks those of the last module as ignored.
+    (
+        ($d:tt) $(#[$doc:meta])* $macro:ident, $suite:ident, $fixture:ident;
+        $($module:ident { $($(#[doc = $requirement:literal])+ $case:ident,)* })*;
+        $(#[$second_doc:meta])* $second_macro:ident, ignores $reason:literal;
+        $last_module:ident { $($(#[doc = $last_requirement:literal])+ $last_case:ident,)* }
+    ) => {
+        suite! {
+            ($d) $(#[$doc])* $macro, $suite, $fixture;
+            $($module { $($(#[doc = $requirement])+ $case,)* })*
+            $last_module { $($(#[doc = $last_requirement])+ $last_case,)* }
+        }
+        test_macro! {
+            ($d) $(#[$second_doc])* $second_macro, $suite, $fixture;
+            $($($case)*)* $(#[ignore = $reason] $last_case)*
         }
     };
 }

@@ -140,7 +140,12 @@ suite! {
         detach_ends_streams,
         /// A group can be attached again after `detach`.
         group_can_be_attached_again,
-    }
+    };
+
+    /// Creates the tests of [`transport_tests!`](crate::transport_tests) for a transport without
+    /// a `Net`, such as one over a `Carrier`. The cases that need connections are ignored.
+    carrier_tests, ignores "the transport opens no connections through a `Net`";
+
     connections {
         /// Invalid bytes on a connection deliver nothing and do not affect other connections.
         invalid_bytes_deliver_nothing,

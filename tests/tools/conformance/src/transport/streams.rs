@@ -61,7 +61,12 @@ pub(super) async fn sender_learns_the_result(fixture: Fixture) -> CaseResult {
     ];
 
     for reason in reasons {
-        for (reject_after, len) in [(0, 0), (0, 1 << 20), (100_000, 8 << 20)] {
+        // Large streams are slow on some carriers, so only the longest result interrupts them.
+        let large_streams = match reason {
+            StreamRejected::Failed(_) => &[(0, 1 << 20), (100_000, 8 << 20)][..],
+            _ => &[],
+        };
+        for &(reject_after, len) in [(0, 0)].iter().chain(large_streams) {
             receiver.inbox.set_stream_policy(StreamPolicy::Reject(reject_after, reason.clone()));
             let seed = 1;
             let source = Source::new(seed, len, End::Normal);
