@@ -115,7 +115,7 @@ pub use self::results::operations::{
     StartError, TransferError,
 };
 pub use self::results::status::{
-    Counters, DiskSpace, Health, Progress, RaftRole, Status, WaitError,
+    Counters, DiskSpace, Health, Progress, RaftRole, RestoreStep, Status, WaitError,
 };
 #[cfg(feature = "typed")]
 pub use self::results::subscription::SubscriptionError;

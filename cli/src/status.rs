@@ -17,7 +17,7 @@ use crate::versions::Versions;
 /// Show the leader of a running cluster, the unhealthy servers, and how many more may fail.
 ///
 /// Exits with 1 if the server reaches no leader or no quorum of the voters, if nothing can
-/// commit, or if the states of the servers differ.
+/// commit, while a restore rejects commands, or if the states of the servers differ.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -40,6 +40,7 @@ struct Status {
     outage: Option<String>,
     overloaded: bool,
     ready: bool,
+    restore: Option<Restore>,
     servers: Vec<Server>,
     snapshot_error: Option<String>,
     transport_error: Option<String>,
@@ -70,6 +71,13 @@ struct Server {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Note {
+    text: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Restore {
+    step: String,
     text: String,
 }
 
@@ -153,6 +161,9 @@ fn print_text(status: &Status) {
     if let Some(reason) = &status.transport_error {
         println!("The transport fails: {reason}");
     }
+    if let Some(restore) = &status.restore {
+        println!("Restore: {}", restore.text);
+    }
     if let Some(work) = &status.busy_with {
         println!("Commands wait: {work}");
     }
@@ -199,6 +210,9 @@ impl Status {
     fn failure(&self) -> Option<String> {
         if self.outage.is_some() {
             return self.outage.clone();
+        }
+        if let Some(restore) = self.restore.as_ref().filter(|restore| restore.step == "replacing") {
+            return Some(restore.text.clone());
         }
 
         // A server that is behind may have a leader that is not in its list of servers yet.
@@ -260,7 +274,7 @@ const PATH: &str = "/v1/kontiki/status";
 const WITHOUT_QUORUM: &str = "\
 Without a quorum, this server accepts no commands. Start the servers that do not respond, or repair
 the network. Only if their disks are lost for good, stop all servers, and run `kontiki data recover`
-on one of them. A peers.json in the data directory has no effect.";
+on one that has kept its data. A peers.json in the data directory has no effect.";
 
 #[cfg(test)]
 mod tests {
@@ -283,6 +297,18 @@ mod tests {
             status.servers[0].row(&status),
             ["n1", "a", "voter", "responds", "unknown", "id"]
         );
+    }
+
+    #[test]
+    fn restore_is_a_failure_only_while_it_rejects_commands() {
+        for (step, is_failure) in [("receiving", false), ("replacing", true), ("done", false)] {
+            let status = json!({
+                "Health": "", "LeaderAddress": "a", "LostDisks": [], "MajorityLost": false,
+                "Overloaded": false, "Ready": true, "Term": 1, "Servers": [],
+                "Restore": { "Step": step, "Text": "" },
+            });
+            assert_eq!(Status::deserialize(&status).unwrap().failure().is_some(), is_failure);
+        }
     }
 
     #[test]

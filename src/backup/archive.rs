@@ -172,6 +172,11 @@ impl ArchiveReader {
         self.description.log_id()
     }
 
+    /// Returns the size of the state without compression, including a few bytes for its format.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.description.size
+    }
+
     /// Returns the position at which a cluster begins that is created from the backup `now`.
     pub(crate) fn start_of_new_cluster(&self, now: SystemTime) -> LogId {
         skip_ahead::after_backup(self.log_id(), self.description.age(now))

@@ -58,7 +58,7 @@ pub enum RestoreError {
         /// The error of the state machine.
         reason: String,
     },
-    /// The data cannot be written. Only for new clusters.
+    /// The backup cannot be written to the disk of this server. The state is unchanged.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The witness of the old cluster cannot be [retired](crate::recovery::OldWitness), so nothing

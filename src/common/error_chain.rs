@@ -3,10 +3,15 @@
 use std::error::Error;
 use std::fmt;
 
+use super::escape::Escaped;
+
 /// Prints an error and its causes, separated by colons.
 ///
 /// The errors of this library print only their own message. For example, a node with a full disk
 /// stops because "writing the log failed". The cause is the [`source`](Error::source) of the error.
+///
+/// The result is one line. Control characters are escaped, so that a name or a stored value in an
+/// error cannot control a terminal or forge a line of a log.
 ///
 /// ```
 /// # use kontiki::{Chain, storage::StorageError};
@@ -20,13 +25,25 @@ pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)?;
+        write!(f, "{}", Escaped(self.0))?;
 
         let mut error = self.0;
         while let Some(source) = error.source() {
-            write!(f, ": {source}")?;
+            write!(f, ": {}", Escaped(source))?;
             error = source;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::StorageError;
+
+    #[test]
+    fn cause_cannot_forge_a_line() {
+        let error = StorageError::io("writing")(std::io::Error::other("a\nERROR b"));
+        assert_eq!(Chain(&error).to_string(), r"writing failed: a\nERROR b");
     }
 }

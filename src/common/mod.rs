@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod error_chain;
+pub(crate) mod escape;
 #[cfg(test)]
 pub(crate) mod fixture;
 #[cfg(any(feature = "http-server", feature = "storage-file"))]

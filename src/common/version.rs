@@ -118,8 +118,10 @@ impl fmt::Display for Version {
 /// application. The data is unchanged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
-    "the cluster uses a newer version ({active}) than this server supports ({supported}); install \
-     a newer release of the application"
+    "the cluster uses a newer version ({}) than this server supports ({}); install a newer release \
+     of the application",
+    self.lacking(self.active),
+    self.lacking(self.supported)
 )]
 #[non_exhaustive]
 pub struct UnsupportedVersion {
@@ -134,11 +136,38 @@ impl UnsupportedVersion {
     pub(crate) fn check(supported: Version, active: Version) -> Result<(), Self> {
         if supported.includes(active) { Ok(()) } else { Err(Self { active, supported }) }
     }
+
+    /// Prints those numbers of `version` in which the server is behind the cluster.
+    fn lacking(&self, version: Version) -> String {
+        let Self { active, supported } = *self;
+        let has_data_version = supported.includes(Version { application: 0, ..active });
+        if has_data_version {
+            format!("application version {}", version.application)
+        } else if supported.application >= active.application {
+            format!("data version {}", version.kontiki)
+        } else {
+            version.to_string()
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_names_only_the_number_that_is_too_low() {
+        let active = Version { kontiki: 5, application: 2 };
+        for (kontiki, application, expected) in [
+            (6, 1, "(application version 2) than this server supports (application version 1)"),
+            (4, 3, "(data version 5) than this server supports (data version 4)"),
+            (4, 1, "supports (data version 4, application version 1)"),
+        ] {
+            let supported = Version { kontiki, application };
+            let text = UnsupportedVersion { active, supported }.to_string();
+            assert!(text.contains(expected), "{text}");
+        }
+    }
 
     fn data(kontiki: u32) -> Version {
         Version { kontiki, application: 1 }

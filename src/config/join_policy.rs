@@ -107,7 +107,7 @@ impl JoinPolicy {
         let Some(approve) = &self.approval else { return Ok(()) };
         let approved = catch_unwind(AssertUnwindSafe(|| approve(member))).unwrap_or_else(|panic| {
             let panic = panic_text(&*panic);
-            tracing::error!(%panic, "the approval callback of the join policy panicked");
+            tracing::error!(panic, "the approval callback of the join policy panicked");
             false
         });
         if approved { Ok(()) } else { Err(Rejection::NotApproved) }

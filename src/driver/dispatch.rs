@@ -22,6 +22,7 @@ use super::messages::{
 use super::peers::replies::progress_result;
 use super::report::reporter::Source;
 use super::snapshots::remove_snapshots_before;
+use crate::common::escape::Escaped;
 use crate::common::id::{LogId, NodeId};
 use crate::error::Removed;
 use crate::results::operations::{ProposeError, SnapshotError};
@@ -171,6 +172,7 @@ impl Driver {
             }
             JobDone::SnapshotTaken(Err(error)) => {
                 if skip_ahead.is_some() {
+                    let error = Escaped(&error);
                     tracing::error!(%error, "a recovered server needs a snapshot before it leads");
                 }
                 snapshots.not_taken(node, error);

@@ -678,6 +678,8 @@ pub(super) struct TakenSnapshot {
     pub(super) kind: SnapshotKind,
     /// The size of the state without the sessions, and the time to capture, write and check it.
     pub(super) cost: Cost,
+    /// The part of that time in which commands waited for the capture of a state in memory.
+    pub(super) pause: Duration,
 }
 
 /// What a file of the snapshot store contains.

@@ -63,7 +63,7 @@ fn log_start(node: &StartingNode, config: &Config, directory: Option<&Path>) {
         parent: &node.shared.span,
         version = %env!("CARGO_PKG_VERSION"),
         application_version = config.application_version,
-        address = %config.address,
+        address = config.address,
         directory = directory.map(|path| display(path.display())),
         cluster = (!cluster.is_nil()).then(|| display(cluster)),
         %restored,

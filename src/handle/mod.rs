@@ -19,6 +19,8 @@ mod may_stop;
 mod membership;
 mod peers;
 mod reads;
+#[cfg(feature = "backup")]
+mod restore;
 #[cfg(feature = "signal")]
 pub(crate) mod signal;
 #[cfg(feature = "storage-file")]

@@ -44,7 +44,7 @@ impl SharedHost {
         let running = match opened {
             Ok(running) => running,
             Err(reason) => {
-                tracing::warn!(%group, %reason, "a replica cannot be opened");
+                tracing::warn!(%group, reason, "a replica cannot be opened");
                 self.record_failure(replica.id, reason, attempts);
                 return;
             }

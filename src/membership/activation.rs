@@ -55,7 +55,7 @@ impl Membership {
     /// Lists the members whose announced version matches. Returns `None` if there is none.
     fn labels(&self, matches: impl Fn(Version) -> bool) -> Option<String> {
         let members = self.members().filter(|member| matches(member.version));
-        let labels: Vec<&str> = members.map(Member::label).collect();
+        let labels: Vec<String> = members.map(Member::label).collect();
         if labels.is_empty() { None } else { Some(labels.join(", ")) }
     }
 }

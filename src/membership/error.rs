@@ -109,7 +109,7 @@ pub enum MembershipError {
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// The membership has changed since the change was planned.
-    #[error("the membership has changed; its index is now {now}")]
+    #[error("the membership has changed; its index is now {now}; check the members, and try again")]
     Superseded {
         /// The index of the current membership.
         now: u64,

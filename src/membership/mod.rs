@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::common::escape::Escaped;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::tree::CollectTree as _;
@@ -398,9 +399,11 @@ impl Member {
         Self { name: name.into(), ..self }
     }
 
-    /// Returns the name for log lines, or the address if there is no name.
-    pub(crate) fn label(&self) -> &str {
-        if self.name.is_empty() { &self.address } else { &self.name }
+    /// Returns the name for log lines, or the address if there is no name. Control characters are
+    /// escaped.
+    pub(crate) fn label(&self) -> String {
+        let text = if self.name.is_empty() { &self.address } else { &self.name };
+        Escaped(text).to_string()
     }
 
     /// Returns whether a server with the name `name` in its certificate may be this member.

@@ -86,7 +86,7 @@ struct TokenEntry {
 
 impl TokenList {
     /// Creates a list of management tokens, for example the lines of a file that
-    /// [`read_text`](crate::read_text) returns.
+    /// [`read_text`](crate::read_text) returns. For one token, use [`single`](Self::single).
     ///
     /// Empty lines and comments are no tokens. A comment begins with `#`, at the beginning of a
     /// line or after a space.
@@ -94,6 +94,12 @@ impl TokenList {
         let list = Self(RwLock::default());
         list.replace(tokens.into_iter().map(|token| (token, Permission::Management)));
         list
+    }
+
+    /// Creates a list with one management token. The rules of [`new`](Self::new) apply to it.
+    #[must_use]
+    pub fn single(token: &str) -> Self {
+        Self::new([token])
     }
 
     /// Replaces all tokens. A token with several permissions is listed several times.

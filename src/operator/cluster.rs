@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::auth::Permission;
 use super::call::ApiReply;
 use super::contacts::PeerContacts;
 use super::nomad::ApiError;
@@ -19,7 +20,7 @@ use crate::membership::{
     Change, LostDisk, LostDiskStep, Member, Membership, MembershipError, Role, WitnessStatus,
 };
 use crate::results::event::Event;
-use crate::results::status::{Health, Progress, Status};
+use crate::results::status::{Health, Progress, RestoreStep, Status};
 use crate::results::wire::ErrorClass;
 
 #[derive(Deserialize)]
@@ -108,8 +109,8 @@ impl RequestedChange {
 }
 
 impl OperatorApi {
-    /// Returns the state of the cluster, as far as this server knows it.
-    pub(super) async fn cluster_status(&self, deadline: Instant) -> ApiReply {
+    /// Returns the state of the cluster, as far as this server knows it, and what `token` permits.
+    pub(super) async fn cluster_status(&self, token: Option<&str>, deadline: Instant) -> ApiReply {
         // Read the commit index first, not from `status` below. The leader keeps committing while
         // `contacts` is collected, so against a later index the members would seem to lag.
         let commit = self.raft.status().commit;
@@ -160,6 +161,11 @@ impl OperatorApi {
             "Overloaded": status.is_overloaded,
         });
 
+        // The console offers only the actions that can succeed.
+        reply["MayManage"] = self.authorizer.allows(token, Permission::Management).into();
+        reply["MaySaveBackup"] = self.authorizer.allows(token, Permission::SnapshotSave).into();
+        reply["Removed"] = status.removed.is_some().into();
+        reply["Restore"] = status.restore.map(restore).into();
         if self.groups.is_some() {
             reply["HasGroups"] = true.into();
         }
@@ -210,25 +216,15 @@ impl OperatorApi {
 
     /// Returns the latest events of this server, newest first.
     fn events(&self) -> Vec<Value> {
-        let servers = self.server_list();
         let mut receiver = self.raft.events();
+        let events: Vec<Event> = std::iter::from_fn(|| receiver.try_next()).collect();
 
-        let mut events = Vec::new();
-        while let Some(event) = receiver.try_next() {
+        let describe = |event: &Event| {
             let time = humantime::format_rfc3339_seconds(event.at).to_string();
-            let mut text = event_text(&event);
-            if let Some(servers) = &servers {
-                // In a group, the address of a member is the id of its server. Show its name.
-                for server in servers.members() {
-                    text = text.replace(&server.id.to_string(), server.label());
-                }
-            }
-            events.push(json!({ "Number": event.number, "Text": text, "Time": time }));
-        }
-
-        events.reverse();
-        events.truncate(MAX_EVENTS);
-        events
+            let text = self.with_names(event.to_string());
+            json!({ "Number": event.number, "Text": text, "Time": time })
+        };
+        events.iter().rev().take(MAX_EVENTS).map(describe).collect()
     }
 
     /// Changes the members, or returns a preview.
@@ -237,8 +233,8 @@ impl OperatorApi {
         // Start a new timeout, because a slow client may have used up the first one.
         let deadline = self.deadline();
 
-        let membership =
-            self.apply_request(request, deadline).await.map_err(|error| rejected(&error))?;
+        let changed = self.apply_request(request, deadline).await;
+        let membership = changed.map_err(|error| self.with_names_in(rejected(&error)))?;
 
         let contacts = self.contacts_with_health(deadline).await;
         let servers: Vec<Value> =
@@ -336,16 +332,6 @@ pub(super) fn server(member: &Member, membership: &Membership) -> Value {
     })
 }
 
-/// Returns the text of an event, with the name of the other server in place of its id.
-fn event_text(event: &Event) -> String {
-    match event.kind.other_server() {
-        Some(id) if !event.details.is_empty() => {
-            event.kind.to_string().replace(&id.to_string(), &event.details)
-        }
-        _ => event.to_string(),
-    }
-}
-
 /// Returns the number of log entries between two positions.
 fn entries_in(positions: Range<u64>, status: &Status) -> u64 {
     let first = status.positions.entry(positions.start);
@@ -366,11 +352,12 @@ fn lag_reference(status: &Status, contacts: &PeerContacts, commit: u64) -> u64 {
     }
 }
 
-/// Returns how far a member has replicated the log. Without a report of the leader, this server
-/// knows only its own log.
+/// Returns how far a member has replicated the log, if that is known. Without a report of the
+/// leader, this server knows only its own log.
 fn matched_index(id: NodeId, status: &Status, contacts: &PeerContacts) -> Option<u64> {
     match contacts.progress_of(id) {
-        Some(progress) => Some(progress.matched),
+        // A new leader assumes 0 until the member responds.
+        Some(progress) => Some(progress.matched).filter(|matched| *matched > 0),
         None if id == status.id => Some(status.last.index),
         None => None,
     }
@@ -456,6 +443,16 @@ fn witness(status: &Status) -> Option<Value> {
         (Some(since), _) => format!("{witness}; {}, since {since}", WitnessStatus::Alone),
     };
     Some(json!({ "AloneSince": since, "State": state, "Text": text }))
+}
+
+fn restore(step: RestoreStep) -> Value {
+    let keyword = match step {
+        RestoreStep::Receiving => "receiving",
+        RestoreStep::Replacing => "replacing",
+        RestoreStep::Done { .. } => "done",
+        RestoreStep::Cancelled => "cancelled",
+    };
+    json!({ "Step": keyword, "Text": step.to_string() })
 }
 
 fn lost_disk(lost: &LostDisk) -> Value {

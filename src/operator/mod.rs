@@ -148,7 +148,7 @@ impl OperatorApi {
         body: Body,
     ) -> Result<ApiReply, ApiError> {
         let deadline = self.deadline();
-        self.check(call, token, deadline).await?;
+        self.check(call, token, deadline).await.map_err(ApiError::without_effect)?;
 
         match &call.operation {
             Operation::AgentHealth { .. } => self.health(),
@@ -161,7 +161,7 @@ impl OperatorApi {
             Operation::AutopilotSettings => Ok(self.autopilot_settings()),
             Operation::ChangeGroups => self.groups()?.change(self, body).await,
             Operation::ChangeMembers => self.change_members(body).await,
-            Operation::ClusterStatus => Ok(self.cluster_status(deadline).await),
+            Operation::ClusterStatus => Ok(self.cluster_status(token, deadline).await),
             Operation::CompareStates => self.compare_states().await,
             Operation::Configuration => Ok(self.configuration()),
             Operation::Console => Ok(ApiReply::Console),
@@ -336,7 +336,7 @@ impl OperatorApi {
             Err(MembershipError::NotFound { .. }) => Err(not_found()),
             Err(MembershipError::LastVoter) => Err(ApiError::last_voter(&self.raft.status())),
             Err(MembershipError::WitnessNeedsPair) => Err(ApiError::voter_of_pair(member.id)),
-            Err(error) => Err(ApiError::membership(&error)),
+            Err(error) => Err(self.with_names_in(ApiError::membership(&error))),
         }
     }
 
@@ -393,6 +393,10 @@ impl OperatorApi {
                     return Err(ApiError::internal(removed.to_string()));
                 }
                 Err(TransferError::Stopped(reason)) => return Err(ApiError::stopped(&reason)),
+                Err(error @ TransferError::Unreachable { .. }) => {
+                    let error = ApiError::transfer_failed(attempt, &error);
+                    return Err(self.with_names_in(error).without_effect());
+                }
                 Err(error) if attempt == TRANSFER_ATTEMPTS => {
                     return Err(ApiError::transfer_failed(attempt, &error));
                 }

@@ -71,6 +71,21 @@ impl OperatorApi {
         status
     }
 
+    /// Replaces the ids of servers and replicas in `text` by the names of the servers.
+    pub(super) fn with_names(&self, mut text: String) -> String {
+        for membership in [Some(self.status().membership), self.server_list()].iter().flatten() {
+            for member in membership.members() {
+                text = text.replace(&member.id.to_string(), &member.label());
+            }
+        }
+        text
+    }
+
+    /// Applies [`with_names`](Self::with_names) to the text of an error.
+    pub(super) fn with_names_in(&self, error: ApiError) -> ApiError {
+        ApiError { text: error.text.map(|text| self.with_names(text)), ..error }
+    }
+
     /// Returns the selected member. The id of a server also selects its replica of a group.
     pub(super) fn find(&self, selector: &Selector) -> Option<Member> {
         let membership = self.status().membership;

@@ -6,8 +6,9 @@
 use std::fmt;
 use std::time::SystemTime;
 
-use super::status::DiskSpace;
+use super::status::{DiskSpace, RestoreStep};
 use crate::common::error_chain::Chain;
+use crate::common::escape::Escaped;
 use crate::common::id::{LogId, NodeId};
 use crate::common::version::Version;
 use crate::error::{Removed, StopReason};
@@ -24,16 +25,26 @@ pub struct Event {
     pub at: SystemTime,
     /// What has happened.
     pub kind: EventKind,
-    /// The name of the other server in `kind`, or how the members have changed. For display; may be
-    /// empty.
+    /// The names of the other servers in `kind`, or further facts, such as how the members have
+    /// changed. For display; may be empty.
     pub details: String,
 }
 
-/// A sentence without a period, which ends with the details.
+/// One line without a period, with the names of servers instead of their ids. Control characters
+/// are escaped.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.kind)?;
-        if self.details.is_empty() { Ok(()) } else { write!(f, " ({})", self.details) }
+        let Self { kind, details, .. } = self;
+        let text = if details.is_empty() {
+            kind.to_string()
+        } else if let EventKind::MajorityLost { .. } = kind {
+            lost_quorum(details)
+        } else if let Some(id) = kind.other_server() {
+            kind.to_string().replace(&id.to_string(), details)
+        } else {
+            format!("{kind} ({details})")
+        };
+        Escaped(text).fmt(f)
     }
 }
 
@@ -225,6 +236,8 @@ pub enum EventKind {
     },
     /// No corrupt file is left, so the server can restart.
     CorruptionHealed,
+    /// The [restore](crate::guide::tasks::restore) of a backup has reached another step.
+    Restore(RestoreStep),
 }
 
 /// The reason why a server may not join.
@@ -317,6 +330,7 @@ impl EventKind {
             | Self::OutdatedEntry { .. }
             | Self::RemovingFailedServer { .. }
             | Self::RequestRejected { .. }
+            | Self::Restore(RestoreStep::Cancelled | RestoreStep::Replacing)
             | Self::SnapshotFailed { .. }
             | Self::TargetCancelled { .. }
             | Self::Witness(_) => Severity::Warning,
@@ -350,7 +364,10 @@ impl fmt::Display for EventKind {
                 write!(f, "the leader {leader} does not respond")
             }
             Self::LostDisk(lost) => write!(f, "{lost}"),
-            Self::MajorityLost { silent } => write_lost_majority(f, silent),
+            Self::MajorityLost { silent } => {
+                let ids: Vec<String> = silent.iter().map(NodeId::to_string).collect();
+                f.write_str(&lost_quorum(&ids.join(", ")))
+            }
             Self::MemberResponds { id } => write!(f, "the server {id} responds again"),
             Self::MemberSilent { id } => write!(f, "the server {id} does not respond"),
             Self::MembersExchanged { member, other } => write!(
@@ -377,6 +394,7 @@ impl fmt::Display for EventKind {
             Self::RequestRejected { from } => {
                 write!(f, "rejected a request of {from}, which is not a member")
             }
+            Self::Restore(step) => write!(f, "{step}"),
             Self::SnapshotFailed { reason } => write!(f, "a snapshot failed: {reason}"),
             Self::SnapshotInstalled { log_id, bytes } => {
                 write!(f, "installed the leader's snapshot up to position {log_id}, {bytes} bytes")
@@ -423,9 +441,8 @@ fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> 
     }
 }
 
-fn write_lost_majority(f: &mut fmt::Formatter<'_>, silent: &[NodeId]) -> fmt::Result {
-    let silent: Vec<String> = silent.iter().map(NodeId::to_string).collect();
-    write!(f, "this server reaches no quorum of the voters: no response from {}", silent.join(", "))
+fn lost_quorum(silent: &str) -> String {
+    format!("this server reaches no quorum of the voters: no response from {silent}")
 }
 
 impl fmt::Display for JoinRejection {

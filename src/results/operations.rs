@@ -634,4 +634,11 @@ pub enum TransferError {
     /// The outcome is unknown. [`Status::leader`](crate::Status::leader) shows the current leader.
     #[error("the outcome of the leadership transfer is unknown")]
     Unknown,
+    /// The target has not responded to the leader for an election timeout. The leader did not begin
+    /// the transfer, so no command had to wait.
+    #[error("member {id} does not respond")]
+    Unreachable {
+        /// The id of the target.
+        id: NodeId,
+    },
 }

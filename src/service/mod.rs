@@ -23,7 +23,7 @@
 //!
 //! async fn serve(node: Node<Counter>, signal: impl Future) -> Result<(), kontiki::Error> {
 //!     let service = node.http_service("127.0.0.1:8080").routes(routes);
-//!     let service = service.operator_api(TokenList::new(["secret"])).bind().await?;
+//!     let service = service.operator_api(TokenList::single("secret")).bind().await?;
 //!     Ok(service.run_until(signal).await?)
 //! }
 //! ```
@@ -37,15 +37,18 @@ use futures::future::select;
 pub use http::{Method, StatusCode};
 
 mod builder;
+mod event_stream;
 mod response;
 mod router;
 
 pub use self::builder::HttpServiceBuilder;
+pub use self::event_stream::events;
 pub use self::response::{HttpError, HttpResult, Request, Response, json, read_json};
 use self::router::Router;
 use crate::error::StopReason;
 use crate::handle::Raft;
 use crate::host::Host;
+pub use crate::http::Body;
 use crate::http::Server;
 
 /// A running HTTP service. [`Node::http_service`](crate::Node::http_service) returns its builder.

@@ -16,7 +16,8 @@ use crate::state::machine::BoxError;
 
 /// A request to the routes of the application.
 pub type Request = http::Request<Body>;
-/// A response. `Response::new("text".into())` has status 200, and is plain text.
+/// A response. `Response::new("text".into())` has status 200, and is plain text. Change it with
+/// `status_mut` and `headers_mut`; the builder is [`http::Response::builder`].
 pub type Response = http::Response<Body>;
 /// The result of a route.
 pub type HttpResult = Result<Response, HttpError>;
@@ -90,7 +91,7 @@ impl From<HttpError> for Response {
     }
 }
 
-/// Returns a response with status 200 and a value as JSON.
+/// Returns a response with status 200 and a value as JSON, followed by a line break.
 ///
 /// # Errors
 ///

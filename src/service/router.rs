@@ -65,8 +65,25 @@ impl Router {
 
         // For a write, the guard makes a shutdown wait until the application has responded.
         let _write_guard = self.admit_unless_shutting_down(&request)?;
+        let redirect = self.request_for_redirect(&request);
         let response = self.call_application(request).await;
+        if let Some(request) = redirect.filter(|_| response.status() == StatusCode::NOT_FOUND) {
+            return Ok(self.operator.handle(request).await);
+        }
         Ok(without_sniffing(response))
+    }
+
+    /// Returns a copy of a request for `/ui`. Unless the application serves this path, the operator
+    /// API redirects it to the console.
+    fn request_for_redirect(&self, request: &Request) -> Option<Request> {
+        let is_ui = request.method().is_safe() && matches!(request.uri().path(), "/ui" | "/ui/");
+        if !is_ui || !self.has_operator_api {
+            return None;
+        }
+
+        let mut copy = Request::default();
+        *copy.uri_mut() = request.uri().clone();
+        Some(copy)
     }
 
     /// Protects against cross-site request forgery (CSRF), unless the application has opted out.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::machine::split_response;
 use super::reader::check_command;
 use super::{Input, Shared, State, buffer, compatible};
+use crate::common::id::SessionId;
 use crate::common::version::Version;
 use crate::error::StopReason;
 #[cfg(feature = "storage-file")]
@@ -111,7 +112,17 @@ impl<S: State> Node<S> {
         Ok(decode::<S>(applied)?.response)
     }
 
-    /// Applies the command `id` of a [session](Raft::register_session) once, and returns its
+    /// Registers a session for [`propose_once`](Self::propose_once), and returns its id; see
+    /// [`Raft::register_session`].
+    ///
+    /// # Errors
+    ///
+    /// See [`ProposeError`]. A retry is always safe.
+    pub async fn register_session(&self) -> Result<SessionId, ProposeError> {
+        self.raft.register_session().await
+    }
+
+    /// Applies the command `id` of a [session](Self::register_session) once, and returns its
     /// response; see [`Raft::propose_once`].
     ///
     /// # Errors

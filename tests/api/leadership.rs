@@ -117,6 +117,10 @@ pub(crate) async fn transfer_to_unsuitable_target_fails(mut cluster: Cluster) {
     cluster.servers.remove(&follower);
     let error = cluster.raft(leader).transfer_leadership(id(follower)).await.unwrap_err();
     assert_eq!(error, TransferError::TimedOut);
+    // By now, the leader knows that, and does not try again.
+    cluster.pause(500).await;
+    let error = cluster.raft(leader).transfer_leadership(id(follower)).await.unwrap_err();
+    assert_eq!(error, TransferError::Unreachable { id: id(follower) });
     cluster.write(leader, "served").await;
 }
 

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, select};
-use futures::io::{AsyncReadExt as _, Cursor};
-use futures::stream::{TryStreamExt as _, pending};
+use futures::io::Cursor;
 use kontiki::recovery::StoppedServer;
 use kontiki::runtime::Runtime as _;
 use kontiki::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig};
-use kontiki::{ClusterId, LogId, Membership, Node, State};
+use kontiki::{ClusterId, LogId, Membership, Node, RestoreStep, State};
 
 use crate::machines::{LIMIT, Machines, SECOND, run, run_with_seed, start};
 
@@ -135,14 +134,12 @@ fn unfinished_restore_does_not_prevent_the_skip() {
         let mut backup = Vec::new();
         nodes[0].raft().backup(&mut backup).await.unwrap();
 
-        // The end of the backup never arrives.
-        backup.truncate(backup.len() - 100);
-        let nothing = pending::<std::io::Result<Vec<u8>>>().into_async_read();
-        let raft = nodes[0].raft().clone();
-        let before = raft.status().last;
-        let restore = Box::pin(raft.restore(Box::pin(Cursor::new(backup).chain(nothing))));
-        let _unfinished = select(restore, Box::pin(machines.pause(SECOND))).await;
-        assert!(raft.status().last > before, "no part of the backup is in the log");
+        // The call is dropped as soon as the backup begins to pass through the log.
+        let raft = nodes[0].raft();
+        let restore = raft.restore(Box::pin(Cursor::new(backup)));
+        let has_begun = raft.wait_until(SECOND, |it| it.restore == Some(RestoreStep::Replacing));
+        drop(select(Box::pin(has_begun), Box::pin(restore)).await);
+        assert_eq!(raft.status().restore, Some(RestoreStep::Replacing));
 
         let old = recover_first(&machines, nodes).await;
         let node = start(machines.member(1, Positions::default())).await;

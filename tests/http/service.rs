@@ -15,6 +15,7 @@ use kontiki::{Builder, CommandId, GroupId, LogId, Node, State, StopReason};
 use kontiki_transport_http::Http;
 use kontiki_transport_tcp::Tcp;
 
+mod event_stream;
 mod options;
 
 #[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
@@ -35,7 +36,7 @@ async fn routes(node: Node<Sum>, request: Request) -> HttpResult {
     match (request.method().as_str(), request.uri().path()) {
         ("GET", "/sum") => json(&node.read(|sum| sum.0).await?),
         ("POST", "/sum") => json(&node.propose(&read_json(request).await?).await?),
-        ("POST", "/session") => json(&node.raft().register_session().await?),
+        ("POST", "/session") => json(&node.register_session().await?),
         ("POST", "/once") => {
             json(&node.propose_once(read_json::<CommandId>(request).await?, &1).await?)
         }
@@ -45,6 +46,7 @@ async fn routes(node: Node<Sum>, request: Request) -> HttpResult {
             json(&node.propose(&1).await?)
         }
         ("GET", "/text") => Ok(Response::new("<html>".into())),
+        ("GET", "/ui/") => Ok(Response::new("the page of the application".into())),
         ("GET", "/error") => Err("planted".into()),
         (_, "/hang") => pending().await,
         (_, "/panic") => panic!("planted"),
@@ -65,7 +67,7 @@ fn builder(sim: &Sim, n: u64) -> Builder<Node<Sum>> {
 async fn single(sim: &Sim) -> (Node<Sum>, HttpService) {
     let node = builder(sim, 1).single_server().start().await.unwrap();
     let service = node.http_service("host-1:80").routes(routes).prometheus(|| "up 1\n".to_owned());
-    (node, service.operator_api(TokenList::new(["secret"])).bind().await.unwrap())
+    (node, service.operator_api(TokenList::single("secret")).bind().await.unwrap())
 }
 
 /// Sends a request such as `GET /sum` to server `n`. Returns the status and the body.
@@ -99,6 +101,8 @@ fn one_port_serves_routes_operators_and_probes() {
             ("GET /ready", "", 200, "ready"),
             ("GET /metrics", "", 200, "up 1"),
             ("GET /ui/raft", "", 200, "<title>"),
+            ("GET /ui", "", 307, ""),
+            ("GET /ui/", "", 200, "the page of the application"),
             ("GET /v1/operator/raft/configuration", "", 403, "Permission denied"),
             ("GET /v1/operator/raft/configuration#secret", "", 200, "host-1:1"),
         ] {
@@ -118,6 +122,7 @@ fn server_without_a_cluster_has_probes_but_no_operator_api_by_default() {
             ("GET /ready", 503),
             ("POST /sum", 503),
             ("GET /ui/raft", 404),
+            ("GET /ui", 404),
             ("GET /v1/status/peers", 404),
         ] {
             assert_eq!(send(&sim, 1, line, "1").await.0, status, "{line}");

@@ -101,6 +101,15 @@ impl HealthModel {
         self.members.iter().filter(is_listed).map(|record| record.id)
     }
 
+    /// Returns whether a member has not responded for an election timeout, although this server has
+    /// tried to reach it for half of that time. A new leader does not know that of any member.
+    pub(crate) fn is_unreachable(&self, id: RaftId) -> bool {
+        let Some(record) = self.record(id) else { return false };
+        let Some(attempts) = record.silence.attempts else { return false };
+        let has_tried = attempts.last - attempts.first >= self.election_ticks / 2;
+        has_tried && !self.are_attempts_outdated(record) && !self.responds(id)
+    }
+
     /// Returns the members that send messages, but have not responded to the last attempt.
     pub(crate) fn doubtful(&self) -> impl Iterator<Item = RaftId> {
         let is_doubtful = |record: &&Record| {

@@ -88,7 +88,7 @@ impl Directory {
         if matches!(self.old_data, OldData::None) {
             return Vec::new();
         }
-        let server = node.env.member().label().to_owned();
+        let server = node.env.member().label();
         vec![LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None }]
     }
 

@@ -168,7 +168,7 @@ impl Forming {
 
         let mut lost_disks = Vec::new();
         if let Some(pending) = pending {
-            let server = node.env.member().label().to_owned();
+            let server = node.env.member().label();
             lost_disks.push(LostDisk { server, step: pending.step, old_id: Some(pending.old) });
         }
         node.report_lost_disks(Source::Forming, lost_disks);

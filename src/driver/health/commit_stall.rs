@@ -3,6 +3,7 @@
 //! A proxy that refuses large messages lets the heartbeats pass, for example. Only the leader sees
 //! that its entries are pending, so it tells the followers with each of its health reports.
 
+use crate::common::escape::Escaped;
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
@@ -66,7 +67,7 @@ impl CommitStall {
     fn begin(&mut self, node: &NodeContext, leader: RaftId, cause: String, timeouts: u64) {
         if !self.is_published {
             self.is_published = true;
-            tracing::error!(parent: &node.shared.span, "nothing can commit: {cause}");
+            tracing::error!(parent: &node.shared.span, "nothing can commit: {}", Escaped(&cause));
         }
         node.shared.show(|status| status.commit_stall = Some(cause.clone()));
 

@@ -81,6 +81,10 @@ impl Leadership {
             }
             Some(_) if self.transfer.is_some() => Err(TransferError::InProgress),
             Some(_) if target == node.env.id => Ok(()),
+            // The attempt would fail, too, but only after commands have waited for its timeout.
+            Some(_) if is_unreachable(node, target) => {
+                Err(TransferError::Unreachable { id: target })
+            }
             Some(_) => {
                 self.start(node, target, Trigger::Request(responder), deadline);
                 return Next::Nothing;
@@ -314,4 +318,9 @@ impl Leadership {
     fn may_transfer(&self, node: &NodeContext) -> bool {
         node.core.can_serve() && self.transfer.is_none()
     }
+}
+
+/// Returns whether this leader, or its `Host`, knows that a member does not respond.
+fn is_unreachable(node: &NodeContext, id: NodeId) -> bool {
+    node.has_failed(id) || node.core.health().is_unreachable(id.to_raft())
 }

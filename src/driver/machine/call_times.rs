@@ -1,5 +1,5 @@
-//! Measures the calls of the state machine, and warns of the first slow one of each kind. Without
-//! the warning, the only symptoms are latency and elections, which do not name their cause.
+//! Measures the calls of the state machine, and warns of slow ones. Without the warning, the only
+//! symptoms are latency and elections, which do not name their cause.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -15,9 +15,24 @@ use crate::runtime::Runtime;
 pub(super) struct CallTimes {
     apply: Timer,
     capture: Timer,
-    has_warned_of_apply: bool,
-    has_warned_of_capture: bool,
-    has_warned_of_reader: bool,
+    slow_apply: Threshold,
+    slow_capture: Threshold,
+    slow_reader: Threshold,
+}
+
+/// The duration from which one kind of call is reported. After each warning, a call must take twice
+/// as long, so that a growing problem is reported again, and a constant one only once.
+struct Threshold(Duration);
+
+impl Threshold {
+    /// Returns whether a call of this duration must be reported, and raises the threshold if so.
+    fn report(&mut self, time: Duration) -> bool {
+        let is_reached = time >= self.0;
+        if is_reached {
+            self.0 = time.saturating_mul(2);
+        }
+        is_reached
+    }
 }
 
 /// The duration of one call.
@@ -33,28 +48,30 @@ impl CallTimes {
         Self {
             apply: Timer::for_apply(env),
             capture: Timer::for_capture(env),
-            has_warned_of_apply: false,
-            has_warned_of_capture: false,
-            has_warned_of_reader: false,
+            slow_apply: Threshold(SLOW),
+            slow_capture: Threshold(SLOW),
+            slow_reader: Threshold(SLOW),
         }
     }
 
-    /// Records a call that has applied these commands, and warns if it is the first slow one.
+    /// Records a call that has applied these commands, and warns if it was slow.
     pub(super) fn applied(&mut self, mut time: CallTime, commands: &[LogId], shared: &SharedNode) {
         let reader_wait = shared.applying.take_reader_wait();
         self.waited_for_reader(reader_wait, shared);
         time.total = time.total.saturating_sub(reader_wait);
 
         self.apply.record(time.total);
-        if time.total < SLOW || self.has_warned_of_apply {
+        if time.total < SLOW {
             return;
         }
 
         let Some((duration, advice)) = diagnose_slow_apply(time, commands.len(), shared) else {
             return;
         };
+        if !self.slow_apply.report(duration) {
+            return;
+        }
 
-        self.has_warned_of_apply = true;
         let first = commands.first().copied().unwrap_or_default();
         let ms = duration.as_millis();
         tracing::warn!(
@@ -66,8 +83,7 @@ impl CallTimes {
     }
 
     fn waited_for_reader(&mut self, time: Duration, shared: &SharedNode) {
-        if time >= SLOW && !self.has_warned_of_reader {
-            self.has_warned_of_reader = true;
+        if self.slow_reader.report(time) {
             tracing::warn!(
                 parent: &shared.span,
                 "commands waited {} ms for a reader of the state; copy the data in the closure of \
@@ -80,8 +96,7 @@ impl CallTimes {
     /// Records a call that has captured the state.
     pub(super) fn captured(&mut self, time: Duration, shared: &SharedNode) {
         self.capture.record(time);
-        if time >= SLOW && !self.has_warned_of_capture {
-            self.has_warned_of_capture = true;
+        if self.slow_capture.report(time) {
             tracing::warn!(
                 parent: &shared.span,
                 "capturing the state for a snapshot took {} ms, while commands and linearizable \

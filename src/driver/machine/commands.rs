@@ -81,7 +81,7 @@ impl Applier {
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
         // A batch aborts an unfinished restore of a backup, even if all its commands are skipped.
-        self.uploads.cancel();
+        self.cancel_upload_by_command();
         buffer.commands.reserve(batch.len());
 
         let kind = batch.kind;
@@ -187,7 +187,7 @@ impl Applier {
 
         // Any command aborts an unfinished restore of a backup. Membership changes were deferred
         // while the state machine validated that backup, and must reach it before these commands.
-        self.uploads.cancel();
+        self.cancel_upload_by_command();
         if self.callbacks.has_changes() {
             self.deliver_membership_changes().await?;
         }

@@ -10,6 +10,7 @@ use crate::driver::comparison_record::ComparisonRecord;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
 use crate::driver::messages::Responder;
 use crate::error::StopReason;
+use crate::results::status::RestoreStep;
 use crate::storage::Entry;
 
 impl Applier {
@@ -38,6 +39,7 @@ impl Applier {
                 // be locked while it validates the backup.
                 self.refresh_deadline()?;
                 self.uploads.begin(upload_id, index, position, self.sessions.encode());
+                self.report_restore(RestoreStep::Replacing, index);
             }
             InternalEntry::Part { upload: upload_id, data } => {
                 if self.uploads.is_current(upload_id) {
@@ -54,13 +56,15 @@ impl Applier {
             InternalEntry::Replace { upload: upload_id } => {
                 if let Some(finished) = self.uploads.finish(upload_id) {
                     self.install_upload(finished, index, position).await?;
+                    self.report_restore(RestoreStep::Done { at: position }, index);
                     return Ok(EFFECTIVE);
                 }
             }
             InternalEntry::Cancel { upload: upload_id } => {
                 // Without an id, the entry cancels any upload.
-                if upload_id.is_none_or(|id| self.uploads.is_current(id)) {
-                    self.uploads.cancel();
+                let is_meant = upload_id.is_none_or(|id| self.uploads.is_current(id));
+                if is_meant && self.uploads.cancel().is_some() {
+                    self.report_restore(RestoreStep::Cancelled, index);
                 }
             }
 

@@ -31,6 +31,8 @@ impl Applier {
         };
 
         let sessions = self.sessions.encode();
+        let pause = self.node.now().saturating_duration_since(began);
+
         let snapshots = Arc::clone(&self.node.snapshots);
         let shared = Arc::clone(&self.node.shared);
         self.node.spawn_job(async move {
@@ -42,6 +44,7 @@ impl Applier {
             let elapsed = shared.now().saturating_duration_since(began);
             if let Ok(snapshot) = &mut written {
                 snapshot.cost.time = elapsed;
+                snapshot.pause = pause;
             }
             JobDone::SnapshotTaken(written)
         });
@@ -138,7 +141,10 @@ impl Applier {
     /// Adapts this task to the snapshot `meta`, whose sessions have just been loaded.
     fn prepare_for_restored_state(&mut self, meta: &SnapshotMeta) {
         // Drop what belongs to the old state: a partly uploaded backup, and pending callbacks.
-        self.uploads.cancel();
+        if self.uploads.cancel().is_some() {
+            // The snapshot does not tell how the restore has ended.
+            self.node.shared.show(|status| status.restore = None);
+        }
         self.callbacks = Callbacks::default();
 
         // The replicated clock was loaded with the sessions.

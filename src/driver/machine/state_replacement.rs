@@ -27,6 +27,8 @@ use crate::driver::jobs::call_application;
 use crate::driver::messages::{AppliedEntries, CheckResult, JobDone, Responder, UploadEvent};
 use crate::driver::snapshots::save::read_sessions;
 use crate::error::StopReason;
+use crate::results::event::EventKind;
+use crate::results::status::RestoreStep;
 use crate::runtime::ByteReader;
 use crate::state::machine::{BoxError, LocalFailure, StateMachine};
 use crate::storage::{Entry, EntryKind, LogReader, SnapshotMeta, StorageError};
@@ -115,6 +117,26 @@ impl Applier {
             responder.respond_locally(result.map_err(|error| Chain(&*error).to_string()));
             JobDone::Upload(UploadEvent::CheckEnded)
         });
+    }
+
+    /// Cancels the current upload, if there is one, because a command follows its parts.
+    pub(super) fn cancel_upload_by_command(&mut self) {
+        if let Some(first) = self.uploads.cancel() {
+            self.report_restore(RestoreStep::Cancelled, first);
+        }
+    }
+
+    /// Shows the `step` to which the log `entry` has brought a restore.
+    pub(super) fn report_restore(&self, step: RestoreStep, entry: EntryIndex) {
+        let shared = &self.node.shared;
+        if self.progress.is_appended_since_start(entry) {
+            shared.show(|status| status.restore = Some(step));
+            shared.record(EventKind::Restore(step));
+        } else {
+            // A restart replays old restores, which are no news unless one is still running.
+            let is_running = step == RestoreStep::Replacing;
+            shared.show(|status| status.restore = is_running.then_some(step));
+        }
     }
 
     /// Reads the parts of an upload before the entry `end` from the log. Membership changes may be

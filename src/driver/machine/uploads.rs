@@ -33,9 +33,10 @@ impl Uploads {
         });
     }
 
-    /// Cancels the current upload, if there is one. A check that still reads its parts fails.
-    pub(super) fn cancel(&mut self) {
-        self.current = None;
+    /// Cancels the current upload, if there is one, and returns its first entry. A check that still
+    /// reads its parts fails.
+    pub(super) fn cancel(&mut self) -> Option<EntryIndex> {
+        self.current.take().map(|upload| upload.first)
     }
 
     /// Records the last entry of the upload `id`. Returns the upload, unless it was interrupted.

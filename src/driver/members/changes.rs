@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
+use crate::common::error_chain::Chain;
 use crate::core::ChangeOutcome;
 use crate::driver::context::NodeContext;
 use crate::driver::messages::{ChangeResult, Completion, Responder};
@@ -60,7 +61,7 @@ impl MembershipChanges {
                 Intent::Plain(change) | Intent::RemoveFailed(change) => change,
                 _ => intent,
             };
-            tracing::warn!(?change, %error, "the membership cannot be changed yet");
+            tracing::warn!(?change, error = %Chain(&error), "the membership cannot be changed yet");
             self.rejection = Some(error);
         }
     }
@@ -123,6 +124,7 @@ impl MembershipChanges {
     pub(crate) fn fail_all(&mut self, reason: &StopReason) {
         let Some(change) = self.pending.take() else { return };
         if change.responder.is_local() {
+            let reason = Chain(reason);
             tracing::debug!(%reason, "the node stops before a membership change is complete");
         }
         change.responder.respond_locally(Err(change.stage.error()));

@@ -253,7 +253,7 @@ impl PendingReplacements {
         let mut lost_disks = Vec::new();
         for (&old, step) in requested.chain(reported) {
             if let Some(member) = membership.member(old) {
-                let server = member.label().to_owned();
+                let server = member.label();
                 lost_disks.push(LostDisk { server, step, old_id: Some(old) });
             }
         }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::addresses::Peers;
 use super::errors::TransportErrors;
+use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, NodeId, RaftId};
 use crate::core::Core;
 use crate::driver::env::Env;
@@ -138,7 +139,7 @@ impl Network {
     /// Passes a message to the transport. Records a failure, and returns `false` then.
     fn send_message(&mut self, peer: &Peer, message: Message) -> bool {
         let Err(error) = self.transport.send(peer, message) else { return true };
-        tracing::debug!(peer = %peer.address, %error, "message dropped");
+        tracing::debug!(peer = peer.address, error = %Chain(&error), "message dropped");
 
         // A full queue follows from another problem, and is too frequent for a text.
         if let Some(id) = peer.id

@@ -1,7 +1,7 @@
 //! What the handles of a node must know about its load, before they pass on a call.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
 use crate::common::limits::Limits;
 use crate::error::NoLeader;
@@ -12,6 +12,8 @@ pub(crate) struct Load {
     max_batch_commands: AtomicUsize,
     refuses_commands: AtomicBool,
     has_full_followers: AtomicBool,
+    /// The disk space for commands at the last tick, or `i64::MAX` if no limit is known.
+    pub(crate) free_bytes: AtomicI64,
     /// This member has had no usable leader for longer than a failover takes.
     is_leaderless: AtomicBool,
     /// The pending calls that have begun during that time. All groups of a `Host` share this
@@ -29,6 +31,7 @@ impl Load {
             max_batch_commands: AtomicUsize::new(usize::MAX),
             refuses_commands: AtomicBool::new(false),
             has_full_followers: AtomicBool::new(false),
+            free_bytes: AtomicI64::new(i64::MAX),
             is_leaderless: AtomicBool::new(false),
             leaderless_calls: Arc::default(),
             limits,

@@ -341,15 +341,15 @@ impl SharedNode {
 
     /// Logs an event with the name of the other server in it, and keeps it for readers.
     pub(crate) fn record(&self, kind: EventKind) {
-        let name = kind.other_server().and_then(|id| {
-            self.with_state(|node| Some(node.membership.member(id)?.label().to_owned()))
-        });
+        let name = kind
+            .other_server()
+            .and_then(|id| self.with_state(|node| Some(node.membership.member(id)?.label())));
         self.record_with(kind, name.unwrap_or_default());
     }
 
     /// Like [`record`](Self::record), with details for display. A `tracing` subscriber that blocks
     /// also blocks the node.
-    pub(super) fn record_with(&self, kind: EventKind, details: String) {
+    pub(crate) fn record_with(&self, kind: EventKind, details: String) {
         // The number is assigned when the event is stored.
         let event = Event { number: 0, at: self.runtime.wall_clock(), kind, details };
         match event.kind.severity() {

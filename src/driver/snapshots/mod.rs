@@ -443,11 +443,14 @@ impl Snapshots {
 /// Records the event for a snapshot that this server has written.
 fn record_snapshot_event(node: &NodeContext, snapshot: &TakenSnapshot) {
     let SnapshotMeta { log_id, size_bytes: bytes, .. } = snapshot.meta;
+    let total_ms = snapshot.cost.time.as_millis();
+    let pause_ms = snapshot.pause.as_millis();
     let details = match snapshot.kind {
-        SnapshotKind::Checkpoint => "only a checkpoint; the state is in the database",
-        SnapshotKind::Copy | SnapshotKind::State => "",
+        SnapshotKind::Checkpoint => "only a checkpoint; the state is in the database".to_owned(),
+        SnapshotKind::Copy => format!("in {total_ms} ms"),
+        SnapshotKind::State => format!("in {total_ms} ms; commands waited {pause_ms} ms"),
     };
-    node.shared.record_with(EventKind::SnapshotTaken { log_id, bytes }, details.to_owned());
+    node.shared.record_with(EventKind::SnapshotTaken { log_id, bytes }, details);
 }
 
 /// Counts a written snapshot in the status, and publishes the log id of the newest one.

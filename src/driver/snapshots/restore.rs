@@ -9,11 +9,12 @@ use std::task::{Context, Poll};
 
 use futures::io::{AsyncRead, AsyncWrite};
 use sha2::{Digest as _, Sha256};
+use tracing::field::display;
 
 use super::checked_write::Inspect;
 use super::save::{read_head, restore_cost};
 use crate::common::error_chain::Chain;
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::{GroupId, LogId, NodeId};
 use crate::common::position::Positions;
 use crate::core::{ApplyJob, membership_at};
 use crate::driver::existing_data::ExistingData;
@@ -394,6 +395,17 @@ impl StartAttempt<'_> {
 
     /// Replaces the state by the content of a snapshot.
     async fn load(&mut self, meta: &SnapshotMeta, state: ByteReader) -> Result<(), StartError> {
+        // A `Host` may open thousands of groups, so it names only those that may take a while.
+        let SnapshotMeta { log_id, size_bytes, .. } = *meta;
+        let group = Some(self.parts.group).filter(|group| *group != GroupId::default());
+        if group.is_none() || size_bytes >= LARGE_SNAPSHOT_BYTES {
+            let group = group.map(display);
+            tracing::info!(
+                group,
+                "loading a snapshot of {size_bytes} bytes, up to position {log_id}"
+            );
+        }
+
         let loaded = call_machine(self.parts.state_machine.restore(meta, state)).await;
         if let Err(error) = loaded {
             // A database replaces its state atomically, so its position is still right. Any other
@@ -528,3 +540,6 @@ fn classify(error: &io::Error, position: LogId) -> ReadFailure {
         reason: Chain(error).to_string(),
     })
 }
+
+/// The size from which a group of a `Host` logs that it loads a snapshot.
+const LARGE_SNAPSHOT_BYTES: u64 = 1 << 20;

@@ -173,7 +173,7 @@ async fn write_file(
     let files_to_keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
     let oldest_kept = prune(store, shared, meta.log_id, files_to_keep).await;
     let cost = Cost { bytes: meta.size_bytes.saturating_sub(head_bytes), ..Cost::default() };
-    Ok(TakenSnapshot { meta, oldest: oldest_kept, kind, cost })
+    Ok(TakenSnapshot { meta, oldest: oldest_kept, kind, cost, pause: Duration::ZERO })
 }
 
 /// Reads the sessions at the beginning of a snapshot. The state of the state machine follows.

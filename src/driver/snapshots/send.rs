@@ -276,11 +276,12 @@ pub(super) async fn send_snapshot(
 
     match sender.send().await {
         Ok(()) => {
-            tracing::info!(to = %peer.address, at = %meta.log_id, "a snapshot was sent");
+            tracing::info!(to = peer.address, at = %meta.log_id, "a snapshot was sent");
             true
         }
         Err(SendError::Transport(TransportError::Rejected(StreamRejected::NotNeeded))) => true,
         Err(SendError::Transport(error)) => {
+            let error = Chain(&error);
             tracing::info!(peer = peer.address, %error, "a snapshot could not be sent");
             false
         }

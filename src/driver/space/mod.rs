@@ -250,6 +250,7 @@ impl Space {
         // Calculate the bytes that are free for commands, now and after a full log compaction. A
         // negative number means that the reservation does not fit.
         let free_bytes = room.map_or(i64::MAX, |room| room.for_commands);
+        node.shared.load.free_bytes.store(free_bytes, Ordering::Relaxed);
         let reclaimable_bytes = self.reclaimable_bytes(node, room, snapshots);
         let free_after_compaction = free_bytes.saturating_add_unsigned(reclaimable_bytes);
 

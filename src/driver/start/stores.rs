@@ -44,6 +44,9 @@ pub(super) async fn recover_stores(
     settings: &Settings,
 ) -> Result<(Parts, StoredData), StartError> {
     let is_in_memory = parts.log.is_in_memory();
+    if settings.host.is_none() && !is_in_memory {
+        tracing::info!("reading the log");
+    }
     let mut recovered = parts.log.recover().await?;
 
     // Check that no disk was mounted over the directory, and that no other process has moved the

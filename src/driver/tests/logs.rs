@@ -15,8 +15,10 @@ use super::server::TestServer;
 use crate::common::id::{GroupId, LogId};
 use crate::config::join_policy::JoinPolicy;
 use crate::error::Removed;
+use crate::handle::builder::Builder;
 use crate::host::{Host, Kind};
 use crate::membership::{Change, Member};
+use crate::runtime::Runtime as _;
 use crate::runtime::sim::Sim;
 use crate::storage::FileStoreConfig;
 use crate::transport::{Bound, RequestBody};
@@ -100,6 +102,7 @@ fn elections_changes_and_snapshots_are_logged() {
         parts.config.join_policy = JoinPolicy::new().with_secret([7; 16]);
         parts.config.snapshot_after_entries = 4;
     });
+    LINES.with_borrow_mut(|lines| lines.retain(|line| !line.contains("reading the log")));
     expect(&[STARTED, "the membership has changed"]);
     server.become_leader();
     expect(&["elected leader in term 2, because no other leader responded"]);
@@ -114,7 +117,7 @@ fn elections_changes_and_snapshots_are_logged() {
     server.run();
     expect(&["took a snapshot up to position 2:"]);
     server.become_follower(&[]);
-    let leader = "following 00000000-0000-0002-0000-000000000000, the leader of term 3 (n2)";
+    let leader = "following n2, the leader of term 3";
     expect(&["stopped leading term 2, because another server started an election", leader]);
     let term = server.raft.status().term;
     server.receive_snapshot(2, term, LogId { term, index: 100 });
@@ -137,15 +140,18 @@ fn silent_servers_are_logged_once() {
         }
     };
     run(&[2]);
-    expect(&["does not respond (n3)"]);
+    expect(&["the server n3 does not respond"]);
     run(&[2, 3]);
-    expect(&["responds again (n3)"]);
+    expect(&["the server n3 responds again"]);
     run(&[]);
     let lines = LINES.take();
     assert_eq!(lines.len(), 4, "it steps down, and names each server and both: {lines:#?}");
     let is_summary = |line: &&String| line.contains("no quorum of the voters: no response");
     let summary = lines.iter().find(is_summary).unwrap();
-    assert!(summary.starts_with("WARN") && summary.contains("(n2, n3)"), "{summary}");
+    assert!(
+        summary.starts_with("WARN") && summary.contains("no response from n2, n3 "),
+        "{summary}"
+    );
 }
 
 /// An unknown host can send any number of requests to join.
@@ -203,6 +209,12 @@ fn ignored_settings_are_logged() {
     ]);
 }
 
+fn single_server(sim: &Sim, name: &str) -> Builder<Node<Nothing>> {
+    let transport = Bound::new(Arc::new(FakeTransport::default()), "a1");
+    let builder = Node::builder(sim.process(1), Nothing).data_dir("data").transport(transport);
+    builder.name(name).single_server()
+}
+
 /// Returns the lines about a start since the last call.
 fn start_lines() -> Vec<String> {
     LINES.take().into_iter().filter(|line| line.contains(STARTED)).collect()
@@ -212,11 +224,7 @@ fn start_lines() -> Vec<String> {
 fn start_is_logged_with_the_restored_position() {
     install();
     let sim = Sim::new(1);
-    let builder = || {
-        let transport = Bound::new(Arc::new(FakeTransport::default()), "a1");
-        Node::builder(sim.process(1), Nothing).data_dir("data").transport(transport).single_server()
-    };
-    let (first, second) = (builder(), builder());
+    let (first, second) = (single_server(&sim, "n1"), single_server(&sim, "n1"));
     let restart = async {
         let node = first.start().await.unwrap();
         node.propose(&()).await.unwrap();
@@ -229,9 +237,56 @@ fn start_is_logged_with_the_restored_position() {
     let lines = start_lines();
     assert_eq!(lines.len(), 2, "{lines:#?}");
     let (version, restored) = (env!("CARGO_PKG_VERSION"), format!("restored={restored} "));
-    for text in [&format!(" version={version} "), "address=a1 ", "directory=data ", &restored] {
+    for text in [&format!(" version={version} "), "address=\"a1\" ", "directory=data ", &restored] {
         assert!(lines[1].contains(text), "no {text} in {}", lines[1]);
     }
+}
+
+#[test]
+fn start_logs_what_it_loads() {
+    install();
+    let sim = Sim::new(1);
+    let (first, second) = (single_server(&sim, "n1"), single_server(&sim, "n1"));
+    let restart = async {
+        let node = first.start().await.unwrap();
+        node.propose(&()).await.unwrap();
+        let snapshot = node.raft().snapshot().await.unwrap();
+        node.shutdown().await.unwrap();
+        LINES.take();
+        second.start().await.unwrap();
+        snapshot
+    };
+    let snapshot = sim.run_until(Duration::from_secs(60), restart).unwrap();
+
+    let lines = LINES.take();
+    let loading = format!("loading a snapshot of {} bytes", snapshot.size_bytes);
+    for (line, text) in lines.iter().zip(["reading the log", &loading, STARTED]) {
+        assert!(line.contains(text), "{lines:#?}");
+    }
+}
+
+#[test]
+fn stored_name_cannot_control_a_terminal_or_forge_a_line() {
+    install();
+    let sim = Sim::new(1);
+    let name = "n1\n INFO forged\u{1b}[2J";
+    let (first, second) = (single_server(&sim, name), single_server(&sim, "n1"));
+    let third = single_server(&sim, name);
+    let clock = sim.process(0);
+    let renames = async move {
+        for builder in [first, second, third] {
+            let node = builder.start().await.unwrap();
+            node.propose(&()).await.unwrap();
+            clock.timer(clock.now() + Duration::from_secs(5)).await;
+            node.shutdown().await.unwrap();
+        }
+    };
+    sim.run_until(Duration::from_secs(60), renames).unwrap();
+
+    let lines = LINES.take();
+    let escaped = r"(updated n1\n INFO forged\u{1b}[2J)";
+    assert!(lines.iter().any(|line| line.contains(escaped)), "{lines:#?}");
+    assert!(!lines.concat().contains(char::is_control), "{lines:#?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The first slow call of each kind causes a warning.
+//! Slow calls cause a warning, and another one whenever their duration has doubled.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -118,6 +118,25 @@ fn apply_that_blocks_the_executor_is_reported_once() {
     assert!(
         warning.contains("`apply` took 120 ms and blocked") && warning.contains("SMOL_THREADS")
     );
+}
+
+#[test]
+fn warning_is_repeated_when_the_duration_has_doubled() {
+    let server = leader();
+    for ms in [100, 199, 200, 255] {
+        propose(&server, vec![[ms, 0]]);
+    }
+    let [first, second] = &warnings()[..] else { panic!("there are not exactly two warnings") };
+    assert!(first.contains("took 100 ms") && second.contains("took 200 ms"));
+}
+
+#[test]
+fn snapshot_event_has_its_durations() {
+    let server = leader();
+    propose(&server, vec![[0, 0]]);
+    server.wait_for(&mut server.call(|raft| async move { raft.snapshot().await })).unwrap();
+    let lines = take_lines().concat();
+    assert!(lines.contains("bytes (in 250 ms; commands waited 250 ms)"), "{lines}");
 }
 
 #[test]

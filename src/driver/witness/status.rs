@@ -7,7 +7,7 @@ use super::operation::is_voter;
 use crate::common::id::RaftId;
 use crate::core::witness::{Record, State, WitnessVote};
 use crate::driver::context::NodeContext;
-use crate::membership::WitnessStatus;
+use crate::membership::{Member, WitnessStatus};
 use crate::results::event::EventKind;
 
 impl Witnessing {
@@ -151,10 +151,10 @@ fn awaited_server(node: &NodeContext, record: &Record) -> String {
         return other_voter(node);
     }
     let member = record.server.and_then(|id| node.core.membership().by_raft_id(id));
-    member.map_or("the server that was removed last", |member| member.label()).to_owned()
+    member.map_or_else(|| "the server that was removed last".to_owned(), Member::label)
 }
 
 fn other_voter(node: &NodeContext) -> String {
     let voter = node.core.membership().voters().find(|voter| voter.id != node.env.id);
-    voter.map(|voter| voter.label().to_owned()).unwrap_or_default()
+    voter.map(Member::label).unwrap_or_default()
 }

@@ -208,7 +208,7 @@ impl Evidence<'_> {
             if let Some(finding) = self.finding(voter)
                 && let Some(problem) = self.problem(finding)
             {
-                let server = voter.label().to_owned();
+                let server = voter.label();
                 return MayStopError::NotWorking { server, reason: problem.to_owned() };
             }
         }
@@ -241,7 +241,7 @@ fn find(progress: &[Progress], raft_id: RaftId) -> Option<&Progress> {
 }
 
 fn labels(members: &[&Member]) -> Vec<String> {
-    members.iter().map(|member| member.label().to_owned()).collect()
+    members.iter().copied().map(Member::label).collect()
 }
 
 /// The election timeouts for which an attempt waits for voters that are silent or unhealthy.

@@ -96,7 +96,7 @@ impl Raft {
 
 /// Returns the error for a voter that cannot use the witness.
 fn unusable(voter: Option<&Member>, reason: String) -> MayStopError {
-    let server = voter.map(Member::label).unwrap_or_default().to_owned();
+    let server = voter.map(Member::label).unwrap_or_default();
     MayStopError::WitnessUnusable { server, reason }
 }
 

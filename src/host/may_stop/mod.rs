@@ -207,7 +207,7 @@ impl SharedHost {
 
         for server in servers {
             if let Ok(id) = server.parse::<NodeId>() {
-                *server = self.server(id).label().to_owned();
+                *server = self.server(id).label();
             }
         }
         error

@@ -44,7 +44,7 @@ impl Intent {
             Self::RemoveFailed(change) => Ok(current.plan(change)?.map(ChangeRecord::by_autopilot)),
             Self::Vacate(id) => {
                 let Some(mut record) = current.plan(&Change::Remove(*id))? else { return Ok(None) };
-                record.after.vacant = current.member(*id).map(|old| old.label().to_owned());
+                record.after.vacant = current.member(*id).map(Member::label);
                 Ok(Some(record.by_autopilot()))
             }
             Self::Witness(step) => current.plan_witness(*step),

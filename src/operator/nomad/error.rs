@@ -17,19 +17,26 @@ pub(crate) struct ApiError {
     /// `None` sends neither a body nor a content type. An empty text would send a content type.
     pub(crate) text: Option<String>,
     pub(crate) location: Option<String>,
+    /// Whether the request is known to have changed nothing, which a status of 500 does not tell.
+    pub(crate) had_no_effect: bool,
 }
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: Some(text.into()), location: None }
+        Self { text: Some(text.into()), ..Self::without_body(status) }
     }
 
     pub(crate) fn without_body(status: StatusCode) -> Self {
-        Self { status, text: None, location: None }
+        Self { status, text: None, location: None, had_no_effect: false }
     }
 
     pub(crate) fn redirect(location: String) -> Self {
         Self { location: Some(location), ..Self::without_body(StatusCode::TEMPORARY_REDIRECT) }
+    }
+
+    /// Marks the error of a request that has changed nothing.
+    pub(crate) fn without_effect(self) -> Self {
+        Self { had_no_effect: true, ..self }
     }
 
     pub(crate) fn bad_request(text: impl Into<String>) -> Self {
@@ -41,11 +48,11 @@ impl ApiError {
     }
 
     pub(crate) fn no_leader() -> Self {
-        Self::internal("No cluster leader")
+        Self::internal("No cluster leader").without_effect()
     }
 
     pub(crate) fn leader_unknown() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "No cluster leader")
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "No cluster leader").without_effect()
     }
 
     pub(crate) fn no_path_to_region() -> Self {

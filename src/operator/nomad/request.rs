@@ -56,6 +56,10 @@ fn redirect_location(uri: &Uri) -> Option<String> {
     let path = match uri.path() {
         "*" => return None,
         path if path == ROOT.trim_end_matches('/') => ROOT.to_owned(),
+        // These locations are relative, because the API may be nested below a prefix.
+        "/ui" => "ui/raft".to_owned(),
+        "/ui/" => "raft".to_owned(),
+        CONSOLE_WITH_SLASH => "../raft".to_owned(),
         path => canonical(path)?,
     };
     match uri.query() {
@@ -304,12 +308,13 @@ impl QueryParameters {
 /// The limit of blocking queries in Nomad.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 const ROOT: &str = "/v1/operator/raft/";
-const ENDPOINTS: [&str; 20] = [
+const ENDPOINTS: [&str; 21] = [
     ALLOW_CLEANUP,
     AUTOPILOT,
     AUTOPILOT_HEALTH,
     COMPARE,
     CONSOLE,
+    CONSOLE_WITH_SLASH,
     GROUPS,
     MAY_STOP,
     MAY_STOP_SERVER,
@@ -331,6 +336,7 @@ const AUTOPILOT: &str = "/v1/operator/autopilot/configuration";
 const AUTOPILOT_HEALTH: &str = "/v1/operator/autopilot/health";
 const COMPARE: &str = "/v1/kontiki/compare";
 const CONSOLE: &str = "/ui/raft";
+const CONSOLE_WITH_SLASH: &str = "/ui/raft/";
 const GROUPS: &str = "/v1/kontiki/groups";
 const MAY_STOP: &str = "/v1/kontiki/may-stop";
 const MAY_STOP_SERVER: &str = "/v1/kontiki/may-stop-server";

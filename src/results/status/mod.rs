@@ -86,6 +86,9 @@ pub struct Status {
     /// The work with which the state machine is busy, if it may take any time. A database names a
     /// running migration, or its wait for disk space. Commands wait in the meantime.
     pub busy_with: Option<String>,
+    /// How far the latest [restore](crate::guide::tasks::restore) of a backup has come. `None` if
+    /// this server has seen none since its start.
+    pub restore: Option<RestoreStep>,
     /// The command from which the state machine has not returned for
     /// [`Config::apply_stall_timeout`](crate::Config::apply_stall_timeout), unless it is
     /// [busy](Self::busy_with) with long work.
@@ -169,6 +172,7 @@ impl Status {
             pending_migration: None,
             pending_expiry: None,
             busy_with: None,
+            restore: None,
             stalled_at: None,
             progress: Vec::new(),
             silent: Vec::new(),
@@ -321,6 +325,37 @@ impl fmt::Display for DiskSpace {
     }
 }
 
+/// A step of the restore of a backup in a running cluster, in the order in which they happen.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum RestoreStep {
+    /// This server receives and verifies the backup. Commands continue, and the other servers do
+    /// not know of the restore yet.
+    Receiving,
+    /// The backup passes through the log, and is loaded. The cluster rejects commands.
+    Replacing,
+    /// The backup has replaced the state.
+    Done {
+        /// The position from which the new state is in force.
+        at: LogId,
+    },
+    /// The restore has failed or was interrupted. The old state stays.
+    Cancelled,
+}
+
+impl fmt::Display for RestoreStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Receiving => f.write_str("receiving a backup to restore; commands continue"),
+            Self::Replacing => f.write_str("restoring a backup; commands are rejected meanwhile"),
+            Self::Done { at } => write!(f, "restored a backup at position {at}"),
+            Self::Cancelled => {
+                f.write_str("cancelled the restore of a backup; the old state stays")
+            }
+        }
+    }
+}
+
 /// The readiness of a node to serve requests.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -436,7 +471,8 @@ pub enum RaftRole {
 pub struct Progress {
     /// The id of the member.
     pub id: NodeId,
-    /// The last position that the member is known to have.
+    /// The last position that the member is known to have. It is 0 until the member has
+    /// acknowledged an entry to this leader, whatever its log contains.
     pub matched: u64,
     /// The term of this position, or 0 if it is not in the leader's log.
     pub matched_term: u64,

@@ -112,6 +112,7 @@ errors! { TransferError {
     [2, NotFound, ByCaller] NotFound { id: server },
     [3, Conflict, ByCaller] NotVoter { id: server },
     [4, Unavailable, ByCaller] TimedOut,
+    [5, Unavailable, ByCaller] Unreachable { id: server },
 }}
 
 /// What an error means for the client of a service. It determines the HTTP status.

@@ -59,6 +59,7 @@ fn errors_survive_encoding() {
         (2, TransferError::NotFound { id }),
         (3, TransferError::NotVoter { id }),
         (4, TransferError::TimedOut),
+        (5, TransferError::Unreachable { id }),
     ];
     for (number, error) in errors {
         let rejection = error.clone().into_rejection();

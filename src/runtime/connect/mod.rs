@@ -17,6 +17,7 @@ use futures::channel::oneshot;
 use futures::future::{Either, select};
 
 use super::{BoxFuture, BoxStream, Net, Runtime, Timer, is_out_of_files};
+use crate::common::escape::Escaped;
 use crate::common::lock::lock;
 
 /// Connects to servers by name, with the sockets of a [`Net`].
@@ -290,6 +291,7 @@ impl Connector {
         let mut cache = lock(&self.resolved);
         let Some(known) = cache.get_mut(name) else { return Err(error) };
         if !known.has_failed_lookup && known.last_used.is_some() {
+            let name = Escaped(name);
             tracing::warn!(%error, "the lookup of {name} failed; using its last known addresses");
         }
         known.has_failed_lookup = true;

@@ -183,9 +183,7 @@ impl LogMaintenance {
 
     /// Measures the free space, and wakes a write that waits for it.
     async fn measure(&self) {
-        if self.space().is_full() {
-            self.snapshots.remove_abandoned().await;
-        }
+        self.snapshots.remove_abandoned().await;
 
         // If the writer measures the disk in the meantime, this result is out of date.
         let measurements = self.space().measurements;

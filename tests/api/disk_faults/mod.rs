@@ -22,6 +22,7 @@ mod full;
 mod guards;
 #[cfg(feature = "slow-tests")]
 mod promises;
+mod restores;
 #[cfg(feature = "slow-tests")]
 mod schedule;
 #[cfg(feature = "slow-tests")]

@@ -128,7 +128,7 @@ impl Dialer<'_> {
 
     /// Handles the loss of an open connection. Returns the pause before the next attempt.
     fn handle_connection_loss(&mut self, error: &io::Error, connected_at: Instant) -> Duration {
-        tracing::debug!(peer = %self.peer.address, %error, "connection lost");
+        tracing::debug!(peer = self.peer.address, %error, "connection lost");
         let now = self.shared.runtime.now();
         self.source.outbox.record_error(error, now);
         report_loss(self.shared, self.peer, &self.source.machine, &self.source.pieces, error);
@@ -144,7 +144,7 @@ impl Dialer<'_> {
     /// Handles a failed attempt to connect. Returns the pause before the next attempt.
     fn handle_connect_error(&mut self, error: &ConnectError, unsent: Option<&Batch>) -> Duration {
         let has_messages = unsent.is_some() || !self.source.outbox.is_empty();
-        tracing::debug!(peer = %self.peer.address, error = %Chain(error), "connection failed");
+        tracing::debug!(peer = self.peer.address, error = %Chain(error), "connection failed");
         self.source.outbox.record_error(error, self.shared.runtime.now());
         let Retry { pause, is_peer_gone } = self.redial.handle_failure(error);
 
@@ -446,7 +446,7 @@ fn check_certificate(
     {
         if shared.may_warn("wrong certificate") {
             let address = &peer.address;
-            tracing::warn!(peer = %address, name, "the certificate belongs to another server");
+            tracing::warn!(peer = address, name, "the certificate belongs to another server");
         }
         return Err(io::Error::other(format!("the certificate belongs to {name}")));
     }
@@ -478,7 +478,7 @@ fn handle_hello_response(
         (reason, _) => {
             if shared.may_warn("rejected by peer") {
                 let address = &peer.address;
-                tracing::warn!(peer = %address, ?reason, "the peer rejected the handshake");
+                tracing::warn!(peer = address, ?reason, "the peer rejected the handshake");
             }
             use HelloResponse::{WrongCluster, WrongGroup, WrongNode};
             let kind = match reason {
@@ -494,7 +494,7 @@ fn handle_hello_response(
 fn check_version(shared: &Shared, peer: &Peer, version: u8) -> io::Result<()> {
     if version < MIN_VERSION {
         if shared.may_warn("connection to an old peer") {
-            tracing::warn!(peer = %peer.address, version, "{PEER_TOO_OLD}");
+            tracing::warn!(peer = peer.address, version, "{PEER_TOO_OLD}");
         }
         return Err(io::Error::other(PEER_TOO_OLD));
     }

@@ -99,7 +99,7 @@ pub(crate) fn report_loss(
         && shared.may_warn("large writes")
     {
         tracing::warn!(
-            peer = %peer.address,
+            peer = peer.address,
             error = Chain(error).to_string(),
             "connections end after large writes, so this server sends at most {max_bytes} bytes \
              at once; if a proxy or a broker limits the size of messages, raise that limit"

@@ -1,0 +1,131 @@
+//! Receives a backup into a temporary file, and verifies it, while commands continue.
+//!
+//! The cluster rejects commands as soon as the first part of a backup is in its log. Without the
+//! file, a slow client or a corrupt archive would cause an outage for a restore that fails.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+
+use futures::future::{Either, select};
+use futures::io::{AsyncRead, AsyncWriteExt as _};
+
+use crate::backup::RestoreError;
+use crate::backup::archive::ArchiveReader;
+use crate::common::error_chain::Chain;
+use crate::handle::Raft;
+use crate::results::event::EventKind;
+use crate::results::operations::ProposeError;
+use crate::results::status::RestoreStep;
+use crate::runtime::ByteReader;
+use crate::storage::{SnapshotMeta, SnapshotSink, StorageError};
+
+/// A restore that has begun on this server. If it is dropped before the upload through the log has
+/// begun, it reports the restore as cancelled.
+pub(super) struct Reception<'a> {
+    raft: &'a Raft,
+    /// The temporary file: a snapshot that is never committed.
+    file: Option<Box<dyn SnapshotSink>>,
+    /// The reason for a cancellation, or empty if it is not known.
+    failure: String,
+}
+
+/// The verified state of a backup. Dropping it discards its file.
+pub(super) struct ReceivedState {
+    reader: ByteReader,
+    _file: Box<dyn SnapshotSink>,
+}
+
+impl<'a> Reception<'a> {
+    /// Creates the file for a backup whose state has `size_bytes`. Returns `None` if it does not
+    /// fit, or if the snapshot store cannot hold it. The caller must then upload the backup while
+    /// it arrives.
+    pub(super) async fn begin(raft: &'a Raft, size_bytes: u64) -> Option<Self> {
+        let shared = raft.shared();
+        let free_bytes = shared.load.free_bytes.load(Ordering::Relaxed).max(0).unsigned_abs();
+        if free_bytes / COPIES < size_bytes {
+            return None;
+        }
+
+        let meta = SnapshotMeta { size_bytes, ..SnapshotMeta::default() };
+        let mut file = shared.snapshots()?.create(meta).await.ok()?;
+        let can_read_back = matches!(file.read_back(0).await, Ok(Some(_)));
+        if !can_read_back {
+            return None;
+        }
+
+        // If another backup already passes through the log, that matters more to an operator.
+        shared.show(|status| {
+            if status.restore != Some(RestoreStep::Replacing) {
+                status.restore = Some(RestoreStep::Receiving);
+            }
+        });
+        let details = format!("its state has {size_bytes} bytes");
+        shared.record_with(EventKind::Restore(RestoreStep::Receiving), details);
+        Some(Self { raft, file: Some(file), failure: String::new() })
+    }
+
+    /// Reads `backup` to its end, and verifies its checksums. Call this once.
+    pub(super) async fn receive(
+        &mut self,
+        backup: ArchiveReader,
+    ) -> Result<ReceivedState, RestoreError> {
+        let file = self.file.take().expect("a backup is received once");
+
+        // The file keeps the data directory locked, so a stalled client must not outlast the node.
+        let received = match select(pin!(copy(backup, file)), pin!(self.raft.stopped())).await {
+            Either::Left((received, _)) => received,
+            Either::Right((reason, _)) => Err(ProposeError::Stopped(reason).into()),
+        };
+        received.inspect_err(|error| self.failure = Chain(error).to_string())
+    }
+}
+
+impl Drop for Reception<'_> {
+    fn drop(&mut self) {
+        // Once the upload has begun, the state machine's task reports the further steps.
+        let shared = self.raft.shared();
+        let mut is_cancelled = false;
+        shared.show(|status| {
+            is_cancelled = status.restore == Some(RestoreStep::Receiving);
+            if is_cancelled {
+                status.restore = Some(RestoreStep::Cancelled);
+            }
+        });
+
+        if is_cancelled {
+            let failure = std::mem::take(&mut self.failure);
+            shared.record_with(EventKind::Restore(RestoreStep::Cancelled), failure);
+        }
+    }
+}
+
+impl AsyncRead for ReceivedState {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        self.reader.as_mut().poll_read(cx, into)
+    }
+}
+
+/// Writes the state in `backup` to `file`, and opens the file for reading.
+async fn copy(
+    mut backup: ArchiveReader,
+    mut file: Box<dyn SnapshotSink>,
+) -> Result<ReceivedState, RestoreError> {
+    while let Some(bytes) = backup.next().await? {
+        file.write_all(&bytes).await.map_err(StorageError::io(STORING))?;
+    }
+
+    let reader = file.read_back(0).await?;
+    let unsupported = || StorageError::io(STORING)(io::ErrorKind::Unsupported.into());
+    Ok(ReceivedState { reader: reader.ok_or_else(unsupported)?, _file: file })
+}
+
+/// The copies of the state that must fit: the temporary file, and the two that the restore itself
+/// needs, in the log and in the next snapshot or the database.
+const COPIES: u64 = 3;
+const STORING: &str = "storing the received backup";
