@@ -105,7 +105,11 @@ jobs:
         run: |
           conda create --yes --override-channels --channel conda-forge --prefix ~/mamba micromamba
           sudo ln --symbolic ~/mamba/bin/micromamba /usr/local/bin/
-      # The Chromium of the runner has no usable sandbox.
+      - if: matrix.part == 'console'
+        uses: actions/setup-node@v6
+        with:
+          node-version-file: tests/tools/console/package.json
+      # The runner has Chrome under another name.
       - if: matrix.part == 'console'
         run: sudo ln --symbolic "$(command -v google-chrome)" /usr/local/bin/chromium
       - if: matrix.part == 'book'

@@ -152,7 +152,11 @@ const PROCESSES: &[Command] = &[
         "Injects faults of processes, networks, disks and clocks (needs Linux, root).",
         Options("[--seed N] [--only KIND,…] [--groups N] …, see tests/tools", steps::chaos),
     ),
-    ("console", "Uses the web console while servers fail (needs Chromium).", Plain(steps::console)),
+    (
+        "console",
+        "Uses the web console while servers fail (Chromium, Node.js).",
+        Plain(steps::console),
+    ),
     (
         "crash",
         "Kills servers while clients write to them.",

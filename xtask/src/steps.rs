@@ -7,6 +7,8 @@ use std::process::Command;
 /// The comparisons with other libraries, which are a workspace of their own.
 const BENCH_PEERS: &str = "tests/tools/bench-peers/Cargo.toml";
 
+/// The browser test of the web console.
+const CONSOLE_TEST: &str = "tests/tools/console";
 /// The example on fjall, which is a workspace of its own.
 const FJALL: &str = "examples/fjall/Cargo.toml";
 
@@ -16,9 +18,16 @@ const NO_OWN_CODE: [&str; 2] = ["default", "slow-tests"];
 /// Selects the build of the second tier of tests. Commands that share it compile nothing twice.
 pub(crate) const OPTIMIZED: &str = "--profile optimized --workspace --all-features";
 
-/// Opens the web console in Chromium while servers fail.
+/// Uses the web console in Chromium while servers fail.
 pub(crate) fn console() -> Result<(), String> {
-    run(&mut chaos_command("console")?)
+    cargo(&format!("build --quiet {OPTIMIZED} --example kv --bin chaos"))?;
+    run(Command::new("npm").args(["ci", "--ignore-scripts"]).current_dir(CONSOLE_TEST))?;
+
+    let target = crate::project::target()?;
+    let mut test = Command::new("npm");
+    test.arg("test").current_dir(CONSOLE_TEST);
+    test.env("PROGRAMS", target.join("optimized")).env("SCREENSHOTS", target.join("console"));
+    run(&mut test)
 }
 
 /// Monitors a cluster with Prometheus.

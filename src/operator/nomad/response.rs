@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::error::ApiError;
 use super::go::QueryParameters;
-use crate::http::Body;
+use crate::http::{Body, OUTCOME_HEADER};
 use crate::operator::call::ApiReply;
 use crate::operator::console;
 use crate::runtime::ByteReader;
@@ -34,7 +34,7 @@ pub(crate) fn render(request: &Parts, result: Result<ApiReply, ApiError>) -> Res
             let policy = HeaderValue::try_from(console::content_security_policy());
             let policy = policy.expect("base64 is valid in a header");
             response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
-            (Some("text/html; charset=utf-8"), console::PAGE.to_owned())
+            (Some("text/html; charset=utf-8"), console::page())
         }
         Ok(ApiReply::Empty) => (None, String::new()),
         Ok(ApiReply::Json(value)) => (Some("application/json"), format_json(&value, is_pretty)),
@@ -61,6 +61,10 @@ pub(crate) fn render(request: &Parts, result: Result<ApiReply, ApiError>) -> Res
                 && let Ok(location) = HeaderValue::try_from(location)
             {
                 response.headers_mut().insert(LOCATION, location);
+            }
+            if error.had_no_effect && !request.method.is_safe() {
+                let outcome = HeaderValue::from_static("not-applied");
+                response.headers_mut().insert(OUTCOME_HEADER, outcome);
             }
             match error.text {
                 Some(text) => (Some("text/plain; charset=utf-8"), text),

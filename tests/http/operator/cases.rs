@@ -327,7 +327,7 @@ fn transfer_returns_its_outcome() {
         // The target cannot take over. The old leader continues to serve and reports the error.
         cluster.network.isolate(&address(3));
         let failed = cluster.request(1, "PUT", &format!("{TRANSFER}?id={}", id(3))).await;
-        let text = "failed to transfer leadership in 3 attempts. last error: ";
+        let text = "failed to transfer leadership in 2 attempts. last error: ";
         assert!(failed.status == 500 && failed.body.starts_with(text), "{}", failed.body);
         assert_eq!(cluster.request(2, "GET", CONFIGURATION).await.status, 200);
     });

@@ -15,15 +15,15 @@ use super::{ApiResponse, Cluster, acls, address, id, response, with_cluster};
 
 const CONSOLE: &str = "/ui/raft";
 const MEMBERSHIP: &str = "/v1/kontiki/membership";
-const STATUS: &str = "/v1/kontiki/status";
+pub(super) const STATUS: &str = "/v1/kontiki/status";
 
-async fn change(cluster: &Cluster, n: usize, body: String) -> ApiResponse {
+pub(super) async fn change(cluster: &Cluster, n: usize, body: String) -> ApiResponse {
     let api = cluster.api(n, Arc::new(AllowAll::new()), ApiConfig::default());
     let request = Request::builder().method("PUT").uri(MEMBERSHIP);
     response(&api, request.body(Body::from(body)).unwrap()).await
 }
 
-async fn status(cluster: &Cluster, n: usize) -> Value {
+pub(super) async fn status(cluster: &Cluster, n: usize) -> Value {
     let response = cluster.request(n, "GET", STATUS).await;
     assert_eq!(response.status, 200, "{}", response.body);
     serde_json::from_str(&response.body).unwrap()
@@ -49,6 +49,19 @@ fn policy_permits_the_script_and_styles_of_the_page() {
         }
         assert!(!page.body.contains("://"), "the page needs another server");
         assert_eq!(cluster.request(2, "POST", CONSOLE).await.status, 405);
+    });
+}
+
+#[test]
+fn similar_paths_lead_to_the_console() {
+    with_cluster(|cluster| async move {
+        for (path, location) in
+            [("/ui", "ui/raft"), ("/ui/", "raft"), ("/ui/raft/?group=7", "../raft?group=7")]
+        {
+            let response = cluster.request(1, "GET", path).await;
+            assert_eq!(response.status, 307, "{path}");
+            assert_eq!(response.headers["location"], location);
+        }
     });
 }
 

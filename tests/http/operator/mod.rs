@@ -18,6 +18,7 @@ mod autopilot;
 mod cases;
 mod cleanup;
 mod console;
+mod crisis;
 mod descriptors;
 #[cfg(feature = "slow-tests")]
 mod disk_faults;

@@ -194,7 +194,7 @@ pub(super) const PARTS: &[Part] = &[
         name: "console",
         command: "console",
         summary: "the web console in Chromium while servers fail",
-        needs: &[CHROMIUM],
+        needs: &[CHROMIUM, NODE, OPENSSL],
     },
     Part {
         name: "monitoring",
@@ -299,6 +299,11 @@ pub(super) const PARTS: &[Part] = &[
 const CHROMIUM: Requirement = Requirement {
     check: "chromium --version",
     advice: "needs Chromium (Debian: apt-get install chromium)",
+};
+const NODE: Requirement = Requirement { check: "npm --version", advice: "needs Node.js 26" };
+const OPENSSL: Requirement = Requirement {
+    check: "openssl version",
+    advice: "needs OpenSSL (Debian: apt-get install openssl)",
 };
 const CURL: Requirement =
     Requirement { check: "curl --version", advice: "needs curl (Debian: apt-get install curl)" };

@@ -4,8 +4,7 @@
 //! `cargo xtask upgrade` upgrades servers of an earlier release.
 //! `cargo xtask witness` kills two servers that have a witness, on Linux.
 //! `cargo xtask nomad-clients` uses the operator API with the clients of Nomad.
-//! `cargo xtask console` opens the web console in Chromium, and `cargo xtask monitoring` runs
-//! Prometheus.
+//! `cargo xtask monitoring` runs Prometheus.
 //! `cargo xtask chaos` requires Linux and injects all kinds of faults (`tests/tools`). With
 //! `--groups N`, the first and the last command test servers with many groups (`host.rs`).
 
@@ -41,7 +40,7 @@ fn main() -> ExitCode {
         ["chaos", ref options @ ..] => chaos::run(options),
         #[cfg(target_os = "linux")]
         ["chaos-inside", ref options @ ..] => chaos::run_inside(options),
-        ["console"] => console::run(),
+        ["console-host", ref options @ ..] => console::run(options),
         ["crash", ref options @ ..] => crash::run(options),
         [host::ARGUMENT, ref options @ ..] => host::run(options),
         ["monitoring"] => monitoring::run(),
