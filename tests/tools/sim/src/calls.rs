@@ -1,5 +1,6 @@
 //! Calls to servers. Each call must end soon after its deadline, even if the server hangs.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use futures::future::{Either, select};
@@ -13,7 +14,7 @@ use crate::cluster::Cluster;
 impl Cluster {
     /// Waits for a call to a server. Returns `None` if it does not end, which is allowed only if
     /// the server was paused.
-    pub(crate) async fn call<T>(
+    pub(crate) async fn call<T: Debug>(
         &self,
         server: NodeId,
         what: &str,
@@ -23,7 +24,7 @@ impl Cluster {
     }
 
     /// Like [`call`](Self::call), for a call that may take `limit`.
-    pub(crate) async fn call_within<T>(
+    pub(crate) async fn call_within<T: Debug>(
         &self,
         limit: Duration,
         server: NodeId,
@@ -36,6 +37,7 @@ impl Cluster {
         let timer = process.timer(process.now() + limit);
         pin_mut!(call);
         if let Either::Left((result, _)) = select(call, timer).await {
+            self.hash_result(server, &result);
             return Some(result);
         }
 

@@ -114,7 +114,10 @@ impl Client {
         }
 
         let used_at = self.cluster.sim.elapsed();
-        let session = self.cluster.call(raft.id(), "session", raft.session()).await?.ok()?;
-        Some(OrderedSession { session, raft: raft.clone(), used_at })
+        // The result of a call is hashed, so it must not contain a handle.
+        let mut session = None;
+        let beginning = async { raft.session().await.map(|begun| session = Some(begun)) };
+        self.cluster.call(raft.id(), "session", beginning).await?.ok()?;
+        Some(OrderedSession { session: session?, raft: raft.clone(), used_at })
     }
 }

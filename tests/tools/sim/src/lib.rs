@@ -56,6 +56,7 @@ mod log;
 mod log_files;
 mod machine;
 mod numbering;
+mod observations;
 mod operator;
 mod options;
 mod outgrowth;

@@ -144,6 +144,8 @@ fn execute(mut run: Run, plan: &Plan) -> Report {
         cluster.checker.violated(Invariant::Canary, "requested violation".to_owned());
     }
 
+    cluster.hash_final_state();
+
     // `sometimes` counts how often the run has reached each rare situation.
     let (counts, mut sometimes) = cluster.totals();
     add_reached_limits(&cluster, &mut sometimes);
@@ -547,6 +549,7 @@ impl Cluster {
         for n in self.numbers(|state| state == State::Up) {
             let Some(raft) = self.raft(n) else { continue };
             let status = raft.status();
+            self.hash_status(&status);
             self.record_situations(&status);
             self.check_comparison(n, &status);
             if status.can_serve && machines.log_exceeds_room(n, &status) {

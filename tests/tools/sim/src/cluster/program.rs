@@ -58,9 +58,12 @@ impl Cluster {
         // Report each status to the checker, until the node stops, or learns that it was removed as
         // a failed server and must join again.
         let mut watch = raft.watch();
+        let mut events = raft.events();
         let mut status = raft.status();
         while status.stop_reason.is_none() && !self.must_join_again(&status) {
             status = watch.changed().await;
+            self.hash_status(&status);
+            self.hash_events(&mut events);
             self.checker.status(&status, process.now(), self.disk_failed(n));
         }
 
