@@ -284,7 +284,7 @@ fn stored_name_cannot_control_a_terminal_or_forge_a_line() {
     sim.run_until(Duration::from_secs(60), renames).unwrap();
 
     let lines = LINES.take();
-    let escaped = r"(updated n1\n INFO forged\u{1b}[2J)";
+    let escaped = r"(updated n1\n INFO forged\u001b[2J)";
     assert!(lines.iter().any(|line| line.contains(escaped)), "{lines:#?}");
     assert!(!lines.concat().contains(char::is_control), "{lines:#?}");
 }
