@@ -7,6 +7,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::future::{Either, select};
 use futures::io::{AsyncRead, AsyncWriteExt as _};
@@ -14,6 +15,7 @@ use futures::io::{AsyncRead, AsyncWriteExt as _};
 use crate::backup::RestoreError;
 use crate::backup::archive::ArchiveReader;
 use crate::common::error_chain::Chain;
+use crate::driver::Call;
 use crate::handle::Raft;
 use crate::results::event::EventKind;
 use crate::results::operations::ProposeError;
@@ -42,12 +44,11 @@ impl<'a> Reception<'a> {
     /// fit, or if the snapshot store cannot hold it. The caller must then upload the backup while
     /// it arrives.
     pub(super) async fn begin(raft: &'a Raft, size_bytes: u64) -> Option<Self> {
-        let shared = raft.shared();
-        let free_bytes = shared.load.free_bytes.load(Ordering::Relaxed).max(0).unsigned_abs();
-        if free_bytes / COPIES < size_bytes {
+        if !has_space(raft, size_bytes).await {
             return None;
         }
 
+        let shared = raft.shared();
         let meta = SnapshotMeta { size_bytes, ..SnapshotMeta::default() };
         let mut file = shared.snapshots()?.create(meta).await.ok()?;
         let can_read_back = matches!(file.read_back(0).await, Ok(Some(_)));
@@ -111,6 +112,22 @@ impl AsyncRead for ReceivedState {
     }
 }
 
+/// Returns whether the disk has space for all copies of a state of `size_bytes`.
+async fn has_space(raft: &Raft, size_bytes: u64) -> bool {
+    let shared = raft.shared();
+    let free_bytes = || shared.load.free_bytes.load(Ordering::Relaxed).max(0).unsigned_abs();
+
+    // The measurement does not include what was written in the last second, such as the snapshot
+    // for a backup that was just taken. If that could change the answer, wait for the next one.
+    if free_bytes() / AMPLE_COPIES < size_bytes {
+        // An idle group of a `Host` has no ticks, at which it would report the measurement.
+        let _ = shared.calls.push(Call::Wake);
+        let pause = MEASUREMENT_AGE + shared.with_config(|config| config.tick);
+        raft.runtime().timer(raft.runtime().now() + pause).await;
+    }
+    free_bytes() / COPIES >= size_bytes
+}
+
 /// Writes the state in `backup` to `file`, and opens the file for reading.
 async fn copy(
     mut backup: ArchiveReader,
@@ -128,4 +145,8 @@ async fn copy(
 /// The copies of the state that must fit: the temporary file, and the two that the restore itself
 /// needs, in the log and in the next snapshot or the database.
 const COPIES: u64 = 3;
+/// With space for so many copies, an old measurement is good enough.
+const AMPLE_COPIES: u64 = 4 * COPIES;
+/// The log store measures the free space once a second.
+const MEASUREMENT_AGE: Duration = Duration::from_millis(1_500);
 const STORING: &str = "storing the received backup";

@@ -18,6 +18,8 @@ pub(super) struct Disk {
     pub(super) stuck_at: Option<LogId>,
     pub(super) is_full: bool,
     pub(super) hides_size: bool,
+    /// Whether its server has no space to receive a backup before it restores it.
+    pub(super) streams_backups: bool,
     pub(super) captures: u64,
     pub(super) fails_next_capture: bool,
     /// Whether each membership change adds a byte.

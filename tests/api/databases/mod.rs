@@ -20,6 +20,7 @@ use kontiki::{
 };
 
 use self::disk::Database;
+use self::streaming::stream_backups;
 use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, bootstrap_alone, run};
 
@@ -28,6 +29,7 @@ mod disk;
 mod late_mounts;
 #[cfg(feature = "slow-tests")]
 mod restores;
+mod streaming;
 
 type Image = BTreeMap<(&'static str, String), Vec<u8>>;
 
@@ -41,12 +43,14 @@ fn configure(config: &mut Config) {
 impl Machines {
     fn with(&self, n: u64, database: &Database) -> Builder<Raft> {
         self.sim.kill(n);
-        Raft::builder(self.sim.process(n), database.machine())
+        let builder = Raft::builder(self.sim.process(n), database.machine())
             .transport(Bound::new(self.network.endpoint(address(n)), address(n)))
             .data_dir("data")
             .store_config(STORE)
             .exactly_once()
-            .configure(configure)
+            .configure(configure);
+
+        if database.disk().streams_backups { builder.wrap_parts(stream_backups) } else { builder }
     }
 
     async fn alone(&self, database: &Database) -> Raft {
@@ -339,6 +343,7 @@ fn backup_in_a_new_data_directory_replaces_a_newer_database() {
 fn follower_that_the_majority_needs_gets_the_state_during_a_restoration() {
     run(|machines| async move {
         let (databases, mut backup) = ([(); 3].map(|()| Database::default()), Vec::new());
+        databases[0].disk().streams_backups = true;
         let leader = machines.alone(&databases[0]).await;
         let _others =
             (machines.joined(2, &databases[1]).await, machines.joined(3, &databases[2]).await);
@@ -352,6 +357,7 @@ fn follower_that_the_majority_needs_gets_the_state_during_a_restoration() {
         let stalled = Cursor::new(backup).chain(pending::<io::Result<Vec<u8>>>().into_async_read());
         let restoring = pin!(leader.restore(Box::pin(stalled)));
         select(restoring, pin!(machines.pause(SECOND))).await;
+        assert_eq!(leader.status().restore, Some(kontiki::RestoreStep::Replacing));
         machines.sim.kill(2);
         let follower = machines.with(3, &databases[2]).start().await.unwrap();
         machines.pause(LIMIT).await;

@@ -27,6 +27,7 @@ impl Machines {
     /// Returns the leader and a follower of three voters, and a backup that never ends. Server 3
     /// is off, and behind the log.
     async fn lagging_third(&self, databases: &[Database; 3]) -> ([Raft; 2], ByteReader) {
+        databases[0].disk().streams_backups = true;
         let (leader, mut backup) = (self.alone(&databases[0]).await, Vec::new());
         let second = self.joined(2, &databases[1]).await;
         let _third = self.joined(3, &databases[2]).await;

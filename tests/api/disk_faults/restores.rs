@@ -17,7 +17,7 @@ const STATE_BYTES: u64 = 600_000;
 
 /// Starts three servers, and takes a backup, after which their state changes.
 async fn servers_and_backup(machines: &Machines) -> ([Server; 3], Vec<u8>) {
-    let nodes = machines.three_notes(|_| {}).await;
+    let nodes = machines.three_notes(|config| config.max_command_bytes = 80_000).await;
     write(&nodes[0], &STATE_BYTES.to_string()).await;
     let mut backup = Vec::new();
     nodes[0].raft().backup(&mut backup).await.unwrap();
@@ -132,7 +132,8 @@ fn shutdown_ends_a_stalled_reception() {
 fn backup_without_space_for_a_third_copy_is_streamed() {
     run(|machines| async move {
         let ([a, b, _c], backup) = servers_and_backup(&machines).await;
-        machines.sim.set_free_disk_bytes(2, Some(5 * STATE_BYTES / 2));
+        let limit_disk = || machines.sim.set_free_disk_bytes(2, Some(5 * STATE_BYTES / 2));
+        limit_disk();
         machines.pause(5 * SECOND).await;
 
         let stalled = Stalled::begin(&machines, &b, backup.clone()).await;
@@ -142,7 +143,11 @@ fn backup_without_space_for_a_third_copy_is_streamed() {
 
         machines.pause(60 * SECOND).await;
         assert_eq!(steps(&a), [RestoreStep::Replacing, RestoreStep::Cancelled]);
+
+        // The cancelled upload is still in the log, so give the second one the same space.
+        limit_disk();
         b.raft().restore(Box::pin(Cursor::new(backup))).await.unwrap();
         assert_eq!(read(&a).await, "");
+        assert!(!steps(&b).contains(&RestoreStep::Receiving));
     });
 }
