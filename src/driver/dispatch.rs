@@ -3,7 +3,7 @@
 
 mod comparisons;
 mod features;
-mod messages;
+mod inbound;
 mod requests;
 
 use bytes::Bytes;
@@ -11,10 +11,10 @@ use bytes::Bytes;
 use super::Driver;
 use super::commands::Proposal;
 use super::context::NodeContext;
-use super::forming::FirstWrite;
-use super::health::HealthExchange;
+use super::features::health::HealthExchange;
+use super::features::joining::FirstWrite;
+use super::features::log_time::LogClock;
 use super::log::writer::{LogWriter, Write};
-use super::log_time::LogClock;
 use super::messages::{
     AppliedEntries, ApplyTask, Call, Completion, Cost, Deletion, Inbound, JobDone, Next,
     ProgressResult, Responder, SaveError, SnapshotKind, TakenSnapshot, UploadEvent,

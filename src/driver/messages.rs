@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::lock::OwnedMutexGuard;
 
-use super::budget::Permit;
+use super::apply::recent_responses::RecentResponses;
 use super::comparison_record::{ComparisonRecord, Report};
-use super::recent_responses::RecentResponses;
+use super::shared::budget::Permit;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId, NodeId, RaftId};
 use crate::common::oneshot;

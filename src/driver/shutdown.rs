@@ -9,8 +9,8 @@ use std::time::Instant;
 use futures::future::{join, select};
 
 use super::Driver;
-use super::directory::Directory;
 use super::dispatch::append_final_time;
+use super::features::lost_disks::directory::Directory;
 use super::jobs::{ShutdownDeadline, finish_jobs};
 use crate::error::StopReason;
 use crate::results::event::EventKind;

@@ -7,8 +7,8 @@ use futures::future::select;
 use tracing::Instrument as _;
 
 use super::Driver;
+use super::apply::applier::Applier;
 use super::jobs::{Guarded, StoreUser, caught, finish_jobs, spawn_job};
-use super::machine::applier::Applier;
 use super::messages::ApplyTask;
 use super::shared::SharedNode;
 use super::shared::mailbox::Mailbox;

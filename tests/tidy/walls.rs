@@ -17,7 +17,7 @@ const WIRING: &[&str] = &["dispatch", "shutdown", "start", "task"];
 const READ_ONLY: &[&str] = &[
     "src/driver/directory",
     "src/driver/leadership/preferred_leader.rs",
-    "src/driver/log_time",
+    "src/driver/features/log_time",
     "src/driver/members/autopilot.rs",
     "src/driver/members/own_entry.rs",
     "src/driver/members/replacements.rs",

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::driver::Driver;
 use crate::driver::context::NodeContext;
-use crate::driver::forming::state::Forming;
-use crate::driver::leader_watch::LeaderWatch;
+use crate::driver::features::disk_space::Space;
+use crate::driver::features::failover::LeaderWatch;
+use crate::driver::features::joining::state::Forming;
+use crate::driver::features::log_time::LogClock;
 use crate::driver::leadership::{Leadership, step_down_if_replaceable};
-use crate::driver::log_time::LogClock;
 use crate::driver::members::Members;
 use crate::driver::messages::RequestKind;
-use crate::driver::space::Space;
 use crate::error::StopReason;
 use crate::transport::Rejection;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::forming::DiscoveryResponse;
+use crate::driver::features::joining::DiscoveryResponse;
 use crate::driver::messages::{ChangeRequest, Completion, Responder};
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;

@@ -219,7 +219,7 @@ mod tests {
     use crate::common::id::{GroupId, LogId};
     use crate::config::Config;
     use crate::driver::NodeState;
-    use crate::driver::budget::Budget;
+    use crate::driver::shared::budget::Budget;
     use crate::driver::shared::status_cell::StatusCell;
     use crate::membership::Member;
     use crate::results::status::Status;

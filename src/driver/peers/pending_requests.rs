@@ -10,9 +10,9 @@ use bytes::Bytes;
 use super::backoff::Backoff;
 use crate::common::id::NodeId;
 use crate::config::Config;
-use crate::driver::budget::{Budget, Permit};
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::messages::{Bundle, RequestKind};
+use crate::driver::shared::budget::{Budget, Permit};
 use crate::storage::EntryKind;
 
 /// Tracks the requests that await a response, and limits how many are sent.

@@ -93,8 +93,8 @@ impl ApplyingCallers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::budget::Budget;
     use crate::driver::messages::{Presence, Responder};
+    use crate::driver::shared::budget::Budget;
     use crate::storage::EntryKind;
 
     #[test]

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use super::SharedNode;
+use super::budget::Budget;
 use crate::common::lock::lock;
-use crate::driver::budget::Budget;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 use crate::storage::DataDir;
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tracing::Span;
 
 pub(super) mod applying_callers;
+pub(super) mod budget;
 pub(crate) mod fence;
 pub(super) mod host_share;
 pub(crate) mod load;
@@ -20,6 +21,7 @@ pub(super) mod status_cell;
 pub(super) mod time_estimate;
 
 use self::applying_callers::ApplyingCallers;
+use self::budget::Budget;
 use self::fence::Fence;
 use self::load::Load;
 use self::mailbox::Mailbox;
@@ -29,7 +31,6 @@ use self::reception::SnapshotReception;
 use self::skipped_positions::SkippedPositions;
 use self::status_cell::StatusCell;
 use self::time_estimate::TimeEstimate;
-use super::budget::Budget;
 use super::messages::{Call, Inbound, JobDone};
 use crate::common::error_chain::Chain;
 use crate::common::gate::Gate;

@@ -1,4 +1,4 @@
-//! Tells subscriptions that a disaster recovery has skipped positions (`src/driver/skip_ahead.rs`).
+//! Tells subscriptions that a disaster recovery has skipped positions (`src/driver/features/skip_ahead/mod.rs`).
 //!
 //! The state machine does not see the skip. A subscriber from before it may have seen commands that
 //! the recovery has lost, so it must read the state again.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::config::Ticks;
-use crate::driver::forming::permit::PermitSettings;
+use crate::driver::features::joining::permit::PermitSettings;
 use crate::driver::{HostShare, ServerEnv};
 use crate::parts::Parts;
 use crate::results::operations::StartError;

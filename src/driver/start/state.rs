@@ -6,7 +6,7 @@ use super::settings::Settings;
 use super::stores::StoredData;
 use crate::config::Config;
 use crate::driver::existing_data::ExistingData;
-use crate::driver::foreign_database::find_removal;
+use crate::driver::features::lost_disks::foreign_database::find_removal;
 use crate::driver::snapshots::restore::{Restored, restore};
 use crate::error::Removed;
 use crate::membership::Membership;

@@ -11,16 +11,16 @@
 
 use std::sync::atomic::Ordering;
 
-use super::context::NodeContext;
-use super::messages::TakenSnapshot;
 use crate::common::id::LogId;
 use crate::common::skip_ahead::POSITIONS;
 use crate::core::{Core, HeadStart, Start};
+use crate::driver::context::NodeContext;
+use crate::driver::messages::TakenSnapshot;
 use crate::error::StopReason;
 use crate::storage::{Base, Entry, HardState, Recovered, WriteBatch};
 
 /// Exists from the start of a recovered server until it has skipped ahead.
-pub(super) struct SkipAhead {
+pub(crate) struct SkipAhead {
     /// The position of the snapshot, and of the beginning of the new log.
     target: LogId,
     /// `None` until the snapshot is durable.
@@ -29,7 +29,7 @@ pub(super) struct SkipAhead {
 
 impl SkipAhead {
     /// Returns `None` unless a recovery has marked the log.
-    pub(super) fn new(node: &NodeContext) -> Option<Box<Self>> {
+    pub(crate) fn new(node: &NodeContext) -> Option<Box<Self>> {
         let core = &node.core;
         if !core.must_skip_ahead() {
             return None;
@@ -44,22 +44,22 @@ impl SkipAhead {
     }
 
     /// Returns the position for the snapshot if it is due.
-    pub(super) fn due_snapshot(&self, core: &Core) -> Option<LogId> {
+    pub(crate) fn due_snapshot(&self, core: &Core) -> Option<LogId> {
         let has_applied_all = core.applied() == core.last();
         (has_applied_all && self.snapshot.is_none()).then_some(self.target)
     }
 
     /// Returns whether this is the snapshot that skips the positions.
-    pub(super) fn awaits(&self, snapshot: &TakenSnapshot) -> bool {
+    pub(crate) fn awaits(&self, snapshot: &TakenSnapshot) -> bool {
         snapshot.meta.log_id == self.target
     }
 
-    pub(super) fn handle_snapshot(&mut self, snapshot: TakenSnapshot) {
+    pub(crate) fn handle_snapshot(&mut self, snapshot: TakenSnapshot) {
         self.snapshot = Some(snapshot);
     }
 
     /// Returns the write that replaces the log, as soon as the snapshot is durable.
-    pub(super) fn due_write(&self, node: &NodeContext) -> Option<WriteBatch> {
+    pub(crate) fn due_write(&self, node: &NodeContext) -> Option<WriteBatch> {
         self.snapshot.as_ref()?;
         let Recovered { base, changes, hard_state, .. } = self.new_log(node);
         Some(WriteBatch {
@@ -72,7 +72,7 @@ impl SkipAhead {
     }
 
     /// Starts a new core after that write is durable, and returns the snapshot.
-    pub(super) fn finish(self, node: &mut NodeContext) -> Result<TakenSnapshot, StopReason> {
+    pub(crate) fn finish(self, node: &mut NodeContext) -> Result<TakenSnapshot, StopReason> {
         let recovered = self.new_log(node);
         let snapshot = self.snapshot.expect("the log is replaced after the snapshot");
         let start = Start {

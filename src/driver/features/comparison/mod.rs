@@ -20,16 +20,16 @@ use self::healing::Healing;
 use self::offers::Offers;
 use self::publish::Published;
 use self::schedule::Schedule;
-use super::comparison_record::{ComparisonRecord, Plan, Report};
-use super::context::NodeContext;
-use super::internal_entry::InternalEntry;
-use super::messages::{ApplyTask, ComparisonEvent, Presence, ProposeCaller, Responder};
 use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
+use crate::driver::comparison_record::{ComparisonRecord, Plan, Report};
+use crate::driver::context::NodeContext;
+use crate::driver::internal_entry::InternalEntry;
+use crate::driver::messages::{ApplyTask, ComparisonEvent, Presence, ProposeCaller, Responder};
 use crate::storage::EntryKind;
 use crate::transport::probe::HealingMessage;
 
-pub(super) struct Comparisons {
+pub(crate) struct Comparisons {
     /// Whether the state machine has fingerprints.
     takes_part: bool,
     /// A copy of the record in the task of the state machine.
@@ -40,7 +40,7 @@ pub(super) struct Comparisons {
     /// The report of this server until the log has it, and the time of its next proposal.
     own_report: Option<(Report, Instant)>,
     published: Published,
-    pub(super) healing: Healing,
+    pub(crate) healing: Healing,
     offers: Offers,
     /// Whether this leader has got a request for its state, which no quorum has confirmed.
     has_refused_healing: bool,
@@ -49,7 +49,7 @@ pub(super) struct Comparisons {
 impl Comparisons {
     /// `has_stored_state` is `false` for a founder that has never run, which has compared its state
     /// before forming.
-    pub(super) fn new(
+    pub(crate) fn new(
         node: &NodeContext,
         record: ComparisonRecord,
         takes_part: bool,
@@ -71,18 +71,18 @@ impl Comparisons {
     }
 
     /// Records whether entries have changed the state since the last comparison.
-    pub(super) fn applied(&mut self, node: &NodeContext, has_changed: bool) {
+    pub(crate) fn applied(&mut self, node: &NodeContext, has_changed: bool) {
         self.schedule.set_changed(node.now, has_changed);
     }
 
     /// Records that the state machine has loaded the state of another server.
-    pub(super) fn restored(&mut self, node: &NodeContext) {
+    pub(crate) fn restored(&mut self, node: &NodeContext) {
         self.schedule.request(node.now);
         self.healing.restored(node);
     }
 
     /// Handles a result of the state machine's task.
-    pub(super) fn handle_event(&mut self, node: &NodeContext, event: ComparisonEvent) {
+    pub(crate) fn handle_event(&mut self, node: &NodeContext, event: ComparisonEvent) {
         match event {
             ComparisonEvent::Began(at) => {
                 self.began_at = at;
@@ -118,14 +118,14 @@ impl Comparisons {
     /// Shows the findings, and continues a healing. Returns whether a snapshot is needed, so that
     /// this server knows of its fence as soon as it starts again. `must_apply` forbids a pause of
     /// the state machine.
-    pub(super) fn tick(&mut self, node: &mut NodeContext, must_apply: bool) -> bool {
+    pub(crate) fn tick(&mut self, node: &mut NodeContext, must_apply: bool) -> bool {
         self.publish(node);
         self.healing.tick(node, self.record.fenced_since(), must_apply)
     }
 
     /// Returns the report of this server, or a new comparison, if either is due. `may_begin` says
     /// whether the cluster has room for a comparison.
-    pub(super) fn take_proposal(
+    pub(crate) fn take_proposal(
         &mut self,
         node: &NodeContext,
         may_begin: bool,
@@ -145,13 +145,13 @@ impl Comparisons {
     }
 
     /// Takes the task that writes the outvoted state to a file, if that is due.
-    pub(super) fn take_task(&mut self) -> Option<ApplyTask> {
+    pub(crate) fn take_task(&mut self) -> Option<ApplyTask> {
         self.healing.take_task()
     }
 
     /// Handles a request for the state of this leader, or the offer of the leader. Returns the
     /// position after which the sender needs a state now.
-    pub(super) fn handle_message(
+    pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
         from: NodeId,
@@ -181,7 +181,7 @@ impl Comparisons {
     }
 
     /// Records the end of a snapshot transfer, which may have been meant to heal `peer`.
-    pub(super) fn snapshot_sent(&mut self, node: &NodeContext, peer: RaftId, arrived: bool) {
+    pub(crate) fn snapshot_sent(&mut self, node: &NodeContext, peer: RaftId, arrived: bool) {
         self.offers.retain(|id| self.record.outvoted_since(id).is_some());
         if self.record.outvoted_since(peer).is_some() {
             self.offers.transfer_ended(node, peer, arrived);
@@ -190,7 +190,7 @@ impl Comparisons {
 
     /// Returns the voter that should replace this leader, because a quorum has outvoted it, or
     /// because it cannot heal another member.
-    pub(super) fn take_successor(&mut self, node: &NodeContext) -> Option<NodeId> {
+    pub(crate) fn take_successor(&mut self, node: &NodeContext) -> Option<NodeId> {
         let has_refused = std::mem::take(&mut self.has_refused_healing);
         let is_outvoted = self.is_outvoted(node.env.id);
         if !node.core.can_serve() || !(is_outvoted || has_refused) {
@@ -207,12 +207,12 @@ impl Comparisons {
     }
 
     /// Returns whether a member should not get the leadership for its priority.
-    pub(super) fn has_outvoted_member(&self, node: &NodeContext) -> bool {
+    pub(crate) fn has_outvoted_member(&self, node: &NodeContext) -> bool {
         node.core.membership().members().any(|member| self.is_outvoted(member.id))
     }
 
     /// Returns whether a comparison or a healing is in progress, or must precede a sleep.
-    pub(super) fn is_busy(&self, node: &NodeContext) -> bool {
+    pub(crate) fn is_busy(&self, node: &NodeContext) -> bool {
         self.own_report.is_some()
             || self.schedule.is_computing()
             || self.published.is_pending()
@@ -221,7 +221,7 @@ impl Comparisons {
     }
 
     /// Returns the time until a sleeping node must begin a comparison that was too costly before.
-    pub(super) fn time_to_next(&self, node: &NodeContext) -> Option<Duration> {
+    pub(crate) fn time_to_next(&self, node: &NodeContext) -> Option<Duration> {
         Some(self.next_at(node, true)?.saturating_duration_since(node.now))
     }
 

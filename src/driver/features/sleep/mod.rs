@@ -21,20 +21,20 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-pub(super) mod state;
+pub(crate) mod state;
 
-use super::Driver;
-use super::leader_watch::LeaderWatch;
-use super::messages::Inbound;
 use crate::common::id::{LogId, NodeId};
 use crate::common::tree::CollectTree as _;
+use crate::driver::Driver;
+use crate::driver::features::failover::LeaderWatch;
+use crate::driver::messages::Inbound;
 use crate::membership::Member;
 use crate::transport::probe::{Probe, SleepMessage};
 use crate::transport::{Message, MessageBody, RaftKind};
 
 impl Driver {
     /// Lets the group sleep if it was not in use for some time. Called at every tick.
-    pub(super) fn consider_sleep(&mut self) {
+    pub(crate) fn consider_sleep(&mut self) {
         if self.node.env.host.is_none() {
             return;
         }
@@ -56,7 +56,7 @@ impl Driver {
     }
 
     /// Records that the node is in use, and wakes it.
-    pub(super) fn note_use(&mut self) {
+    pub(crate) fn note_use(&mut self) {
         // This is a hot path: each command passes here.
         if self.sleep.is_active() {
             self.wake_up();
@@ -65,7 +65,7 @@ impl Driver {
     }
 
     /// Wakes the node unless the event is a late response, or the sleep of the group continues.
-    pub(super) fn wake_for(&mut self, inbound: &Inbound) {
+    pub(crate) fn wake_for(&mut self, inbound: &Inbound) {
         match inbound {
             Inbound::Gone(peer) if self.node.core.leader() != Some(peer.to_raft()) => {}
             Inbound::Unreachable(_) => {}
@@ -80,7 +80,7 @@ impl Driver {
     }
 
     /// Ends the sleep of this node, or its attempt to let the group sleep.
-    pub(super) fn wake_up(&mut self) {
+    pub(crate) fn wake_up(&mut self) {
         self.end_attempt();
         let Some(slept) = self.sleep.wake(self.node.now) else { return };
 
@@ -93,7 +93,7 @@ impl Driver {
     }
 
     /// Handles the leader's request to sleep, or a member's response to it.
-    pub(super) fn handle_sleep_message(&mut self, from: NodeId, message: SleepMessage) {
+    pub(crate) fn handle_sleep_message(&mut self, from: NodeId, message: SleepMessage) {
         if self.node.env.host.is_none() {
             return;
         }

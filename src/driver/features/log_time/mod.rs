@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 mod counter;
 
 use self::counter::Counter;
-use super::context::NodeContext;
-use super::internal_entry::InternalEntry;
-use super::messages::AppliedEntries;
 use crate::common::version::Version;
+use crate::driver::context::NodeContext;
+use crate::driver::internal_entry::InternalEntry;
+use crate::driver::messages::AppliedEntries;
 
 /// Decides when the leader appends time.
 #[derive(Debug, Default)]
-pub(super) struct LogClock {
+pub(crate) struct LogClock {
     sessions: Counter,
     state: Counter,
     /// The time until the deadline of the state, after the applied entries.
@@ -35,7 +35,7 @@ impl LogClock {
     /// Replicas must agree on what has expired, so time advances only through log entries. There
     /// are two clocks: `sessions` expires client sessions, and `state` serves the deadlines of the
     /// state machine, such as TTLs.
-    pub(super) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
+    pub(crate) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
         // `plan` sets the interval between the entries that advance a clock.
         self.sessions.plan(entries.time_step);
 
@@ -74,13 +74,13 @@ impl LogClock {
     }
 
     /// Returns the entry that advances the time of the sessions, if it is due.
-    pub(super) fn session_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
+    pub(crate) fn session_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
         let step = self.sessions.take_after(node.now, Duration::MAX)?;
         Some(InternalEntry::AdvanceTime { step })
     }
 
     /// Returns the entry that advances the time of the state, if it is due.
-    pub(super) fn state_entry(
+    pub(crate) fn state_entry(
         &mut self,
         node: &NodeContext,
         is_uploading: bool,
@@ -105,12 +105,12 @@ impl LogClock {
     }
 
     /// Records the position of the last [`state_entry`](Self::state_entry) in the log.
-    pub(super) fn state_entry_appended(&mut self, position: u64) {
+    pub(crate) fn state_entry_appended(&mut self, position: u64) {
         self.last_call = Some(position);
     }
 
     /// Returns the entry that must precede the commands that this leader has received so far.
-    pub(super) fn before_commands(&mut self, node: &NodeContext) -> Option<InternalEntry> {
+    pub(crate) fn before_commands(&mut self, node: &NodeContext) -> Option<InternalEntry> {
         if !self.state.is_counting() {
             return None;
         }
@@ -125,18 +125,18 @@ impl LogClock {
     /// leadership or to shut down. The next leader would not know this time.
     ///
     /// No deadline becomes early: the entry only precedes commands that arrive after this time.
-    pub(super) fn final_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
+    pub(crate) fn final_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
         if node.core.can_propose() { self.before_commands(node) } else { None }
     }
 
-    pub(super) fn handle_leader_change(&mut self) {
+    pub(crate) fn handle_leader_change(&mut self) {
         self.sessions.stop();
         self.state.stop();
         self.last_call = None;
     }
 
     /// Returns the time until the next entry of a sleeping leader is due, if there is one.
-    pub(super) fn time_to_entry(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn time_to_entry(&self, now: Instant) -> Option<Duration> {
         let sessions = self.sessions.time_to(now, Duration::MAX);
         let state = self.state.time_to(now, self.max_wait(MAX_INTERVAL));
         [sessions, state].into_iter().flatten().min()

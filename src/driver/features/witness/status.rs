@@ -43,7 +43,7 @@ impl Witnessing {
     }
 
     /// Returns whether a quorum can count on the vote of the witness.
-    pub(in crate::driver) fn vote_availability(&self, node: &NodeContext) -> WitnessVote {
+    pub(crate) fn vote_availability(&self, node: &NodeContext) -> WitnessVote {
         match &self.status {
             Some(WitnessStatus::Ready) => WitnessVote::Available,
             // A solo leader keeps its quorum without further operations on the store.

@@ -112,7 +112,7 @@ impl Healing {
     }
 
     /// Keeps a stored snapshot that Raft has not installed, if it can replace the outvoted state.
-    pub(in crate::driver) fn handle_snapshot(
+    pub(crate) fn handle_snapshot(
         &mut self,
         node: &NodeContext,
         meta: SnapshotMeta,
@@ -127,10 +127,7 @@ impl Healing {
 
     /// Lets the core continue from the received snapshot, if it can. The caller must then restore
     /// the snapshot, and keep the returned permit until then.
-    pub(in crate::driver) fn take_snapshot(
-        &mut self,
-        node: &mut NodeContext,
-    ) -> Option<ReceivePermit> {
+    pub(crate) fn take_snapshot(&mut self, node: &mut NodeContext) -> Option<ReceivePermit> {
         let (_, permit) = self.received.take_if(|(meta, _)| node.core.skip_to_snapshot(meta))?;
         Some(permit)
     }
@@ -141,7 +138,7 @@ impl Healing {
     }
 
     /// Returns whether the state machine must get no entries.
-    pub(in crate::driver) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.paused_until.is_some()
     }
 

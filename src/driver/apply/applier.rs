@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use super::access::{MachineLock, NodeAccess};
 use super::call_times::CallTimes;
-use super::state_test::StateTests;
+use super::recent_responses::RecentResponses;
+use super::save_check::StateTests;
 use super::task_state::{Callbacks, Database, Fingerprints, Progress};
 use super::uploads::Uploads;
 use crate::common::position::EntryIndex;
 use crate::core::Core;
 use crate::driver::env::Env;
 use crate::driver::messages::{ApplyTask, JobDone};
-use crate::driver::recent_responses::RecentResponses;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::mailbox::Mailbox;

@@ -12,17 +12,17 @@ mod readiness;
 
 use self::commit_stall::CommitStall;
 use self::readiness::Readiness;
-use super::context::NodeContext;
-use super::messages::DiskState;
 use crate::common::codec::encode;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
+use crate::driver::context::NodeContext;
+use crate::driver::messages::DiskState;
 use crate::transport::health::{Report, Survey, SurveyRequest};
 use crate::transport::probe::{CheckMessage, HealthMessage};
 
 /// The component of the driver that exchanges health reports.
 #[derive(Default)]
-pub(super) struct HealthExchange {
+pub(crate) struct HealthExchange {
     /// The report of this server.
     report: Report,
     /// Sent with each report.
@@ -80,7 +80,7 @@ enum ResponseCause {
 impl HealthExchange {
     /// Updates this server's health report and sends it to the leader. Also starts the active tests
     /// that are due: an fsync tests a disk, and a round trip tests a link between two members.
-    pub(super) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
+    pub(crate) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
         let now = node.core.now();
         self.readiness.tick(node, disk);
         self.commit_stall.tick(node);
@@ -111,7 +111,7 @@ impl HealthExchange {
     }
 
     /// Reports a completed fsync of the log to the members that await one.
-    pub(super) fn handle_synced(
+    pub(crate) fn handle_synced(
         &mut self,
         node: &mut NodeContext,
         disk: impl FnOnce(Instant) -> DiskState,
@@ -130,7 +130,7 @@ impl HealthExchange {
     /// A request and its response each carry the health report of their sender. A request can also
     /// ask for tests: an fsync of the log, and a round trip to each of `peers`. Each response
     /// repeats the `stamp` of its request, which encodes when the request was sent.
-    pub(super) fn handle_message(
+    pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
         from: RaftId,
@@ -204,7 +204,7 @@ impl HealthExchange {
     ///
     /// The leader knows most, so a follower forwards the queries of its own application. Any other
     /// query to a follower is dropped. `number` matches the response to the query.
-    pub(super) fn survey(
+    pub(crate) fn survey(
         node: &mut NodeContext,
         requester: NodeId,
         number: u64,
@@ -222,7 +222,7 @@ impl HealthExchange {
     }
 
     /// Returns whether this server needs ticks to become ready again.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.readiness.is_busy() || self.commit_stall.is_busy()
     }
 

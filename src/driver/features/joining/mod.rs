@@ -28,22 +28,22 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 mod discovery;
-pub(super) mod first_members;
+pub(crate) mod first_members;
 mod fixed_id;
-mod joining;
 mod only_voter;
-pub(super) mod permit;
-pub(super) mod state;
+pub(crate) mod permit;
+mod requests;
+pub(crate) mod state;
 
 use self::discovery::{NO_ROUND, redact_membership, request_introduction};
 use self::first_members::{check_first_members, cluster_of};
 use self::state::{CatchingUp, Forming, Founding, LogWrite, Phase};
-use super::context::NodeContext;
-use super::messages::{BootstrapResult, JoinResult, Responder, SaveError, TakenSnapshot};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
 use crate::common::version::Version;
 use crate::core::{Core, HeadStart, Start};
+use crate::driver::context::NodeContext;
+use crate::driver::messages::{BootstrapResult, JoinResult, Responder, SaveError, TakenSnapshot};
 use crate::error::StopReason;
 use crate::membership::{
     Cluster, Decision, FormationProblem, Introduction, Member, Membership, MembershipError,
@@ -53,23 +53,23 @@ use crate::storage::{Base, HardState, Recovered, SnapshotMeta, WriteBatch};
 use crate::transport::{Rejection, Reply};
 
 /// What must be written before this server is part of a cluster. `dispatch.rs` starts the write.
-pub(super) enum FirstWrite {
+pub(crate) enum FirstWrite {
     Log(Box<WriteBatch>),
     /// A snapshot of the empty state.
     Snapshot(SnapshotMeta),
 }
 
 /// The response to a server that looks for a cluster.
-pub(super) struct DiscoveryResponse {
-    pub(super) reply: Reply,
+pub(crate) struct DiscoveryResponse {
+    pub(crate) reply: Reply,
     /// Whether the join policy must approve that server before it receives the reply.
-    pub(super) needs_approval: bool,
+    pub(crate) needs_approval: bool,
 }
 
 impl Forming {
     /// Advances this server's attempt to form or join a cluster. Returns the disk write to start,
     /// if the next step needs one. `is_applying` states whether the state machine is busy.
-    pub(super) fn tick(&mut self, node: &mut NodeContext, is_applying: bool) -> Option<FirstWrite> {
+    pub(crate) fn tick(&mut self, node: &mut NodeContext, is_applying: bool) -> Option<FirstWrite> {
         // After a lost disk, the status shows that this server waits to replace its old id. Clear
         // that notice when the leader no longer repeats it.
         let max_age = node.env.config.request_timeout + node.env.config.election_timeout;
@@ -164,7 +164,7 @@ impl Forming {
     /// Sends requests to the listed addresses. They may be new addresses of members, even if the
     /// membership contains them, because members may have exchanged their addresses. If several
     /// members move at the same time, they cannot reach each other otherwise.
-    pub(super) fn locate_moved_members(node: &mut NodeContext) {
+    pub(crate) fn locate_moved_members(node: &mut NodeContext) {
         let config = &node.env.config;
         let deadline = node.now + config.election_timeout;
         let other_addresses: Vec<String> =
@@ -177,7 +177,7 @@ impl Forming {
 
     /// Handles the result of a discovery request, whose purpose depends on the phase. Returns the
     /// write to start if this server now forms a cluster.
-    pub(super) fn handle_introduction(
+    pub(crate) fn handle_introduction(
         &mut self,
         node: &mut NodeContext,
         round: u64,
@@ -212,7 +212,7 @@ impl Forming {
 
     /// Starts to form a cluster of `members`, whose log begins at `first`. Returns the write to
     /// start, unless the call is rejected or the other founders must be asked first.
-    pub(super) fn bootstrap(
+    pub(crate) fn bootstrap(
         &mut self,
         node: &mut NodeContext,
         members: Vec<Member>,
@@ -295,7 +295,7 @@ impl Forming {
 
     /// Continues to form a cluster after the snapshot of the empty state was written. Returns the
     /// write that creates the log, or `None` if the snapshot has failed.
-    pub(super) fn first_snapshot_taken(
+    pub(crate) fn first_snapshot_taken(
         &mut self,
         node: &NodeContext,
         result: Result<TakenSnapshot, SaveError>,
@@ -363,7 +363,7 @@ impl Forming {
 
     /// Handles the end of the first write to the log: this server knows its cluster. Returns the
     /// position of the first state if it has formed one.
-    pub(super) fn initialized(&mut self, node: &mut NodeContext) -> Option<LogId> {
+    pub(crate) fn initialized(&mut self, node: &mut NodeContext) -> Option<LogId> {
         match self.state {
             Phase::Founding(_) => return self.finish_founding(node),
             Phase::CatchingUp(CatchingUp { cluster, .. }) => {
@@ -471,7 +471,7 @@ impl Forming {
     /// Responds to the caller of `join` once the state machine has applied the membership that
     /// names this server. A command proposed earlier could be part of the first snapshot, and its
     /// response would be lost.
-    pub(super) fn finish_joining(&mut self, node: &NodeContext, has_restore: bool) {
+    pub(crate) fn finish_joining(&mut self, node: &NodeContext, has_restore: bool) {
         if !matches!(self.state, Phase::CatchingUp(_)) {
             return;
         }
@@ -516,7 +516,7 @@ impl Forming {
 
     /// Notes that the server at `address` runs, because it has sent a discovery request. If it has
     /// started after this one, it has missed the request of the current round.
-    pub(super) fn note_searcher(&mut self, node: &mut NodeContext, address: &str) {
+    pub(crate) fn note_searcher(&mut self, node: &mut NodeContext, address: &str) {
         if matches!(self.state, Phase::Searching)
             && let Some((round, deadline)) =
                 self.search.as_mut().and_then(|own| own.ask_again(address))
@@ -529,7 +529,7 @@ impl Forming {
     ///
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
     /// Only members and servers that may join receive it.
-    pub(super) fn introduce(&self, node: &NodeContext, sender: &Member) -> DiscoveryResponse {
+    pub(crate) fn introduce(&self, node: &NodeContext, sender: &Member) -> DiscoveryResponse {
         let mut cluster = self.known_cluster(node);
         let mut needs_approval = false;
         if let Some(Cluster { membership, .. }) = &mut cluster {

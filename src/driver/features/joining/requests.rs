@@ -18,7 +18,7 @@ use crate::transport::{Peer, Rejection, Reply, RequestBody};
 
 impl Forming {
     /// Requests that the cluster at one of `addresses` accepts this server.
-    pub(in crate::driver) fn join(
+    pub(crate) fn join(
         &mut self,
         node: &mut NodeContext,
         addresses: Vec<String>,
@@ -90,7 +90,7 @@ impl Forming {
 
     /// Handles the response to a request to join. Returns the write to start, if this server must
     /// store the id of its new cluster or a new id for itself.
-    pub(in crate::driver) fn handle_join_response(
+    pub(crate) fn handle_join_response(
         &mut self,
         node: &mut NodeContext,
         request_number: u64,

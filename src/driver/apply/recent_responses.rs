@@ -11,7 +11,7 @@ use crate::results::operations::{Applied, ProposeError};
 /// Keeps responses for callers that learn the position of their command only after it was applied,
 /// because the leader's response to the forwarded command arrived late.
 #[derive(Debug, Default)]
-pub(super) struct RecentResponses {
+pub(crate) struct RecentResponses {
     /// In order of index.
     responses: VecDeque<(LogId, Bytes)>,
     bytes: usize,
@@ -21,12 +21,12 @@ pub(super) struct RecentResponses {
 
 impl RecentResponses {
     /// Announces that all responses from `index` on will be added.
-    pub(super) fn expect_from(&mut self, index: u64) {
+    pub(crate) fn expect_from(&mut self, index: u64) {
         self.complete_from.get_or_insert(index);
     }
 
     /// Adds a response, and drops the oldest ones beyond the limits on their number and bytes.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         log_id: LogId,
         response: Bytes,
@@ -46,7 +46,7 @@ impl RecentResponses {
     }
 
     /// Adds the responses to later entries.
-    pub(super) fn append(&mut self, later: Self, limits: &Limits, max_bytes: usize) {
+    pub(crate) fn append(&mut self, later: Self, limits: &Limits, max_bytes: usize) {
         if later.complete_from.is_some() {
             // `later` has reached the limits and dropped its oldest responses, which leaves a gap.
             self.clear();
@@ -58,11 +58,11 @@ impl RecentResponses {
     }
 
     /// Records that responses are missing.
-    pub(super) fn set_incomplete(&mut self) {
+    pub(crate) fn set_incomplete(&mut self) {
         self.complete_from = None;
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.responses.clear();
         self.bytes = 0;
         self.complete_from = None;
@@ -70,7 +70,7 @@ impl RecentResponses {
 
     /// Returns the result of the command that was appended at `log_id`. The state machine must have
     /// applied the log up to this index.
-    pub(super) fn find(&self, log_id: LogId) -> Result<Applied, ProposeError> {
+    pub(crate) fn find(&self, log_id: LogId) -> Result<Applied, ProposeError> {
         let search = self.responses.binary_search_by_key(&log_id.index, |(id, _)| id.index);
         let Ok(offset) = search else {
             // A missing response proves something only if no response from this index was dropped.

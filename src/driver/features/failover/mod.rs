@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::context::NodeContext;
 use crate::common::id::RaftId;
+use crate::driver::context::NodeContext;
 use crate::membership::Role;
 use crate::runtime::BoxFuture;
 use crate::transport::probe::AppliedMessage;
 use crate::transport::{MachineState, MessageBody, RaftKind};
 
-pub(super) struct LeaderWatch {
+pub(crate) struct LeaderWatch {
     /// `None` unless this server is a voter that could use evidence.
     leader: Option<RaftId>,
     heard_at: Instant,
@@ -49,7 +49,7 @@ struct Test {
 }
 
 impl LeaderWatch {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             leader: None,
             heard_at: now,
@@ -59,7 +59,7 @@ impl LeaderWatch {
         }
     }
 
-    pub(super) fn handle_message(&mut self, node: &NodeContext, from: RaftId, body: &MessageBody) {
+    pub(crate) fn handle_message(&mut self, node: &NodeContext, from: RaftId, body: &MessageBody) {
         if self.leader == Some(from) {
             self.heard_at = node.now;
             self.silence = None;
@@ -72,14 +72,14 @@ impl LeaderWatch {
     }
 
     /// Handles the loss of a connection. If a container ends, its address vanishes, too.
-    pub(super) fn handle_unreachable(&mut self, node: &mut NodeContext, peer: RaftId) {
+    pub(crate) fn handle_unreachable(&mut self, node: &mut NodeContext, peer: RaftId) {
         if self.leader == Some(peer) {
             self.suspect_until = node.now + node.env.config.tick;
             self.test_if_due(node);
         }
     }
 
-    pub(super) fn tick(&mut self, node: &mut NodeContext) {
+    pub(crate) fn tick(&mut self, node: &mut NodeContext) {
         let leader = watched_leader(node);
         if leader != self.leader {
             *self = Self { leader, ..Self::new(node.now) };
@@ -88,7 +88,7 @@ impl LeaderWatch {
     }
 
     /// Handles the result of the test. Returns whether there is one.
-    pub(super) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) -> bool {
         let (Some(leader), Some(silence)) = (self.leader, &mut self.silence) else { return false };
         let Some(test) = &mut silence.test else { return false };
         let Poll::Ready(result) = test.result.as_mut().poll(cx) else {

@@ -21,13 +21,13 @@ mod spare;
 use self::cleanup::Cleanup;
 use self::followers::{Leader, Succession};
 use self::spare::{catalog_spare_bytes, cleanup_capacity, max_cleanup_bytes, spare_bytes};
-use super::context::NodeContext;
-use super::messages::Obstacle;
-use super::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::common::codec::encode;
 use crate::common::id::{LogId, NodeId};
 use crate::common::lock::lock;
 use crate::core::{DiskDetails, disk_bytes};
+use crate::driver::context::NodeContext;
+use crate::driver::messages::Obstacle;
+use crate::driver::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::membership::{Member, Role};
 use crate::results::event::EventKind;
 use crate::results::status::DiskSpace;
@@ -35,7 +35,7 @@ use crate::storage::{Claim, Room};
 use crate::transport::RaftMessage;
 use crate::transport::probe::{CleanupRequest, SpaceMessage};
 
-pub(super) struct Space {
+pub(crate) struct Space {
     claim: Claim,
     /// See [`SnapshotUse`].
     written_growth: Option<u64>,
@@ -87,7 +87,7 @@ enum Origin {
 }
 
 impl Space {
-    pub(super) fn new(node: &NodeContext, snapshots: SnapshotUse) -> Self {
+    pub(crate) fn new(node: &NodeContext, snapshots: SnapshotUse) -> Self {
         Self {
             claim: Claim { snapshot_bytes: snapshots.needed_bytes, ..Claim::default() },
             written_growth: snapshots.written_growth,
@@ -108,13 +108,13 @@ impl Space {
         }
     }
 
-    pub(super) fn log_written(&mut self, is_store_full: bool) {
+    pub(crate) fn log_written(&mut self, is_store_full: bool) {
         self.is_store_full = is_store_full;
     }
 
     /// Returns the space for the commands that this leader proposes now. `is_log_at_limit` states
     /// whether only a cleanup may add to the log, because its snapshot does not fit.
-    pub(super) fn allowance(&mut self, node: &NodeContext, is_log_at_limit: bool) -> Allowance {
+    pub(crate) fn allowance(&mut self, node: &NodeContext, is_log_at_limit: bool) -> Allowance {
         let room = self.claim_room(node);
         let usual = self.usual_allowance(node, room);
         let granted_bytes = self.cleanup.remaining_bytes(node);
@@ -129,7 +129,7 @@ impl Space {
     }
 
     /// Records what the proposals of this turn have left of their `allowance`.
-    pub(super) fn proposals_ended(&mut self, node: &mut NodeContext, allowance: &Allowance) {
+    pub(crate) fn proposals_ended(&mut self, node: &mut NodeContext, allowance: &Allowance) {
         if let Some(refused_bytes) = allowance.refused {
             self.proposal_refused(node, refused_bytes);
         }
@@ -142,7 +142,7 @@ impl Space {
     }
 
     /// Begins a cleanup for `requester`, or passes the request of this server to its leader.
-    pub(super) fn allow_cleanup(
+    pub(crate) fn allow_cleanup(
         &mut self,
         node: &mut NodeContext,
         requester: NodeId,
@@ -195,7 +195,7 @@ impl Space {
     }
 
     /// Removes the entries from an append for which this follower has no space.
-    pub(super) fn limit_append(&mut self, node: &NodeContext, append: &mut RaftMessage) {
+    pub(crate) fn limit_append(&mut self, node: &NodeContext, append: &mut RaftMessage) {
         let Some(room) = self.claim_room(node) else { return };
 
         // A follower may exceed its space by half of the margin.
@@ -217,7 +217,7 @@ impl Space {
     }
 
     /// Lets the other groups of a `Host` count the entries that this one will write.
-    pub(super) fn publish_claim(&mut self, node: &NodeContext) {
+    pub(crate) fn publish_claim(&mut self, node: &NodeContext) {
         let shares_disk = node.env.host.is_some() && node.env.maintenance.is_some();
         if shares_disk && self.claim != self.current_claim(node) {
             self.claim_room(node);
@@ -226,7 +226,7 @@ impl Space {
 
     /// Measures and reports the free disk space, and returns how far the log must be compacted.
     /// `is_restoring` states whether a backup is being restored, which prevents snapshots.
-    pub(super) fn tick(
+    pub(crate) fn tick(
         &mut self,
         node: &mut NodeContext,
         snapshots: SnapshotUse,
@@ -277,7 +277,7 @@ impl Space {
     }
 
     /// Handles a follower's report about its disk, or the leader's request to store more entries.
-    pub(super) fn handle_message(
+    pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
         from: NodeId,
@@ -317,12 +317,12 @@ impl Space {
     }
 
     /// Returns an obstacle if full followers block this leader. Call this once per tick.
-    pub(super) fn find_obstacle(&mut self, node: &NodeContext) -> Option<Obstacle> {
+    pub(crate) fn find_obstacle(&mut self, node: &NodeContext) -> Option<Obstacle> {
         self.succession.find_obstacle(node)
     }
 
     /// Returns the voter that should lead instead of this full leader, if a quorum has space.
-    pub(super) fn successor(&mut self, node: &NodeContext) -> Option<NodeId> {
+    pub(crate) fn successor(&mut self, node: &NodeContext) -> Option<NodeId> {
         if self.level != DiskSpace::Full {
             return None;
         }
@@ -330,7 +330,7 @@ impl Space {
     }
 
     /// Returns whether a voter is full that would otherwise be a better leader.
-    pub(super) fn is_preferred_leader_full(node: &NodeContext) -> bool {
+    pub(crate) fn is_preferred_leader_full(node: &NodeContext) -> bool {
         let core = &node.core;
         let is_preferred_and_full = |member: &Member| {
             member.priority > node.env.config.priority
@@ -341,7 +341,7 @@ impl Space {
 
     /// Returns whether this follower has stopped storing the log. It could not apply its own
     /// commands, so their outcome would stay unknown.
-    pub(super) fn refuses_appends(&self) -> bool {
+    pub(crate) fn refuses_appends(&self) -> bool {
         self.level == DiskSpace::Full
             && self.refusal.is_some_and(|refusal| {
                 matches!(refusal.origin, Origin::Append | Origin::Snapshot { .. })
@@ -350,7 +350,7 @@ impl Space {
 
     /// Returns how long a command waits for space before it is rejected, or `None` if a compaction
     /// or another leader may end that wait.
-    pub(super) fn max_wait(&self, node: &NodeContext) -> Option<Duration> {
+    pub(crate) fn max_wait(&self, node: &NodeContext) -> Option<Duration> {
         if self.may_recover(node) {
             return None;
         }
@@ -379,16 +379,16 @@ impl Space {
     }
 
     /// Returns whether an operator has allowed a cleanup, and this leader has some of it left.
-    pub(super) fn is_cleaning_up(&self, node: &NodeContext) -> bool {
+    pub(crate) fn is_cleaning_up(&self, node: &NodeContext) -> bool {
         self.cleanup.remaining_bytes(node) > 0
     }
 
     /// Returns whether commands have no space, and this will not end within a moment.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.level == DiskSpace::Full || matches!(self.shortage, Some((Shortage::Lasting, _)))
     }
 
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.shortage.is_some()
     }
 

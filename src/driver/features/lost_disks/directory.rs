@@ -12,18 +12,18 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{Either, select};
 
-use super::context::NodeContext;
-use super::jobs::spawn_job;
-use super::messages::{Deletion, JobDone};
-use super::server_env::Groups;
 use crate::common::error_chain::Chain;
+use crate::driver::context::NodeContext;
+use crate::driver::jobs::spawn_job;
+use crate::driver::messages::{Deletion, JobDone};
+use crate::driver::server_env::Groups;
 use crate::error::StopReason;
 use crate::membership::{LostDisk, LostDiskStep};
 use crate::results::event::EventKind;
 use crate::runtime::{BoxFuture, Files};
 use crate::storage::{DataDir, StorageError};
 
-pub(super) struct Directory {
+pub(crate) struct Directory {
     /// The directory of the log, if it has one.
     log_directory: Option<Arc<dyn Files>>,
     /// The pending check whether the path of the log leads to another directory now. Ticks poll it,
@@ -42,7 +42,7 @@ enum OldData {
 }
 
 impl Directory {
-    pub(super) fn new(node: &NodeContext, log_directory: Option<Arc<dyn Files>>) -> Self {
+    pub(crate) fn new(node: &NodeContext, log_directory: Option<Arc<dyn Files>>) -> Self {
         let old_data = match node.env.server.old_cluster {
             Some(_) => OldData::Kept(node.now),
             None => OldData::None,
@@ -56,14 +56,14 @@ impl Directory {
     }
 
     /// Runs the checks that are due. Returns an error if the node must stop.
-    pub(super) fn tick(&mut self, node: &NodeContext) -> Result<(), StorageError> {
+    pub(crate) fn tick(&mut self, node: &NodeContext) -> Result<(), StorageError> {
         let mount_result = self.check_mount(node);
         self.check_old_data(node);
         mount_result
     }
 
     /// Handles the result of [`delete_old_data`]. Returns the event to report, if there is one.
-    pub(super) fn old_data_deleted(
+    pub(crate) fn old_data_deleted(
         &mut self,
         node: &NodeContext,
         result: Result<Deletion, StorageError>,
@@ -84,7 +84,7 @@ impl Directory {
     }
 
     /// Returns the entry of the status for this server, as long as it keeps old data.
-    pub(super) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
+    pub(crate) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
         if matches!(self.old_data, OldData::None) {
             return Vec::new();
         }
@@ -96,7 +96,7 @@ impl Directory {
     ///
     /// After a clean shutdown, the application calls `join_again`. That would move aside the data
     /// on the newly mounted disk, which belongs to another id that may still be a voter.
-    pub(super) fn check_shutdown(
+    pub(crate) fn check_shutdown(
         &self,
         node: &NodeContext,
         reason: StopReason,
@@ -118,7 +118,7 @@ impl Directory {
 
     /// Forbids the deletion of this server's data if it stops because the cluster has lost a
     /// committed command. This server may have the only copy of that command.
-    pub(super) fn protect_after_data_loss(
+    pub(crate) fn protect_after_data_loss(
         node: &NodeContext,
         reason: &StopReason,
     ) -> BoxFuture<'static> {

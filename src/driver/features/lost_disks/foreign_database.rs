@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use futures::future::{Either, select};
 
-use super::jobs::{Guarded, StoreUser, call_application};
-use super::messages::Call;
-use super::shared::SharedNode;
-use super::shared::mailbox::Mailbox;
 use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::tree::CollectTree as _;
 use crate::config::Config;
+use crate::driver::jobs::{Guarded, StoreUser, call_application};
+use crate::driver::messages::Call;
+use crate::driver::shared::SharedNode;
+use crate::driver::shared::mailbox::Mailbox;
 use crate::error::{Removed, StopReason};
 use crate::membership::{Introduction, Membership};
 use crate::parts::Parts;
@@ -45,7 +45,7 @@ use crate::transport::{
 /// This happens if the disk with the log is mounted late: the server starts with an empty
 /// directory, joins under a new id, and overwrites the database on another disk. The next start
 /// finds the log of the old id again. `membership` is the last committed one in that log.
-pub(super) async fn find_removal(
+pub(crate) async fn find_removal(
     parts: &mut Parts,
     recovered: &Recovered,
     membership: &Membership,
@@ -75,7 +75,7 @@ pub(super) async fn find_removal(
 }
 
 /// Runs a node that only reports its removal, until it is shut down.
-pub(super) fn spawn_removed(
+pub(crate) fn spawn_removed(
     shared: &Arc<SharedNode>,
     runtime: &Arc<dyn Runtime>,
     log: Box<dyn LogStore>,

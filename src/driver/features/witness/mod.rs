@@ -7,10 +7,10 @@
 
 mod exchange;
 mod health;
-pub(super) mod numbers;
-pub(super) mod object;
+pub(crate) mod numbers;
+pub(crate) mod object;
 mod operation;
-mod peer_test;
+mod peer_check;
 mod sharing;
 mod status;
 
@@ -27,19 +27,19 @@ use self::object::{Problem, is_retired_without};
 use self::operation::{
     Nonces, Pending, Purpose, check_ticks, health_read_ticks, is_voter, open, test_store,
 };
-use self::peer_test::PeerTest;
+use self::peer_check::PeerTest;
 use self::sharing::Sharing;
-use super::context::NodeContext;
-use super::messages::Next;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome, State};
+use crate::driver::context::NodeContext;
+use crate::driver::messages::Next;
 use crate::membership::WitnessStatus;
 use crate::transport::probe::WitnessMessage;
 
 /// The component of the driver that uses the store of the witness.
 #[derive(Default)]
-pub(super) struct Witnessing {
+pub(crate) struct Witnessing {
     /// The pending operation. The event loop polls it, because the shutdown waits for jobs, and the
     /// store may hang.
     operation: Option<Pending>,
@@ -58,16 +58,16 @@ pub(super) struct Witnessing {
     solo_since: Option<SystemTime>,
     exchange: Exchange,
     sharing: Sharing,
-    pub(super) peer_test: PeerTest,
+    pub(crate) peer_test: PeerTest,
 }
 
 impl Witnessing {
-    pub(super) fn new(numbers: RecordNumbers) -> Self {
+    pub(crate) fn new(numbers: RecordNumbers) -> Self {
         Self { numbers, ..Self::default() }
     }
 
     /// Starts the next operation, if one is due. Call this in each turn.
-    pub(super) fn start_operation(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) {
+    pub(crate) fn start_operation(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) {
         if node.env.config.witness.is_none() || node.core.now() < self.health.resume_at {
             return;
         }
@@ -87,7 +87,7 @@ impl Witnessing {
     }
 
     /// Polls the pending operation, and handles its result. Returns whether it has ended.
-    pub(super) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn poll(&mut self, node: &mut NodeContext, cx: &mut Context<'_>) -> bool {
         self.peer_test.poll(node, cx);
 
         let Some(operation) = &mut self.operation else { return false };
@@ -101,7 +101,7 @@ impl Witnessing {
 
     /// Ends the solo state of the record before a former leader shuts down. Applications stop a
     /// server as soon as it is removed, and the witness would never vote for the remaining pair.
-    pub(super) async fn release(&mut self, node: &mut NodeContext) {
+    pub(crate) async fn release(&mut self, node: &mut NodeContext) {
         if node.env.config.witness.is_none() || !node.core.must_release_witness() {
             return;
         }
@@ -122,7 +122,7 @@ impl Witnessing {
     /// Maintains the witness, an object in a shared store that acts as the tiebreaker of two
     /// servers. Returns the membership change that adds or removes one, if this leader should make
     /// it.
-    pub(super) fn tick(&mut self, node: &mut NodeContext) -> Next {
+    pub(crate) fn tick(&mut self, node: &mut NodeContext) -> Next {
         let witness = node.core.membership().witness();
         let has_store = node.env.config.witness.is_some();
         // `self.current` is still the witness of the previous tick.
@@ -185,7 +185,7 @@ impl Witnessing {
         self.sharing.report(node, witness, nonce, self.is_ready());
     }
 
-    pub(super) fn handle_message(
+    pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
         from: NodeId,

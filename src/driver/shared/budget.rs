@@ -26,7 +26,7 @@ impl Budget {
 
     /// Returns the budget of one group. It is half of what the other groups leave, so that a group
     /// whose commands do not complete cannot use all of it.
-    pub(super) fn part(self: &Arc<Self>) -> Arc<Self> {
+    pub(crate) fn part(self: &Arc<Self>) -> Arc<Self> {
         Arc::new(Self { used: AtomicUsize::new(0), max: self.max, common: Some(Arc::clone(self)) })
     }
 
@@ -65,13 +65,13 @@ impl Permit {
     }
 
     /// Releases all bytes now.
-    pub(super) fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         drop(self.split_off(self.bytes));
     }
 
     /// Takes over the shares of other permits of the same budget, so that one operation releases
     /// all of them.
-    pub(super) fn merge<'a>(&mut self, others: impl Iterator<Item = &'a mut Self>) {
+    pub(crate) fn merge<'a>(&mut self, others: impl Iterator<Item = &'a mut Self>) {
         for other in others {
             self.bytes += other.bytes;
             other.bytes = 0;
