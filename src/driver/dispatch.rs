@@ -9,19 +9,23 @@ mod requests;
 use bytes::Bytes;
 
 use super::Driver;
+use super::apply::task::{AppliedEntries, ApplyTask};
+use super::call::Call;
 use super::commands::Proposal;
 use super::context::NodeContext;
+use super::features::events::{Deletion, UploadEvent};
 use super::features::health::HealthExchange;
 use super::features::joining::FirstWrite;
 use super::features::log_time::LogClock;
+use super::job_done::JobDone;
 use super::log::writer::{LogWriter, Write};
-use super::messages::{
-    AppliedEntries, ApplyTask, Call, Completion, Cost, Deletion, Inbound, JobDone, Next,
-    ProgressResult, Responder, SaveError, SnapshotKind, TakenSnapshot, UploadEvent,
-};
+use super::next::Next;
+use super::peers::inbound::Inbound;
 use super::peers::replies::progress_result;
 use super::report::reporter::Source;
+use super::responder::{Completion, ProgressResult, Responder};
 use super::snapshots::remove_snapshots_before;
+use super::snapshots::results::{Cost, SaveError, SnapshotKind, TakenSnapshot};
 use crate::common::escape::Escaped;
 use crate::common::id::{LogId, NodeId};
 use crate::error::Removed;

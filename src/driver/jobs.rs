@@ -10,7 +10,7 @@ use std::task::Poll;
 use futures::FutureExt as _;
 use tracing::Instrument as _;
 
-use super::messages::JobDone;
+use super::job_done::JobDone;
 use super::shared::SharedNode;
 use crate::error::{StopReason, panic_text};
 use crate::runtime::{BoxFuture, Runtime, Timer};

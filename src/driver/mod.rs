@@ -11,7 +11,7 @@
 //! Each component is a struct in its own directory. It owns its state, and receives only the
 //! [`NodeContext`], which includes the services of `peers` and `report`. It knows no other
 //! component: `dispatch.rs` passes it events and facts as arguments, and passes on what it returns,
-//! such as a [`Next`](messages::Next). Operations that many components have share a name: `expire`
+//! such as a [`Next`](next::Next). Operations that many components have share a name: `expire`
 //! fails operations whose deadline has passed, `is_busy` prevents sleep, and `fail_all` fails all
 //! operations because the node stops.
 
@@ -21,6 +21,7 @@ use std::mem;
 use std::task::{Context, Poll};
 
 mod apply;
+mod call;
 mod catch_up_rounds;
 mod clock;
 mod commands;
@@ -32,15 +33,17 @@ mod env;
 mod existing_data;
 mod features;
 mod internal_entry;
+mod job_done;
 pub(crate) mod jobs;
 mod leadership;
 mod log;
 mod members;
-mod messages;
+mod next;
 mod peers;
 mod pressure;
 mod reads;
 mod report;
+mod responder;
 mod server_env;
 mod sessions;
 pub(crate) mod shared;
@@ -52,14 +55,17 @@ mod task;
 mod tests;
 
 use self::apply::Machine;
+pub(crate) use self::call::Call;
 use self::clock::Clock;
 use self::commands::Commands;
+pub(crate) use self::commands::caller::{Presence, ProposeCaller};
 use self::commands::group_commit::GroupCommit;
 pub(crate) use self::comparison_record::Plan;
 use self::context::NodeContext;
 use self::early_appends::EarlyAppends;
 use self::features::comparison::Comparisons;
 use self::features::disk_space::Space;
+pub(crate) use self::features::events::PeerTestState;
 use self::features::failover::LeaderWatch;
 use self::features::health::HealthExchange;
 pub(crate) use self::features::joining::FIRST_LOG_ID;
@@ -74,18 +80,16 @@ pub(crate) use self::features::witness::object::Store as WitnessStore;
 #[cfg(feature = "backup")]
 pub(crate) use self::internal_entry::EFFECTIVE;
 pub(crate) use self::internal_entry::InternalEntry;
+use self::job_done::JobDone;
 use self::leadership::Leadership;
 use self::log::writer::LogWriter;
 use self::members::Members;
-#[cfg(feature = "backup")]
-pub(crate) use self::messages::Export;
-pub(crate) use self::messages::{
-    Call, ChangeRequest, PeerTestState, Presence, ProposeCaller, Responder,
-};
-use self::messages::{Inbound, JobDone};
+pub(crate) use self::next::ChangeRequest;
 use self::peers::duplicates::RequestDeduplicator;
+use self::peers::inbound::Inbound;
 use self::reads::Reads;
 use self::report::timings::Timings;
+pub(crate) use self::responder::Responder;
 #[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::server_env::Groups;
 pub(crate) use self::server_env::ServerEnv;
@@ -99,6 +103,8 @@ pub use self::shared::status_cell::{Events, StatusWatch};
 use self::snapshots::Snapshots;
 #[cfg(feature = "operator")]
 pub(crate) use self::snapshots::checked_write::Inspect;
+#[cfg(feature = "backup")]
+pub(crate) use self::snapshots::results::Export;
 #[cfg(any(feature = "backup", all(feature = "storage-file", feature = "typed")))]
 pub(crate) use self::snapshots::save::read_sessions;
 use crate::error::StopReason;

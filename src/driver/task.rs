@@ -8,8 +8,8 @@ use tracing::Instrument as _;
 
 use super::Driver;
 use super::apply::applier::Applier;
+use super::apply::task::ApplyTask;
 use super::jobs::{Guarded, StoreUser, caught, finish_jobs, spawn_job};
-use super::messages::ApplyTask;
 use super::shared::SharedNode;
 use super::shared::mailbox::Mailbox;
 use crate::error::StopReason;

@@ -7,8 +7,8 @@ use futures::lock::{Mutex, MutexGuard, MutexLockFuture, OwnedMutexLockFuture};
 
 use crate::common::id::LogId;
 use crate::driver::env::{Env, ServerDirectory};
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::{call_application, spawn_job};
-use crate::driver::messages::JobDone;
 use crate::driver::shared::SharedNode;
 use crate::runtime::Runtime;
 use crate::state::machine::{BoxError, StateMachine};

@@ -8,7 +8,7 @@ use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::comparison_record::ComparisonRecord;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
-use crate::driver::messages::Responder;
+use crate::driver::responder::Responder;
 use crate::error::StopReason;
 use crate::results::status::RestoreStep;
 use crate::storage::Entry;

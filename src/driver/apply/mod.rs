@@ -39,14 +39,17 @@ mod save_check;
 mod snapshots;
 mod state_comparison;
 mod state_replacement;
+pub(super) mod task;
 mod task_state;
 mod uploads;
 
 use self::queue::ApplyQueue;
 use self::state_replacement::StateReplacement;
+use self::task::{AppliedEntries, ApplyTask};
 use super::context::NodeContext;
+use super::features::events::UploadEvent;
 use super::internal_entry::InternalEntry;
-use super::messages::{AppliedEntries, ApplyTask, CheckResult, Responder, UploadEvent};
+use super::responder::{CheckResult, Responder};
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::storage::{SnapshotMeta, StorageError};

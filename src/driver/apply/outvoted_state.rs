@@ -11,7 +11,8 @@ use futures::future::join;
 
 use super::applier::Applier;
 use crate::common::error_chain::Chain;
-use crate::driver::messages::{ComparisonEvent, JobDone};
+use crate::driver::features::events::ComparisonEvent;
+use crate::driver::job_done::JobDone;
 use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::runtime::{FileId, FileOp, Files, OpenMode};

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::driver::messages::{ApplyTask, ReceivePermit};
+use super::task::ApplyTask;
+use crate::driver::peers::inbound::ReceivePermit;
 use crate::driver::shared::mailbox::Mailbox;
 use crate::storage::SnapshotMeta;
 

@@ -7,8 +7,8 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::JobDone;
 use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::runtime::Runtime;

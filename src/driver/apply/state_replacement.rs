@@ -18,13 +18,16 @@ use futures::{TryStreamExt as _, stream};
 
 use super::applier::Applier;
 use super::disk_failure::{disk_failed, is_disk_failure};
+use super::task::AppliedEntries;
 use super::uploads::Upload;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
+use crate::driver::features::events::UploadEvent;
 use crate::driver::internal_entry::InternalEntry;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
-use crate::driver::messages::{AppliedEntries, CheckResult, JobDone, Responder, UploadEvent};
+use crate::driver::responder::{CheckResult, Responder};
 use crate::driver::snapshots::save::read_sessions;
 use crate::error::StopReason;
 use crate::results::event::EventKind;

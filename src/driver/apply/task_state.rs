@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::task::CommandWork;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::core::Core;
-use crate::driver::messages::{CommandWork, Cost};
+use crate::driver::snapshots::results::Cost;
 use crate::driver::snapshots::save::Checkpoint;
 use crate::membership::Membership;
 use crate::state::machine::{Fingerprinter, StateMachine};

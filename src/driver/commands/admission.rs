@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use super::queue::Queue;
 use super::slow_start::SlowStart;
 use super::speed::{Latency, Speed};
+use crate::driver::apply::task::CommandWork;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::CommandWork;
 
 pub(super) struct Admission {
     speed: Speed,

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::admission::RESERVE_PART;
+use super::caller::ProposeCaller;
 use super::overload::JobResult;
 use super::{Commands, leader_overload_limit, lost_responses};
 use crate::core::ApplyJob;
+use crate::driver::apply::task::AppliedEntries;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{AppliedEntries, ProposeCaller};
 use crate::results::operations::ProposeError;
 
 impl Commands {

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::appended_callers::AppendedCallers;
+use super::caller::ProposeCaller;
 use super::queue::Queue;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Run};
 use crate::core::ApplyJob;
 use crate::driver::apply::recent_responses::RecentResponses;
-use crate::driver::messages::ProposeCaller;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::applying_callers::ApplyingCallers;
 use crate::error::StopReason;

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::caller::{Bundle, ProposeCaller};
 use crate::config::Config;
 use crate::core::disk_bytes;
-use crate::driver::messages::{Bundle, ProposeCaller};
 use crate::results::operations::ProposeError;
 
 type Lane = VecDeque<(Bytes, ProposeCaller)>;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::driver::messages::CommandWork;
+use crate::driver::apply::task::CommandWork;
 
 /// The speed of this server's state machine in its last jobs.
 ///

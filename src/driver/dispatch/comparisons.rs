@@ -2,7 +2,9 @@
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::messages::{ApplyTask, ComparisonEvent, Responder};
+use crate::driver::apply::task::ApplyTask;
+use crate::driver::features::events::ComparisonEvent;
+use crate::driver::responder::Responder;
 use crate::transport::probe::HealingMessage;
 
 impl Driver {

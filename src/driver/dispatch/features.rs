@@ -13,7 +13,7 @@ use crate::driver::features::joining::state::Forming;
 use crate::driver::features::log_time::LogClock;
 use crate::driver::leadership::{Leadership, step_down_if_replaceable};
 use crate::driver::members::Members;
-use crate::driver::messages::RequestKind;
+use crate::driver::peers::request_kind::RequestKind;
 use crate::error::StopReason;
 use crate::transport::Rejection;
 

@@ -2,7 +2,7 @@
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::messages::RequestKind;
+use crate::driver::peers::request_kind::RequestKind;
 use crate::transport::probe::{AppliedMessage, CheckMessage, Probe, ShutdownMessage};
 use crate::transport::{Message, MessageBody, RaftKind, RaftMessage, Response};
 

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use crate::common::id::NodeId;
 use crate::driver::Driver;
 use crate::driver::features::joining::DiscoveryResponse;
-use crate::driver::messages::{ChangeRequest, Completion, Responder};
+use crate::driver::next::ChangeRequest;
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
+use crate::driver::responder::{Completion, Responder};
 use crate::membership::{Intent, Member};
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Route};
 

@@ -2,6 +2,7 @@
 
 pub(super) mod comparison;
 pub(super) mod disk_space;
+pub(super) mod events;
 pub(super) mod failover;
 pub(super) mod health;
 pub(super) mod joining;

@@ -3,14 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+pub(super) mod obstacle;
 mod preferred_leader;
 mod step_down;
 
 use self::preferred_leader::{PreferredLeader, find_preferred};
 pub(super) use self::step_down::step_down_if_replaceable;
 use super::context::NodeContext;
-use super::messages::{ChangeRequest, Completion, Next, Responder, TransferResult, Trigger};
+use super::next::{ChangeRequest, Next};
 use super::peers::replies::transfer_result;
+use super::responder::{Completion, Responder, TransferResult};
 use crate::common::id::NodeId;
 use crate::core::Core;
 use crate::error::{NoLeader, StopReason};
@@ -39,6 +41,18 @@ struct PendingTransfer {
     deadline: Instant,
     /// Whether the core knows the transfer. It appends nothing from then on.
     has_begun: bool,
+}
+
+/// The reason for a transfer, which determines the next step.
+#[derive(Debug)]
+enum Trigger {
+    /// This leader is to be removed from the cluster, or to become a learner. The change continues
+    /// when another server leads, or on this server if no other can lead.
+    Change(ChangeRequest),
+    /// The transfer itself was requested.
+    Request(Responder<TransferResult>),
+    /// The node is to be shut down.
+    Shutdown,
 }
 
 impl Leadership {

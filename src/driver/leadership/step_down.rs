@@ -17,8 +17,8 @@
 //! The methods of `Leadership` begin a transfer, in which the leader stays until its successor has
 //! the whole log. A leader with an obstacle may never get that far, so it steps down at once.
 
+use super::obstacle::Obstacle;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::Obstacle;
 
 /// Steps down if this server leads, and another leader could do better.
 ///

@@ -5,13 +5,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) mod disk_state;
 mod reader;
 pub(super) mod writer;
 
 use self::writer::{LogWriter, RunningMaintenance};
+use super::call::Call;
 use super::context::NodeContext;
+use super::job_done::JobDone;
 use super::jobs::spawn_job;
-use super::messages::{Call, JobDone, Obstacle};
+use super::leadership::obstacle::Obstacle;
 use crate::common::position::EntryIndex;
 use crate::core::{Fetch, WriteJob};
 use crate::results::event::EventKind;

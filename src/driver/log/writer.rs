@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use super::disk_state::DiskState;
 use super::reader::TimedReader;
 use crate::core::WriteJob;
-use crate::driver::messages::DiskState;
 use crate::runtime::{BoxFuture, Runtime};
 use crate::storage::{LogReader, LogStore, Maintain, StorageError, WriteBatch};
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::common::error_chain::Chain;
 use crate::core::ChangeOutcome;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{ChangeResult, Completion, Responder};
+use crate::driver::responder::{ChangeResult, Completion, Responder};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Intent, MembershipError};
 

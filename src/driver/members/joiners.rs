@@ -9,7 +9,8 @@ use super::replacements::Verdict;
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{ChangeRequest, Completion, Next, Responder};
+use crate::driver::next::{ChangeRequest, Next};
+use crate::driver::responder::{Completion, Responder};
 use crate::membership::{
     Change, ChangeOptions, Intent, LostDiskStep, Member, MembershipError, Role,
 };

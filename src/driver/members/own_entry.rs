@@ -9,7 +9,7 @@ use crate::common::oneshot;
 use crate::core::Core;
 use crate::driver::context::NodeContext;
 use crate::driver::env::Env;
-use crate::driver::messages::{ChangeResult, Responder};
+use crate::driver::responder::{ChangeResult, Responder};
 use crate::driver::shared::SharedNode;
 use crate::membership::{Change, Member, MembershipError};
 use crate::results::event::EventKind;

@@ -2,9 +2,9 @@
 
 use async_trait::async_trait;
 
+use super::inbound::Inbound;
 use crate::common::id::{ClusterId, NodeId};
 use crate::core::is_valid_snapshot;
-use crate::driver::messages::Inbound;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::mailbox::Rejected;
 use crate::error::Removed;

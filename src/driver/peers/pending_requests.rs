@@ -8,10 +8,11 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::backoff::Backoff;
+use super::request_kind::RequestKind;
 use crate::common::id::NodeId;
 use crate::config::Config;
+use crate::driver::commands::caller::Bundle;
 use crate::driver::internal_entry::InternalEntry;
-use crate::driver::messages::{Bundle, RequestKind};
 use crate::driver::shared::budget::{Budget, Permit};
 use crate::storage::EntryKind;
 

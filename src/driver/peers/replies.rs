@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::common::codec::{Encoder, Field, Rest, conversions, fields};
-use crate::driver::messages::{ChangeResult, ProgressResult, ReadResult, TransferResult};
+use crate::driver::responder::{ChangeResult, ProgressResult, ReadResult, TransferResult};
 use crate::error::{DecodeError, NoLeader};
 use crate::membership::{Membership, MembershipError};
 use crate::results::operations::{ReadError, TransferError};

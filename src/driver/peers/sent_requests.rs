@@ -2,8 +2,9 @@
 
 use std::time::Instant;
 
+use super::request_kind::{RequestKind, ResponseHandler};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{RequestKind, Responder, ResponseHandler};
+use crate::driver::responder::Responder;
 use crate::results::operations::ProposeError;
 use crate::transport::{MessageBody, Peer, Rejection, Reply, Request, RequestBody, RequestId};
 

@@ -10,7 +10,7 @@
 
 use super::reporter::{CatchUp, CommitRequest};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::RequestKind;
+use crate::driver::peers::request_kind::RequestKind;
 use crate::transport::{Rejection, Reply, RequestBody};
 
 impl CatchUp {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::common::id::LogId;
 use crate::common::lock::lock;
-use crate::driver::messages::ProposeCaller;
+use crate::driver::commands::caller::ProposeCaller;
 use crate::results::operations::ProposeError;
 
 /// The callers whose entries the state machine's task applies, in order of index. That task
@@ -93,7 +93,8 @@ impl ApplyingCallers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::messages::{Presence, Responder};
+    use crate::driver::commands::caller::Presence;
+    use crate::driver::responder::Responder;
     use crate::driver::shared::budget::Budget;
     use crate::storage::EntryKind;
 

@@ -8,8 +8,8 @@
 use std::time::{Duration, Instant};
 
 use super::observed_bytes::ObservedBytes;
+use super::results::Cost;
 use crate::config::{Config, DEFAULT_SNAPSHOT_ENTRIES};
-use crate::driver::messages::Cost;
 
 /// The cost of the commands after the newest snapshot.
 #[derive(Debug, Default)]

@@ -6,10 +6,10 @@
 //! database could not be streamed.
 
 use super::need::SnapshotNeed;
+use super::results::TakenSnapshot;
 use crate::common::id::LogId;
 use crate::common::version::Version;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::TakenSnapshot;
 
 /// Tracks the checkpoints of a database.
 #[derive(Clone, Copy, Default)]

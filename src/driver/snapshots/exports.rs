@@ -13,15 +13,16 @@ use std::time::Duration;
 
 use super::Snapshots;
 use super::pending_exports::Request;
+use super::results::{Captures, Export};
 use super::send::{TransferBody, send_snapshot};
 use super::source::Source;
 use crate::common::id::{LogId, RaftId};
+use crate::driver::apply::task::{ApplyTask, UnknownSize};
 use crate::driver::context::NodeContext;
 use crate::driver::internal_entry::InternalEntry;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::{
-    ApplyTask, Captures, Export, ExportResult, JobDone, Responder, UnknownSize,
-};
+use crate::driver::responder::{ExportResult, Responder};
 use crate::membership::Membership;
 use crate::results::event::EventKind;
 use crate::storage::SnapshotMeta;

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use super::results::{Cost, TakenSnapshot};
 use super::save::prune;
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::{Cost, JobDone, TakenSnapshot};
 
 /// Transfers and backups read the newest file. Writing a file is expensive for a large state.
 pub(super) struct Files {

@@ -10,11 +10,11 @@ use std::time::Duration;
 use super::Snapshots;
 use super::exports::has_member;
 use super::pending_exports::Request;
+use super::results::Captures;
 use super::send::TransferBody;
 use super::source::Source;
 use crate::common::id::RaftId;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::Captures;
 use crate::storage::SnapshotMeta;
 
 impl Snapshots {

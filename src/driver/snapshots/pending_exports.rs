@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::common::id::RaftId;
-use crate::driver::messages::{ExportResult, Responder};
+use crate::driver::responder::{ExportResult, Responder};
 use crate::results::operations::SnapshotError;
 
 /// Contains at most two requests for each follower, one for a file, and those of pending backups.

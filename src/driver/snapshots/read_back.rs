@@ -12,7 +12,7 @@ use futures::io::AsyncReadExt as _;
 use futures::{SinkExt as _, TryStreamExt as _};
 
 use super::checked_write::check;
-use crate::driver::messages::SaveError;
+use super::results::SaveError;
 use crate::driver::shared::SharedNode;
 use crate::runtime::ByteReader;
 use crate::state::machine::Decoder;

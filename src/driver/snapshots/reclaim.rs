@@ -13,8 +13,9 @@ use super::upkeep::Pruning;
 use super::verify::{Verdict, pace, verify};
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
+use crate::driver::features::events::PruneError;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::{JobDone, PruneError};
 use crate::driver::pressure::{Pressure, Shortage, SnapshotUse};
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore};
 

@@ -12,6 +12,7 @@ use sha2::{Digest as _, Sha256};
 use tracing::field::display;
 
 use super::checked_write::Inspect;
+use super::results::{Cost, SnapshotKind};
 use super::save::{read_head, restore_cost};
 use crate::common::error_chain::Chain;
 use crate::common::id::{GroupId, LogId, NodeId};
@@ -19,7 +20,6 @@ use crate::common::position::Positions;
 use crate::core::{ApplyJob, membership_at};
 use crate::driver::existing_data::ExistingData;
 use crate::driver::jobs::call_application;
-use crate::driver::messages::{Cost, SnapshotKind};
 use crate::driver::sessions::table::SessionTable;
 use crate::membership::Membership;
 use crate::parts::Parts;

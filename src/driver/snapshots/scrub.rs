@@ -11,8 +11,8 @@ use super::verify::{Verdict, pace, verify};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::JobDone;
 use crate::results::event::EventKind;
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore, StorageError};
 

@@ -3,9 +3,9 @@
 use super::database::Database;
 use super::files::Files;
 use super::need::SnapshotNeed;
+use super::results::{Cost, SnapshotKind, TakenSnapshot};
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{Cost, SnapshotKind, TakenSnapshot};
 
 /// Where restarts, transfers and backups find the state.
 ///

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use super::results::SaveError;
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::SaveError;
 
 pub(super) struct Upkeep {
     /// Whether the next snapshot should be taken at once.

@@ -11,17 +11,18 @@ use crate::core::witness::WitnessVote;
 use crate::core::{ApplyJob, Core};
 use crate::driver::apply::applier::Applier;
 use crate::driver::apply::queue::ApplyQueue;
+use crate::driver::call::Call;
 use crate::driver::comparison_record::ComparisonRecord;
 use crate::driver::context::Shutdown;
 use crate::driver::env::{Env, ServerDirectory};
 use crate::driver::features::joining::permit::Permit;
 use crate::driver::features::witness::numbers::RecordNumbers;
-use crate::driver::messages::{Call, Cost, SnapshotKind};
 use crate::driver::peers::network::Network;
 use crate::driver::peers::pending_requests::PendingRequests;
 use crate::driver::report::metrics::Metrics;
 use crate::driver::report::reporter::{Reporter, Source};
 use crate::driver::snapshots::restore::Restored;
+use crate::driver::snapshots::results::{Cost, SnapshotKind};
 use crate::driver::{
     Clock, Commands, Comparisons, Directory, Driver, EarlyAppends, EventLoop, FIRST_LOG_ID,
     Forming, GroupCommit, HealthExchange, LeaderWatch, Leadership, LogClock, LogWriter, Machine,

@@ -14,8 +14,9 @@
 use std::time::Instant;
 
 use crate::common::id::NodeId;
+use crate::driver::apply::task::ApplyTask;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{ApplyTask, ReceivePermit};
+use crate::driver::peers::inbound::ReceivePermit;
 use crate::storage::SnapshotMeta;
 use crate::transport::probe::HealingMessage;
 

@@ -22,10 +22,13 @@ use self::publish::Published;
 use self::schedule::Schedule;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
+use crate::driver::apply::task::ApplyTask;
+use crate::driver::commands::caller::{Presence, ProposeCaller};
 use crate::driver::comparison_record::{ComparisonRecord, Plan, Report};
 use crate::driver::context::NodeContext;
+use crate::driver::features::events::ComparisonEvent;
 use crate::driver::internal_entry::InternalEntry;
-use crate::driver::messages::{ApplyTask, ComparisonEvent, Presence, ProposeCaller, Responder};
+use crate::driver::responder::Responder;
 use crate::storage::EntryKind;
 use crate::transport::probe::HealingMessage;
 

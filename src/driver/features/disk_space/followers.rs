@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::common::id::{NodeId, RaftId};
 use crate::core::FullDisk;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::Obstacle;
+use crate::driver::leadership::obstacle::Obstacle;
 use crate::transport::probe::SpaceMessage;
 
 /// Finds out when full disks call for another leader.

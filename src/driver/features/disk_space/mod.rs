@@ -26,7 +26,7 @@ use crate::common::id::{LogId, NodeId};
 use crate::common::lock::lock;
 use crate::core::{DiskDetails, disk_bytes};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::Obstacle;
+use crate::driver::leadership::obstacle::Obstacle;
 use crate::driver::pressure::{Allowance, Pressure, Shortage, SnapshotUse};
 use crate::membership::{Member, Role};
 use crate::results::event::EventKind;

@@ -16,7 +16,7 @@ use crate::common::codec::encode;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::DiskState;
+use crate::driver::log::disk_state::DiskState;
 use crate::transport::health::{Report, Survey, SurveyRequest};
 use crate::transport::probe::{CheckMessage, HealthMessage};
 

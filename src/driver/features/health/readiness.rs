@@ -8,7 +8,7 @@ use std::time::Instant;
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::DiskState;
+use crate::driver::log::disk_state::DiskState;
 use crate::driver::shared::READ_RETRY_DELAY;
 use crate::results::status::Impairment;
 use crate::transport::health::Report;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::RequestKind;
+use crate::driver::peers::request_kind::RequestKind;
 use crate::membership::Membership;
 use crate::transport::{Peer, RequestBody};
 

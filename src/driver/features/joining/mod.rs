@@ -43,7 +43,8 @@ use crate::common::id::{ClusterId, LogId};
 use crate::common::version::Version;
 use crate::core::{Core, HeadStart, Start};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{BootstrapResult, JoinResult, Responder, SaveError, TakenSnapshot};
+use crate::driver::responder::{BootstrapResult, JoinResult, Responder};
+use crate::driver::snapshots::results::{SaveError, TakenSnapshot};
 use crate::error::StopReason;
 use crate::membership::{
     Cluster, Decision, FormationProblem, Introduction, Member, Membership, MembershipError,

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 
 use crate::driver::context::NodeContext;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::JobDone;
 use crate::driver::server_env::ServerEnv;
 use crate::membership::{Decision, FormationProblem};
 use crate::parts::Parts;

@@ -9,7 +9,7 @@ use crate::common::id::{ClusterId, LogId};
 use crate::config::Config;
 use crate::core::Core;
 use crate::driver::env::Env;
-use crate::driver::messages::{BootstrapResult, JoinResult, Responder};
+use crate::driver::responder::{BootstrapResult, JoinResult, Responder};
 use crate::membership::{Cluster, Decision, Formation, FormationProblem, Introduction};
 use crate::results::operations::JoinError;
 use crate::storage::SnapshotMeta;

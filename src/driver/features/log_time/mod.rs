@@ -12,9 +12,9 @@ mod counter;
 
 use self::counter::Counter;
 use crate::common::version::Version;
+use crate::driver::apply::task::AppliedEntries;
 use crate::driver::context::NodeContext;
 use crate::driver::internal_entry::InternalEntry;
-use crate::driver::messages::AppliedEntries;
 
 /// Decides when the leader appends time.
 #[derive(Debug, Default)]

@@ -14,8 +14,9 @@ use futures::future::{Either, select};
 
 use crate::common::error_chain::Chain;
 use crate::driver::context::NodeContext;
+use crate::driver::features::events::Deletion;
+use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::messages::{Deletion, JobDone};
 use crate::driver::server_env::Groups;
 use crate::error::StopReason;
 use crate::membership::{LostDisk, LostDiskStep};

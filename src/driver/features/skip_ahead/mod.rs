@@ -15,7 +15,7 @@ use crate::common::id::LogId;
 use crate::common::skip_ahead::POSITIONS;
 use crate::core::{Core, HeadStart, Start};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::TakenSnapshot;
+use crate::driver::snapshots::results::TakenSnapshot;
 use crate::error::StopReason;
 use crate::storage::{Base, Entry, HardState, Recovered, WriteBatch};
 

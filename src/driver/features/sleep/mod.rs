@@ -27,7 +27,7 @@ use crate::common::id::{LogId, NodeId};
 use crate::common::tree::CollectTree as _;
 use crate::driver::Driver;
 use crate::driver::features::failover::LeaderWatch;
-use crate::driver::messages::Inbound;
+use crate::driver::peers::inbound::Inbound;
 use crate::membership::Member;
 use crate::transport::probe::{Probe, SleepMessage};
 use crate::transport::{Message, MessageBody, RaftKind};

@@ -12,7 +12,7 @@ use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{ChangeRequest, Next};
+use crate::driver::next::{ChangeRequest, Next};
 use crate::membership::{Change, Intent};
 
 #[derive(Default)]

@@ -33,7 +33,7 @@ use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome, State};
 use crate::driver::context::NodeContext;
-use crate::driver::messages::Next;
+use crate::driver::next::Next;
 use crate::membership::WitnessStatus;
 use crate::transport::probe::WitnessMessage;
 

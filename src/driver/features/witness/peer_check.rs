@@ -17,7 +17,8 @@ use super::operation::open;
 use crate::common::id::NodeId;
 use crate::core::witness::ObjectId;
 use crate::driver::context::NodeContext;
-use crate::driver::messages::{PeerTestState, Responder};
+use crate::driver::features::events::PeerTestState;
+use crate::driver::responder::Responder;
 use crate::runtime::BoxFuture;
 use crate::transport::probe::TestMessage;
 

@@ -1,0 +1,51 @@
+//! What the tasks and jobs of a node report to its event loop.
+
+use super::apply::task::AppliedEntries;
+use super::features::events::{ComparisonEvent, Deletion, PruneError, UploadEvent};
+use super::snapshots::results::{Captures, Cost, SaveError, SnapshotKind, TakenSnapshot};
+use crate::common::id::{LogId, RaftId};
+use crate::core::Fetch;
+use crate::error::StopReason;
+use crate::storage::{Entry, SnapshotMeta, StorageError};
+
+/// The result of work outside the event loop.
+#[derive(Debug)]
+pub(crate) enum JobDone {
+    Applied(AppliedEntries),
+    /// The entries to apply were compacted before they were read.
+    Compacted(StorageError),
+    Comparison(ComparisonEvent),
+    /// A task or a job has ended without a result.
+    Ended,
+    Exported(Captures),
+    Failed(StopReason),
+    Fetched(Fetch, Result<Vec<Entry>, StorageError>),
+    /// A snapshot could not be opened. The state machine is unchanged.
+    NotRestored(SnapshotMeta, StorageError),
+    /// No checkpoint was written, because the database has not synced its last changes yet.
+    NotSynced {
+        synced: LogId,
+        last_change: LogId,
+    },
+    OldDataDeleted(Result<Deletion, StorageError>),
+    /// All snapshots before this one were removed, unless there was an error.
+    Pruned(LogId, Result<(), PruneError>),
+    Restored {
+        log_id: LogId,
+        kind: SnapshotKind,
+        cost: Cost,
+    },
+    /// A pass of scrubbing has ended, and has found these corrupt snapshots.
+    Scrubbed(Vec<(LogId, StorageError)>),
+    SnapshotSent {
+        peer: RaftId,
+        number: u64,
+        arrived: bool,
+    },
+    SnapshotTaken(Result<TakenSnapshot, SaveError>),
+    /// The state machine's task is free again. Another result reports how its work has ended.
+    ApplierIdle,
+    /// Whether the state can be saved. `None` if the test was cancelled.
+    StateTested(Option<Result<(), String>>),
+    Upload(UploadEvent),
+}
