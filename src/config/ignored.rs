@@ -9,7 +9,7 @@ impl Config {
         let default = Self::default();
         let mut ignored = Vec::new();
 
-        if self.snapshot_after_entries == 0 {
+        if !self.takes_snapshots() {
             if ![0, default.snapshot_after_bytes].contains(&self.snapshot_after_bytes) {
                 let reason =
                     "only snapshot_after_time applies, because snapshot_after_entries is 0";

@@ -3,6 +3,7 @@
 mod ignored;
 pub(crate) mod join_policy;
 pub(crate) mod settings;
+pub(crate) mod snapshot_schedule;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -380,7 +381,7 @@ impl Default for Config {
 }
 
 /// The defaults of the two thresholds for snapshots. Exactly these values let a large state wait.
-pub(crate) const DEFAULT_SNAPSHOT_ENTRIES: u64 = 8_192;
+const DEFAULT_SNAPSHOT_ENTRIES: u64 = 8_192;
 pub(crate) const DEFAULT_SNAPSHOT_BYTES: u64 = 256 << 20;
 
 /// The memory of a pending command in addition to its bytes, as counted by

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::driver::responder::Responder;
+use crate::driver::shared::budget::Permit;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
-use crate::driver::shared::budget::Permit;
 
 /// Receives the result of a command, and keeps the command's share of the pending bytes until then.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! What waits for the response to a request that this server has sent.
 
 use crate::driver::commands::caller::Bundle;
-use crate::transport::{Rejection, Reply};
 use crate::driver::shared::budget::Permit;
+use crate::transport::{Rejection, Reply};
 
 /// The requested operation, with the receiver of the response.
 #[derive(Debug)]

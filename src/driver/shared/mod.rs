@@ -228,7 +228,7 @@ impl SharedNode {
     }
 
     pub(super) fn takes_snapshots(&self) -> bool {
-        self.with_config(|config| config.snapshot_after_entries > 0)
+        self.with_config(Config::takes_snapshots)
     }
 
     /// Returns the decoder that checks snapshots, unless the check is switched off.

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::observed_bytes::ObservedBytes;
 use super::results::Cost;
-use crate::config::{Config, DEFAULT_SNAPSHOT_ENTRIES};
+use crate::config::Config;
+use crate::config::snapshot_schedule::Schedule;
 
 /// The cost of the commands after the newest snapshot.
 #[derive(Debug, Default)]
@@ -64,7 +65,7 @@ impl Costs {
         config: &Config,
     ) -> bool {
         let min_commands = config.limits.max_commands_after_snapshot.max() as u64;
-        let has_default_schedule = config.snapshot_after_entries == DEFAULT_SNAPSHOT_ENTRIES;
+        let has_default_schedule = config.snapshot_schedule() == Schedule::Adaptive;
         if new_commands < min_commands || !has_default_schedule {
             return false;
         }

@@ -101,6 +101,6 @@ impl Database {
 /// Returns whether automatic snapshots are enabled, and the active version permits checkpoints.
 /// Before that version, each early snapshot would write the whole database.
 fn takes_checkpoints(NodeContext { core, env, .. }: &NodeContext) -> bool {
-    env.config.snapshot_after_entries > 0
+    env.config.takes_snapshots()
         && core.membership_at(core.applied().index).version().kontiki >= Version::CHECKPOINTS
 }

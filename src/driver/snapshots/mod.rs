@@ -53,7 +53,7 @@ use super::context::NodeContext;
 use super::responder::{Responder, SnapshotResult};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
-use crate::config::DEFAULT_SNAPSHOT_ENTRIES;
+use crate::config::snapshot_schedule::Schedule;
 use crate::results::event::EventKind;
 use crate::results::operations::SnapshotError;
 use crate::results::status::Progress;
@@ -204,7 +204,7 @@ impl Snapshots {
     fn must_shorten_log(&self, node: &NodeContext) -> bool {
         let core = &node.core;
         let config = &node.env.config;
-        if config.snapshot_after_entries == 0 || core.commands_since_snapshot() == 0 {
+        if !config.takes_snapshots() || core.commands_since_snapshot() == 0 {
             return false;
         }
 
@@ -216,7 +216,7 @@ impl Snapshots {
 
         // A large group keeps a cheap log, or it would write its whole state after each burst of
         // commands.
-        let keeps_log = config.snapshot_after_entries == DEFAULT_SNAPSHOT_ENTRIES
+        let keeps_log = config.snapshot_schedule() == Schedule::Adaptive
             && self.schedule.is_log_cheap(&self.source, core, config);
         !keeps_log
     }
@@ -413,8 +413,8 @@ impl Snapshots {
     pub(super) fn full_log(&self, node: &NodeContext) -> Option<String> {
         let problem = self.problem.as_ref()?;
         let config = &node.env.config;
-        let is_full = config.snapshot_after_entries > 0
-            && node.core.bytes_since_snapshot() >= config.max_log_bytes;
+        let is_full =
+            config.takes_snapshots() && node.core.bytes_since_snapshot() >= config.max_log_bytes;
         let stops_others = matches!(problem, SaveError::State(_)) || !node.is_replaceable();
         (is_full && stops_others).then(|| problem.to_string())
     }

@@ -64,7 +64,7 @@ impl Snapshots {
     /// not fit, and the log could never be compacted. The log that the groups of a `Host` share
     /// also needs the space, to copy entries.
     fn must_reserve_growth(&self, node: &NodeContext) -> bool {
-        let is_automatic = node.env.config.snapshot_after_entries > 0;
+        let is_automatic = node.env.config.takes_snapshots();
         let is_log_shared = node.env.host.is_some();
         is_automatic && (is_log_shared || self.source.has_state_in_file(node))
     }
@@ -122,7 +122,7 @@ impl Snapshots {
 
         // Only another snapshot can free the later entries. If automatic snapshots are disabled (a
         // threshold of 0), only corruption justifies one.
-        let is_permitted = is_log_corrupt || node.env.config.snapshot_after_entries > 0;
+        let is_permitted = is_log_corrupt || node.env.config.takes_snapshots();
         self.upkeep.wants_snapshot = self.is_early_snapshot_due(node, pressure)
             && is_permitted
             && self.upkeep.pruning != Pruning::Running

@@ -6,7 +6,8 @@ use super::cost::Costs;
 use super::need::SnapshotNeed;
 use super::source::Source;
 use crate::common::id::LogId;
-use crate::config::{Config, DEFAULT_SNAPSHOT_BYTES, DEFAULT_SNAPSHOT_ENTRIES};
+use crate::config::snapshot_schedule::Schedule;
+use crate::config::{Config, DEFAULT_SNAPSHOT_BYTES};
 use crate::core::Core;
 use crate::driver::context::NodeContext;
 use crate::driver::shared::host_share::SnapshotPermit;
@@ -309,29 +310,17 @@ impl SnapshotSchedule {
         core: &Core,
         config: &Config,
     ) -> bool {
-        // This setting also disables the threshold for bytes.
-        if config.snapshot_after_entries == 0 {
-            return false;
-        }
-        self.has_enough_commands(new_commands, source, core, config)
-            || self.has_enough_bytes(source, core, config)
-    }
-
-    /// Returns whether the number of commands since the newest snapshot calls for another one.
-    fn has_enough_commands(
-        &self,
-        new_commands: u64,
-        source: &Source,
-        core: &Core,
-        config: &Config,
-    ) -> bool {
-        if config.snapshot_after_entries != DEFAULT_SNAPSHOT_ENTRIES {
-            return new_commands >= config.snapshot_after_entries;
-        }
-
-        // By default, an internal limit applies. It is reached if one more command would exceed it.
-        let is_at_limit = config.limits.max_commands_after_snapshot.is_exceeded(new_commands + 1);
-        is_at_limit && !self.is_log_cheap(source, core, config)
+        let has_enough_commands = match config.snapshot_schedule() {
+            // This also disables the threshold for bytes.
+            Schedule::Manual => return false,
+            Schedule::Exact(commands) => new_commands >= commands,
+            // The internal limit is reached if one more command would exceed it.
+            Schedule::Adaptive => {
+                config.limits.max_commands_after_snapshot.is_exceeded(new_commands + 1)
+                    && !self.is_log_cheap(source, core, config)
+            }
+        };
+        has_enough_commands || self.has_enough_bytes(source, core, config)
     }
 
     /// Returns whether the size of the log since the newest snapshot calls for another one.

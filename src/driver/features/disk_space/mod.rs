@@ -236,7 +236,7 @@ impl Space {
         self.claim.snapshot_bytes = snapshots.needed_bytes;
         self.written_growth = snapshots.written_growth;
         self.state_bytes = snapshots.state_bytes;
-        let is_automatic = node.env.config.snapshot_after_entries > 0;
+        let is_automatic = node.env.config.takes_snapshots();
         self.can_take_snapshot = is_automatic && !is_restoring && !snapshots.is_too_large;
         self.is_snapshot_too_large = snapshots.is_too_large;
         let unsaved_bytes =
@@ -446,7 +446,7 @@ impl Space {
         let mut log_bytes = used_bytes.saturating_add(self.claim.pending_bytes);
 
         // Without automatic snapshots, the newest entries stay until the application takes one.
-        if node.env.config.snapshot_after_entries == 0 {
+        if !node.env.config.takes_snapshots() {
             log_bytes = log_bytes.saturating_sub(node.core.bytes_after_snapshot());
         }
         log_bytes.saturating_add(snapshots.older_bytes)
