@@ -1,6 +1,7 @@
 //! The time of the consensus core.
 
 use std::ops::{Add, AddAssign, Sub};
+use std::time::Duration;
 
 /// A point in time, as the number of ticks since this node has started. Ticks stop while the node
 /// sleeps, or its machine is suspended.
@@ -49,4 +50,10 @@ impl Sub for Tick {
     fn sub(self, earlier: Self) -> u64 {
         self.0 - earlier.0
     }
+}
+
+/// Returns the time that `count` ticks take.
+pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
+    let nanos = tick.as_nanos().saturating_mul(count.into());
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }

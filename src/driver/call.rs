@@ -5,24 +5,18 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::commands::caller::ProposeCaller;
-use super::features::events::PeerTestState;
+use super::features::events::FeatureCall;
 use super::next::ChangeRequest;
 use super::responder::{
-    BootstrapResult, CheckResult, ExportResult, JoinResult, ProgressResult, ReadResult, Responder,
-    SnapshotResult, TransferResult,
+    ExportResult, ProgressResult, ReadResult, Responder, SnapshotResult, TransferResult,
 };
-use crate::common::error_chain::Chain;
-use crate::common::id::{LogId, NodeId};
+use crate::common::id::NodeId;
 use crate::error::{NoLeader, StopReason};
-use crate::membership::Member;
-use crate::transport::health::SurveyRequest;
-use crate::transport::probe::{CleanupRequest, Probe, QueryMessage};
+use crate::transport::probe::{Probe, QueryMessage};
 
 /// A call of a handle, with the receiver of its result.
 #[derive(Debug)]
 pub(crate) enum Call {
-    /// The result is the response to the query with the number of the request.
-    AllowCleanup(CleanupRequest),
     /// Appends commands only if this server leads, and its log ends at the position `last`. The
     /// response is the new end of the log. Otherwise, the responder is dropped.
     #[cfg_attr(
@@ -34,24 +28,12 @@ pub(crate) enum Call {
         commands: Vec<Bytes>,
         responder: Responder<u64>,
     },
-    Bootstrap {
-        members: Vec<Member>,
-        token: String,
-        /// The position at which the log begins.
-        first: LogId,
-        responder: Responder<BootstrapResult>,
-    },
     /// Boxed, because the queue of calls moves commands far more often.
     Change(Box<ChangeRequest>),
-    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "only restorations use it"))]
-    CheckUpload(Responder<CheckResult>),
     /// Requests the state for a backup, which reads it this number of times.
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "only backups use it"))]
     Export(usize, Responder<ExportResult>),
-    Join {
-        addresses: Vec<String>,
-        responder: Responder<JoinResult>,
-    },
+    Feature(FeatureCall),
     /// Sends a probe to a member.
     #[cfg_attr(
         not(all(feature = "storage-file", feature = "typed")),
@@ -67,11 +49,6 @@ pub(crate) enum Call {
     Read(Responder<ReadResult>),
     Shutdown,
     Snapshot(Responder<SnapshotResult>),
-    /// Requests a survey as the response to the query with this number.
-    Survey(u64, SurveyRequest),
-    /// Requests a test of the store of the witness on the other server. The first call of a series
-    /// returns the number that the later ones contain.
-    TestPeer(Option<u64>, Responder<(u64, PeerTestState)>),
     Transfer {
         to: NodeId,
         responder: Responder<TransferResult>,
@@ -87,11 +64,9 @@ impl Call {
     pub(crate) fn fail(self, reason: &StopReason) {
         let reason = reason.clone();
         match self {
-            Self::Bootstrap { responder, .. } => responder.fail(reason),
             Self::Change(request) => request.responder.fail(reason),
-            Self::CheckUpload(responder) => responder.fail(Chain(&reason).to_string()),
             Self::Export(_, responder) => responder.fail(reason),
-            Self::Join { responder, .. } => responder.fail(reason),
+            Self::Feature(call) => call.fail(reason),
             Self::Progress(responder) => responder.fail(NoLeader::default()),
             Self::Propose(_, caller) => caller.respond(Err(reason.into())),
             Self::ProposeMany(batch) => {
@@ -101,14 +76,14 @@ impl Call {
             }
             // The caller learns of the stop from the status of the node.
             Self::Query(_) => {}
-            // These calls have no responder. Their callers time out.
-            Self::AllowCleanup(_) | Self::Probe(..) | Self::Survey(..) => {}
+            // This call has no responder.
+            Self::Probe(..) => {}
             Self::Read(responder) => responder.fail(reason),
             // The caller waits until the stores are released.
             Self::Shutdown | Self::Wake => {}
             Self::Snapshot(responder) => responder.fail(reason),
             // The caller notices that the responder is dropped.
-            Self::AppendAfter { .. } | Self::TestPeer(..) => {}
+            Self::AppendAfter { .. } => {}
             Self::Transfer { responder, .. } => responder.fail(reason),
         }
     }

@@ -1,7 +1,7 @@
 //! What the tasks and jobs of a node report to its event loop.
 
 use super::apply::task::AppliedEntries;
-use super::features::events::{ComparisonEvent, Deletion, PruneError, UploadEvent};
+use super::features::events::FeatureResult;
 use super::snapshots::results::{Captures, Cost, SaveError, SnapshotKind, TakenSnapshot};
 use crate::common::id::{LogId, RaftId};
 use crate::core::Fetch;
@@ -14,11 +14,11 @@ pub(crate) enum JobDone {
     Applied(AppliedEntries),
     /// The entries to apply were compacted before they were read.
     Compacted(StorageError),
-    Comparison(ComparisonEvent),
     /// A task or a job has ended without a result.
     Ended,
     Exported(Captures),
     Failed(StopReason),
+    Feature(FeatureResult),
     Fetched(Fetch, Result<Vec<Entry>, StorageError>),
     /// A snapshot could not be opened. The state machine is unchanged.
     NotRestored(SnapshotMeta, StorageError),
@@ -27,16 +27,11 @@ pub(crate) enum JobDone {
         synced: LogId,
         last_change: LogId,
     },
-    OldDataDeleted(Result<Deletion, StorageError>),
-    /// All snapshots before this one were removed, unless there was an error.
-    Pruned(LogId, Result<(), PruneError>),
     Restored {
         log_id: LogId,
         kind: SnapshotKind,
         cost: Cost,
     },
-    /// A pass of scrubbing has ended, and has found these corrupt snapshots.
-    Scrubbed(Vec<(LogId, StorageError)>),
     SnapshotSent {
         peer: RaftId,
         number: u64,
@@ -47,5 +42,4 @@ pub(crate) enum JobDone {
     ApplierIdle,
     /// Whether the state can be saved. `None` if the test was cancelled.
     StateTested(Option<Result<(), String>>),
-    Upload(UploadEvent),
 }

@@ -9,8 +9,7 @@ use std::time::Instant;
 use futures::future::{join, select};
 
 use super::Driver;
-use super::dispatch::append_final_time;
-use super::features::lost_disks::directory::Directory;
+use super::features::Features;
 use super::jobs::{ShutdownDeadline, finish_jobs};
 use crate::error::StopReason;
 use crate::results::event::EventKind;
@@ -21,23 +20,21 @@ impl Driver {
     /// Fails all calls, stops all tasks, and releases the stores. Callers of `shutdown` wait until
     /// the status contains the reason.
     pub(super) async fn shut_down(mut self: Box<Self>) {
-        let reason = self.node.shutdown.reason.take().unwrap_or(StopReason::Shutdown);
-        // On a removed server, a clean shutdown becomes an error if its directory was replaced.
-        let reason = self.directory.check_shutdown(&self.node, reason).await;
-        let start = self.node.env.runtime.now();
+        let reason = self.plain.node.shutdown.reason.take().unwrap_or(StopReason::Shutdown);
+        let reason = self.features.check_shutdown(&self.plain.node, reason).await;
+        let start = self.plain.node.env.runtime.now();
 
         if reason == StopReason::Shutdown {
-            // A leader advances the replicated clock once more, or TTLs would end late.
-            append_final_time(&mut self.node, &mut self.log_time);
-            self.node.announce_shutdown().await;
+            self.features.append_last_entries(&mut self.plain.node);
+            self.plain.node.announce_shutdown().await;
         }
 
         // A server that has detected data loss records that in its log, which prevents it from
         // starting again. Write this before the reason is published, because the application may
         // exit as soon as it sees the reason. If the disk is slow, `finish` waits again below.
         if matches!(reason, StopReason::DataLoss(_)) {
-            let timeout = self.node.env.config.election_timeout;
-            let mut deadline = self.node.env.runtime.timer(start + timeout);
+            let timeout = self.plain.node.env.config.election_timeout;
+            let mut deadline = self.plain.node.env.runtime.timer(start + timeout);
             self.finish_writes(&reason, &mut deadline).await;
         }
 
@@ -46,17 +43,17 @@ impl Driver {
         // Wait for the remaining work. There are no more ticks, so a separate timer fails the
         // callers whose commands the state machine does not apply in time.
         let expire_callers = self.expire_applying_callers();
-        let protect_data = Directory::protect_after_data_loss(&self.node, &reason);
+        let protect_data = Features::protect_after_data_loss(&self.plain.node, &reason);
         select(pin!(self.finish(start, &reason, protect_data)), pin!(expire_callers)).await;
     }
 
     /// Records why the node stops, fails the pending calls, and rejects new calls and messages.
     fn stop_serving(&mut self, reason: &StopReason, now: Instant) {
-        self.node.shared.record(EventKind::Stopped(reason.clone()));
-        self.node.shared.set_stop_reason(reason.clone());
+        self.plain.node.shared.record(EventKind::Stopped(reason.clone()));
+        self.plain.node.shared.set_stop_reason(reason.clone());
 
         // Pending writes can take a while to finish, but this server no longer leads.
-        self.node.shared.status.publish(|state, status| {
+        self.plain.node.shared.status.publish(|state, status| {
             state.leader = None;
             state.can_serve = false;
             state.is_asleep = false;
@@ -66,19 +63,20 @@ impl Driver {
             true
         });
 
-        self.fail_all(reason);
-        self.node.shared.inbound.close();
+        self.plain.fail_all(reason);
+        self.features.fail_all(&self.plain.node);
+        self.plain.node.shared.inbound.close();
         if *reason != StopReason::Shutdown {
             // After a failure, callers need not wait for a state machine that may hang.
-            self.node.shared.applying_callers.fail_all();
+            self.plain.node.shared.applying_callers.fail_all();
         }
     }
 
     /// Returns an endless future that fails the callers of the state machine at their deadlines.
     fn expire_applying_callers(&self) -> impl Future<Output = ()> + use<> {
-        let runtime = Arc::clone(&self.node.env.runtime);
-        let shared = Arc::clone(&self.node.shared);
-        let tick = self.node.env.config.tick;
+        let runtime = Arc::clone(&self.plain.node.env.runtime);
+        let shared = Arc::clone(&self.plain.node.shared);
+        let tick = self.plain.node.env.config.tick;
         async move {
             loop {
                 runtime.timer(runtime.now() + tick).await;
@@ -98,28 +96,28 @@ impl Driver {
         reason: &StopReason,
         protect_data: BoxFuture<'static>,
     ) {
-        let timeout = self.node.env.config.request_timeout;
+        let timeout = self.plain.node.env.config.request_timeout;
 
         // Detaching and protecting the data are abandoned after half of the time, so that a hang
         // leaves time for the last log write. The transport's tasks may then outlive the shutdown.
-        let mut deadline = self.node.env.runtime.timer(start + timeout / 2);
-        let detach = self.node.network.transport().detach(self.node.env.group);
+        let mut deadline = self.plain.node.env.runtime.timer(start + timeout / 2);
+        let detach = self.plain.node.network.transport().detach(self.plain.node.env.group);
         select(join(detach, protect_data), &mut deadline).await;
 
         // Complete the log.
         deadline.as_mut().reset(start + timeout);
-        self.log.stop_maintenance();
+        self.plain.log.stop_maintenance();
         self.finish_writes(reason, &mut deadline).await;
 
         // Stop the state machine and the background jobs, which also use the stores.
-        self.snapshots.cancel_transfers();
-        self.machine.queue.stop();
-        finish_jobs(&self.node.shared, &mut deadline).await;
+        self.plain.snapshots.cancel_transfers();
+        self.plain.applying.stop();
+        finish_jobs(&self.plain.node.shared, &mut deadline).await;
 
         // Unless the timer has expired above, wait for the threads of cancelled snapshots
         // (stragglers), which keep the database open until they end.
-        if self.node.env.runtime.now() < start + timeout {
-            select(pin!(self.node.shared.stragglers.wait()), deadline).await;
+        if self.plain.node.env.runtime.now() < start + timeout {
+            select(pin!(self.plain.node.shared.stragglers.wait()), deadline).await;
         }
     }
 
@@ -127,11 +125,12 @@ impl Driver {
     /// uses the store.
     async fn finish_writes(&mut self, reason: &StopReason, deadline: &mut ShutdownDeadline) {
         // Data loss is an exception: only the last write keeps this server from taking part again.
-        let has_lost_data = matches!(self.node.core.stop_reason(), Some(StopReason::DataLoss(_)));
+        let has_lost_data =
+            matches!(self.plain.node.core.stop_reason(), Some(StopReason::DataLoss(_)));
         let is_clean = *reason == StopReason::Shutdown;
-        let may_write = (is_clean || has_lost_data) && !self.log.has_failed();
+        let may_write = (is_clean || has_lost_data) && !self.plain.log.has_failed();
         if may_write {
-            self.node.core.flush();
+            self.plain.node.core.flush();
         }
 
         loop {
@@ -141,7 +140,7 @@ impl Driver {
             }
 
             self.write_log();
-            if self.log.is_idle() {
+            if self.plain.log.is_idle() {
                 return;
             }
         }
@@ -153,12 +152,12 @@ impl Driver {
         cx: &mut Context<'_>,
         deadline: &mut ShutdownDeadline,
     ) -> Poll<bool> {
-        if self.log.is_idle() {
+        if self.plain.log.is_idle() {
             return Poll::Ready(true);
         }
         if deadline.as_mut().poll(cx).is_ready() {
             return Poll::Ready(false);
         }
-        self.log.poll(cx).map(|result| result.is_ok())
+        self.plain.log.poll(cx).map(|result| result.is_ok())
     }
 }

@@ -50,14 +50,14 @@ impl Driver {
     /// The driver is boxed. Otherwise, the future of each function that takes it by value would
     /// contain another copy, and an idle node would need 60 KB more.
     pub(super) fn spawn(self: Box<Self>, applier: Applier) {
-        let runtime = Arc::clone(&self.node.env.runtime);
-        let span = self.node.shared.span.clone();
-        spawn_job(&*runtime, &self.node.shared, applier.run());
+        let runtime = Arc::clone(&self.plain.node.env.runtime);
+        let span = self.plain.node.shared.span.clone();
+        spawn_job(&*runtime, &self.plain.node.shared, applier.run());
 
         let guard = TaskGuard {
-            shared: Arc::clone(&self.node.shared),
-            tasks: self.machine.queue.mailbox(),
-            _user: StoreUser::new(&self.node.shared),
+            shared: Arc::clone(&self.plain.node.shared),
+            tasks: self.plain.applying.mailbox(),
+            _user: StoreUser::new(&self.plain.node.shared),
         };
         // Box the future, too: each async function that passes it on would contain another copy.
         let event_loop = Guarded { task: Box::pin(self.run()), guard };
@@ -67,12 +67,12 @@ impl Driver {
     /// Runs the event loop, and cleans up in its place if it panics.
     async fn run(self: Box<Self>) {
         // A panic drops the driver, so keep what the cleanup needs.
-        let shared = Arc::clone(&self.node.shared);
-        let tasks = self.machine.queue.mailbox();
-        let transport = Arc::clone(self.node.network.transport());
-        let group = self.node.env.group;
-        let runtime = Arc::clone(&self.node.env.runtime);
-        let timeout = self.node.env.config.request_timeout;
+        let shared = Arc::clone(&self.plain.node.shared);
+        let tasks = self.plain.applying.mailbox();
+        let transport = Arc::clone(self.plain.node.network.transport());
+        let group = self.plain.node.env.group;
+        let runtime = Arc::clone(&self.plain.node.env.runtime);
+        let timeout = self.plain.node.env.config.request_timeout;
 
         let Err(panic) = caught(self.run_loop()).await else {
             // The node has shut down without a panic. Release the transport first, because another

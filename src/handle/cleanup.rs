@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Raft;
-use crate::driver::Call;
+use crate::driver::{Call, FeatureCall};
 use crate::error::NoLeader;
 use crate::transport::probe::CleanupRequest;
 
@@ -27,7 +27,9 @@ impl Raft {
     #[doc(alias("NOSPACE", "disarm"))]
     pub async fn allow_cleanup(&self, max_bytes: u64, duration: Duration) -> Result<u64, NoLeader> {
         let duration = duration.min(CleanupRequest::MAX_DURATION);
-        let call = |number| Call::AllowCleanup(CleanupRequest { number, max_bytes, duration });
+        let call = |number| {
+            Call::Feature(FeatureCall::AllowCleanup(CleanupRequest { number, max_bytes, duration }))
+        };
         self.query(&call, self.deadline()).await.ok_or_else(NoLeader::default)
     }
 }

@@ -9,11 +9,10 @@ use futures::future::select;
 use super::commands::{AtomicBatchLimits, Envelopes, OwnSession};
 use super::reads::LastRead;
 use super::{Handle, Peers, Raft};
-use crate::common::id::ClusterId;
-use crate::common::id::LogId;
+use crate::common::id::{ClusterId, LogId};
 use crate::config::settings::Settings;
 use crate::config::{Config, ConfigError};
-use crate::driver::{self, Call, HostShare, ServerEnv};
+use crate::driver::{self, Call, FeatureCall, HostShare, ServerEnv};
 use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
@@ -187,7 +186,8 @@ impl Raft {
         first: LogId,
     ) -> Result<ClusterId, BootstrapError> {
         let token = token.to_owned();
-        let call = |responder| Call::Bootstrap { members, token, first, responder };
+        let call =
+            |responder| Call::Feature(FeatureCall::Bootstrap { members, token, first, responder });
         self.call(call, |limit| BootstrapError::Overloaded { limit }).await
     }
 
@@ -232,7 +232,7 @@ impl Raft {
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<(), JoinError> {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        let call = |responder| Call::Join { addresses, responder };
+        let call = |responder| Call::Feature(FeatureCall::Join { addresses, responder });
         self.call(call, |limit| JoinError::Overloaded { limit }).await
     }
 

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use super::Raft;
 use crate::common::codec::{Field, read};
-use crate::driver::Call;
 use crate::driver::shared::queries::PendingQuery;
+use crate::driver::{Call, FeatureCall};
 use crate::transport::health::{Survey, SurveyRequest};
 
 impl Raft {
@@ -16,7 +16,8 @@ impl Raft {
         request: &SurveyRequest,
         deadline: Instant,
     ) -> Option<Survey> {
-        self.query(&|number| Call::Survey(number, request.clone()), deadline).await
+        self.query(&|number| Call::Feature(FeatureCall::Survey(number, request.clone())), deadline)
+            .await
     }
 
     /// Makes a call with the number of a query, and returns the first response to that query. The

@@ -7,7 +7,7 @@ use super::applier::Applier;
 use super::disk_failure::{disk_failed, is_disk_failure};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
-use crate::driver::features::events::UploadEvent;
+use crate::driver::features::events::{FeatureResult, UploadEvent};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
 use crate::error::{StopReason, panic_text};
@@ -84,7 +84,9 @@ impl Applier {
         }
 
         if let Some(first) = self.callbacks.defer_changes() {
-            self.node.shared.job_done(JobDone::Upload(UploadEvent::ChangeDeferred(first.index)));
+            self.node.shared.job_done(JobDone::Feature(FeatureResult::Upload(
+                UploadEvent::ChangeDeferred(first.index),
+            )));
         }
         Ok(())
     }
@@ -105,7 +107,9 @@ impl Applier {
 
         let were_deferred = self.callbacks.take_deferred();
         if were_deferred {
-            self.node.shared.job_done(JobDone::Upload(UploadEvent::ChangesReported));
+            self.node
+                .shared
+                .job_done(JobDone::Feature(FeatureResult::Upload(UploadEvent::ChangesReported)));
         }
         Ok(())
     }

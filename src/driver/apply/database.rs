@@ -19,7 +19,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
 use crate::common::version::Version;
-use crate::driver::features::events::UploadEvent;
+use crate::driver::features::events::{FeatureResult, UploadEvent};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
 use crate::driver::snapshots::results::{SaveError, SnapshotKind};
@@ -230,7 +230,9 @@ impl Applier {
         let is_unchanged = applied.is_ok_and(|applied| applied < upload.begun_at);
         if !is_unchanged {
             *lock(&upload.old_states) = OldStates { captures: states, was_attempted: false };
-            self.node.shared.job_done(JobDone::Upload(UploadEvent::OldStateKept(upload.id)));
+            self.node.shared.job_done(JobDone::Feature(FeatureResult::Upload(
+                UploadEvent::OldStateKept(upload.id),
+            )));
         }
     }
 

@@ -11,7 +11,7 @@ use futures::future::join;
 
 use super::applier::Applier;
 use crate::common::error_chain::Chain;
-use crate::driver::features::events::ComparisonEvent;
+use crate::driver::features::events::{ComparisonEvent, FeatureResult};
 use crate::driver::job_done::JobDone;
 use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
@@ -41,7 +41,7 @@ impl Applier {
                     tracing::warn!(error = %Chain(&*error), "the outvoted state cannot be kept");
                 }
             }
-            JobDone::Comparison(ComparisonEvent::StateKept)
+            JobDone::Feature(FeatureResult::Comparison(ComparisonEvent::StateKept))
         });
         JobDone::ApplierIdle
     }

@@ -1,12 +1,15 @@
 //! Passes work to the task that owns the state machine.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::task::ApplyTask;
+use super::task::{AppliedEntries, ApplyTask};
+use crate::common::id::LogId;
+use crate::driver::context::NodeContext;
 use crate::driver::peers::inbound::ReceivePermit;
 use crate::driver::shared::mailbox::Mailbox;
-use crate::storage::SnapshotMeta;
+use crate::storage::{SnapshotMeta, StorageError};
 
 /// Passes one piece of work at a time to the state machine's task. Entries that are committed in
 /// the meantime are applied together.
@@ -19,9 +22,9 @@ pub(crate) struct ApplyQueue {
     /// The last entries took long.
     is_slow: bool,
     /// An installed snapshot that the state machine has not restored yet.
-    pub(super) pending_restore: Option<SnapshotMeta>,
+    pending_restore: Option<SnapshotMeta>,
     /// Kept while a snapshot of the leader is installed and restored.
-    pub(super) receive_permit: Option<ReceivePermit>,
+    receive_permit: Option<ReceivePermit>,
 }
 
 impl ApplyQueue {
@@ -67,11 +70,38 @@ impl ApplyQueue {
         self.applying_since = None;
     }
 
-    /// Marks the task as free after it has applied entries.
-    pub(crate) fn entries_applied(&mut self, now: Instant) {
-        let elapsed = self.applying_since.map(|began| now.saturating_duration_since(began));
+    /// Records that the task has applied entries, and informs the core.
+    pub(crate) fn entries_applied(&mut self, node: &mut NodeContext, entries: &AppliedEntries) {
+        let elapsed = self.applying_since.map(|began| node.now.saturating_duration_since(began));
         self.is_slow = elapsed.is_some_and(|elapsed| elapsed > MAX_SHORT);
         self.finished();
+
+        let previous_position = node.core.applied().index;
+        node.core.count_commands(previous_position, entries.last.index, entries.count);
+        node.core.handle_applied(entries.last);
+        node.shared.count(|counters| counters.entries_applied += entries.count);
+    }
+
+    /// Handles entries that were compacted before the state machine could read them. This is an
+    /// error unless a snapshot of the leader replaces them.
+    pub(crate) fn entries_compacted(&mut self, node: &mut NodeContext, error: StorageError) {
+        self.finished();
+        if !node.core.is_installing() && !self.has_restore() {
+            node.shutdown.fail(error.into());
+        }
+    }
+
+    pub(crate) fn restored(&mut self, node: &mut NodeContext, log_id: LogId) {
+        self.finished();
+        self.receive_permit = None;
+        node.core.handle_applied(log_id);
+    }
+
+    /// Keeps a snapshot that could not be opened for the next attempt.
+    pub(crate) fn restore_failed(&mut self, meta: SnapshotMeta) {
+        self.finished();
+        // A newer snapshot may have been installed since.
+        self.pending_restore.get_or_insert(meta);
     }
 
     /// Stops the task after its current work.
@@ -82,6 +112,14 @@ impl ApplyQueue {
 
     pub(crate) fn is_busy(&self) -> bool {
         self.busy
+    }
+
+    /// Returns whether the task or a job has work, or will get some without a further entry.
+    pub(crate) fn has_pending_work(&self, node: &NodeContext) -> bool {
+        self.busy
+            || self.has_restore()
+            || self.receive_permit.is_some()
+            || node.shared.store_users.load(Ordering::Relaxed) > IDLE_TASKS
     }
 
     /// Returns whether the task is free, or will probably be free soon.
@@ -103,3 +141,5 @@ impl ApplyQueue {
 const MAX_TASKS: usize = 4;
 /// The maximum duration of work that other servers may wait for.
 const MAX_SHORT: Duration = Duration::from_millis(1);
+/// The event loop, and the task of the state machine.
+const IDLE_TASKS: usize = 2;

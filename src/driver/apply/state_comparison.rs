@@ -16,7 +16,7 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::comparison_record::{ComparisonRecord, Fingerprint, Plan, Report};
-use crate::driver::features::events::ComparisonEvent;
+use crate::driver::features::events::{ComparisonEvent, FeatureResult};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
 use crate::driver::shared::SharedNode;
@@ -71,7 +71,9 @@ impl Applier {
         let is_busy =
             self.uploads.is_active() || self.node.shared.is_fingerprinting.load(Ordering::Relaxed);
         if is_busy {
-            self.node.shared.job_done(JobDone::Comparison(ComparisonEvent::Skipped(report)));
+            self.node.shared.job_done(JobDone::Feature(FeatureResult::Comparison(
+                ComparisonEvent::Skipped(report),
+            )));
             return Ok(());
         }
 
@@ -92,7 +94,9 @@ impl Applier {
     pub(super) fn publish_record(&mut self) {
         if std::mem::take(&mut self.fingerprints.has_record_changed) {
             let record = Box::new(self.comparison_record());
-            self.node.shared.job_done(JobDone::Comparison(ComparisonEvent::Recorded(record)));
+            self.node.shared.job_done(JobDone::Feature(FeatureResult::Comparison(
+                ComparisonEvent::Recorded(record),
+            )));
         }
     }
 
@@ -100,7 +104,9 @@ impl Applier {
     async fn start_report(&mut self, mut report: Report, position: LogId) {
         let shared = Arc::clone(&self.node.shared);
         shared.is_fingerprinting.store(true, Ordering::Relaxed);
-        shared.job_done(JobDone::Comparison(ComparisonEvent::Began(report.at)));
+        shared.job_done(JobDone::Feature(FeatureResult::Comparison(ComparisonEvent::Began(
+            report.at,
+        ))));
 
         let began = shared.now();
         let captured = self.capture_for_comparison(position).await;
@@ -120,7 +126,7 @@ impl Applier {
             report.fingerprint = hashed.ok().flatten().map(|hash| Fingerprint { version, hash });
             report.cost = shared.now().saturating_duration_since(began);
             shared.is_fingerprinting.store(false, Ordering::Relaxed);
-            JobDone::Comparison(ComparisonEvent::Computed(report))
+            JobDone::Feature(FeatureResult::Comparison(ComparisonEvent::Computed(report)))
         });
     }
 

@@ -1,29 +1,19 @@
-//! Replaces the state of the cluster by a backup, which is sent through the log.
-//!
-//! The server that reads the backup proposes its parts, and then an entry that puts them into
-//! force. Every state machine restores the same parts from its own log when it applies this entry.
-//! If the upload ends early, the old state stays. The alternative is a snapshot that the leader
-//! sends to all others. The leader would have to install it too, which the engine does not support.
-//!
-//! Before the last entry, all state machines check the parts, which may take minutes. Meanwhile,
-//! internal entries are applied, so that reads of the old state succeed.
+//! Checks and loads a backup that was uploaded through the log.
 
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, BytesMut};
 use futures::{TryStreamExt as _, stream};
 
 use super::applier::Applier;
 use super::disk_failure::{disk_failed, is_disk_failure};
-use super::task::AppliedEntries;
 use super::uploads::Upload;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
-use crate::driver::features::events::UploadEvent;
+use crate::driver::features::events::{FeatureResult, UploadEvent};
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
@@ -118,7 +108,7 @@ impl Applier {
             }
             drop(machine);
             responder.respond_locally(result.map_err(|error| Chain(&*error).to_string()));
-            JobDone::Upload(UploadEvent::CheckEnded)
+            JobDone::Feature(FeatureResult::Upload(UploadEvent::CheckEnded))
         });
     }
 
@@ -232,132 +222,4 @@ fn data_of(entries: &[Entry], upload: u64) -> BytesMut {
 /// The error of the log, if it could not be read. The state machine returns it in another form.
 type LogFailure = Arc<OnceLock<StorageError>>;
 
-/// Tracks an upload in the driver.
-///
-/// The leader rejects commands during an upload. Otherwise, they would end it, and commands that
-/// were made for the old state could change the new one.
-#[derive(Debug, Default)]
-pub(crate) struct StateReplacement {
-    /// The last upload that this leader has begun.
-    upload: Option<u64>,
-    /// The upload whose parts the state machine has received, but not the entry that puts them into
-    /// force.
-    applied: Option<AppliedUpload>,
-    /// The last upload for which the state machine's task has kept the old state of a database.
-    pub(super) old_state_upload: Option<u64>,
-    /// The leader rejects commands until then.
-    reject_until: Option<Instant>,
-    /// The time at which the leader ends the upload, unless another part arrives.
-    cancel_at: Option<Instant>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct AppliedUpload {
-    id: u64,
-    first_entry: EntryIndex,
-    /// The time at which entries were last applied.
-    last_progress: Instant,
-}
-
-impl StateReplacement {
-    /// Updates how long this leader rejects commands, before it proposes the internal `entry`.
-    ///
-    /// A backup is restored by an *upload*: the entries `Begin`, many `Part`s, and `Replace`. A
-    /// command in between would abort it, so commands are rejected meanwhile. If no further part
-    /// arrives within `timeout`, the leader cancels the upload and accepts commands again.
-    pub(crate) fn proposed(&mut self, entry: &Bytes, now: Instant, timeout: Duration) {
-        let (upload, reject_until) = match InternalEntry::decode(entry.clone()) {
-            Some(InternalEntry::Begin { upload }) => {
-                self.upload = Some(upload);
-                (Some(upload), self.extended_rejection(now + timeout))
-            }
-            Some(InternalEntry::Part { upload, .. }) => {
-                (Some(upload), self.extended_rejection(now + timeout))
-            }
-            // Loading a large backup takes long. The rejection ends earlier than this limit, as
-            // soon as this leader has applied the entry.
-            Some(InternalEntry::Replace { upload }) => (Some(upload), Some(now + MAX_RESTORE_TIME)),
-            // Accept commands again. A `Cancel` without an id applies to any upload.
-            Some(InternalEntry::Cancel { upload }) => (upload, None),
-            _ => return,
-        };
-
-        // Ignore the entries of a superseded upload. The current upload is the last one that this
-        // leader has begun, or else the one that its state machine has seen in the log.
-        let applied_upload = self.applied.map(|applied| applied.id);
-        if let Some(current) = self.upload.or(applied_upload)
-            && upload.is_some_and(|id| id != current)
-        {
-            return;
-        }
-
-        self.reject_until = reject_until;
-        self.cancel_at = self.reject_until;
-    }
-
-    /// Returns the end of the rejection of commands, extended to at least `until`. It must not
-    /// become earlier, because the servers may still be loading the state of an earlier upload.
-    fn extended_rejection(&self, until: Instant) -> Option<Instant> {
-        self.reject_until.max(Some(until))
-    }
-
-    /// Returns whether this leader must reject commands.
-    pub(crate) fn rejects_commands(&self, now: Instant) -> bool {
-        self.reject_until.is_some_and(|until| now < until)
-    }
-
-    /// Records the progress of the state machine.
-    pub(super) fn applied(&mut self, entries: &AppliedEntries, now: Instant, timeout: Duration) {
-        self.set_applied(entries.upload, now);
-        if entries.has_upload_ended {
-            // Another upload may have begun.
-            self.reject_until = entries.upload.map(|_| now + timeout);
-            self.cancel_at = self.reject_until;
-        }
-    }
-
-    /// Records the upload whose parts the state machine has received.
-    pub(crate) fn set_applied(&mut self, upload: Option<(u64, EntryIndex)>, now: Instant) {
-        self.applied =
-            upload.map(|(id, first_entry)| AppliedUpload { id, first_entry, last_progress: now });
-    }
-
-    /// Returns the first entry of an upload if the state before it is needed: the task has kept it
-    /// for a file, or the upload can neither continue nor end, because nothing is committed.
-    pub(super) fn export_before(&self, now: Instant, timeout: Duration) -> Option<EntryIndex> {
-        let upload = self.applied?;
-        let is_kept = self.old_state_upload == Some(upload.id);
-        let is_stalled = now >= upload.last_progress + timeout;
-        (is_kept || is_stalled).then_some(upload.first_entry)
-    }
-
-    pub(crate) fn handle_leader_change(&mut self) {
-        self.upload = None;
-        self.reject_until = None;
-        self.cancel_at = None;
-    }
-
-    /// Returns whether snapshots must wait. A snapshot would not contain the parts, and would
-    /// remove them from the log.
-    pub(crate) fn blocks_snapshots(&self) -> bool {
-        self.applied.is_some()
-    }
-
-    /// Returns whether the leader must end an upload, because its sender has failed. Call this once
-    /// per tick.
-    pub(crate) fn must_cancel(&mut self, now: Instant, timeout: Duration) -> bool {
-        if self.applied.is_none() {
-            return false;
-        }
-
-        let cancel_at = *self.cancel_at.get_or_insert(now + timeout);
-        if now < cancel_at {
-            return false;
-        }
-        self.cancel_at = None;
-        true
-    }
-}
-
 const READ_BYTES: u64 = 1 << 20;
-const MAX_RESTORE_TIME: Duration = Duration::from_secs(24 * 3600);

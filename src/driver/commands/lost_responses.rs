@@ -13,7 +13,7 @@ use crate::transport::probe::ForwardingMessage;
 use crate::transport::{Rejection, RequestId};
 
 /// Asks the leader about the commands whose response is overdue. Call this at each tick.
-pub(super) fn ask_leader(node: &mut NodeContext) {
+pub(crate) fn ask_leader(node: &mut NodeContext) {
     let last_overdue = node.requests.tick_forwarded(node.env.ticks.election);
     if let Some(last) = last_overdue
         && let Some(leader) = node.core.leader()

@@ -4,8 +4,8 @@
 //! caller in `appended_callers.rs`, and then in `ApplyingCallers` for the task of the state
 //! machine, which responds. `group_commit.rs` lets simultaneous commands share one log write.
 //!
-//! If commands arrive faster than they are applied, `backpressure.rs` keeps them in the queue, and
-//! refuses some. `lost_responses.rs` ends the wait for a response of the leader that will not come.
+//! Two values limit what leaves the queues: what is [`Admitted`], and the [`Allowance`] of disk
+//! space. `lost_responses.rs` ends the wait for a response of the leader that will not come.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,21 +14,20 @@ use bytes::Bytes;
 
 mod admission;
 mod appended_callers;
-mod backpressure;
+pub(super) mod backpressure;
 pub(super) mod caller;
 mod forwarded;
 pub(super) mod group_commit;
-mod lost_responses;
+pub(super) mod lost_responses;
+mod measurements;
 mod overload;
 mod own;
-mod queue;
+pub(super) mod queue;
 mod slow_start;
 mod speed;
 
-use self::admission::Admission;
 use self::caller::{Bundle, ProposeCaller};
 use self::forwarded::{ForwardedCommands, ForwardedRequest, memory_of};
-use self::overload::Overload;
 use self::own::OwnCommands;
 use super::context::NodeContext;
 use super::peers::request_kind::RequestKind;
@@ -47,14 +46,25 @@ use crate::transport::{Peer, Rejection, Reply, RequestBody, RequestId};
 pub(super) struct Commands {
     pub(super) own: OwnCommands,
     forwarded: ForwardedCommands,
-    admission: Admission,
-    overload: Overload,
     last_forwarded: Option<Instant>,
     /// The time since which commands wait for disk space.
     lacks_space_since: Option<Instant>,
     /// The space that there was when the last commands did not fit.
     fitting_bytes: u64,
 }
+
+/// Which commands may leave the queues now.
+pub(super) struct Admitted {
+    /// The number of commands of callers in this process.
+    pub(super) own_commands: usize,
+    /// Whether not even forwarded commands may pass, but only internal entries.
+    pub(super) only_internal: bool,
+}
+
+/// Returns what is admitted next. It may refuse commands in the queue.
+pub(super) trait Admit: FnMut(&mut Commands, &NodeContext) -> Admitted {}
+
+impl<F: FnMut(&mut Commands, &NodeContext) -> Admitted> Admit for F {}
 
 /// Commands of one server that the leader appends or rejects together.
 pub(super) struct Proposal {
@@ -101,8 +111,6 @@ impl Commands {
         Self {
             own,
             forwarded: ForwardedCommands::default(),
-            admission: Admission::new(node.now),
-            overload: Overload::default(),
             last_forwarded: None,
             lacks_space_since: None,
             fitting_bytes: 0,
@@ -116,17 +124,18 @@ impl Commands {
         &mut self,
         node: &mut NodeContext,
         allowance: &mut Allowance,
+        mut admit: impl Admit,
     ) -> Option<Proposal> {
         while self.has_queued() {
             if reached_limit(node).is_some() {
                 return None;
             }
 
-            let room = self.admit(node);
-            let server = self.next_server(node, room)?;
+            let admitted = admit(self, node);
+            let server = self.next_server(node, &admitted)?;
             let Some(forwarded_commands) = self.forwarded.peek(server) else {
                 // The selected server has no forwarded commands, so it is this leader itself.
-                return self.next_own_proposal(node, room, allowance);
+                return self.next_own_proposal(node, admitted.own_commands, allowance);
             };
 
             // Commands stay in their queue until the disk has space for them.
@@ -145,12 +154,11 @@ impl Commands {
         None
     }
 
-    /// Returns the server whose entries this leader appends next. It admits `room` commands of its
-    /// own callers.
-    fn next_server(&mut self, node: &NodeContext, room: usize) -> Option<NodeId> {
-        let local_candidate = self.own.queue.has_bundle(room).then_some(node.env.id);
-        if room == 0 && self.admission.is_closed(node) {
-            // Only internal entries may pass.
+    /// Returns the server whose entries this leader appends next.
+    fn next_server(&mut self, node: &NodeContext, admitted: &Admitted) -> Option<NodeId> {
+        let has_own = self.own.queue.has_bundle(admitted.own_commands);
+        let local_candidate = has_own.then_some(node.env.id);
+        if admitted.only_internal {
             return local_candidate.or_else(|| self.forwarded.server_with_internal());
         }
 
@@ -200,9 +208,6 @@ impl Commands {
             Proposer::Server(request_id) => request_id.origin,
         };
         self.forwarded.proposed(server, &commands);
-        if kind.is_command() {
-            self.admission.appended(node, commands.len());
-        }
 
         // The result is a list of runs of consecutive positions, or `None` if nothing was appended.
         let appended_runs = node.core.handle_commands(time_entry, kind, commands);
@@ -231,7 +236,12 @@ impl Commands {
 
     /// Forwards the commands of callers in this process to the leader, and rejects those of other
     /// servers.
-    pub(super) fn forward(&mut self, node: &mut NodeContext, is_disk_full: bool) {
+    pub(super) fn forward(
+        &mut self,
+        node: &mut NodeContext,
+        is_disk_full: bool,
+        admit: impl Admit,
+    ) {
         for id in self.forwarded.clear() {
             node.respond_to(id, Err(Rejection::NotLeader));
         }
@@ -248,14 +258,14 @@ impl Commands {
         }
 
         if let Some(leader) = node.network.leader(&node.core) {
-            self.send_queued(node, &leader);
+            self.send_queued(node, &leader, admit);
         }
     }
 
     /// Sends queued commands to the leader, until the queue is empty or a limit is reached.
-    fn send_queued(&mut self, node: &mut NodeContext, leader: &Peer) {
+    fn send_queued(&mut self, node: &mut NodeContext, leader: &Peer, mut admit: impl Admit) {
         while !self.own.queue.is_empty() && node.requests.may_forward(node.now) {
-            let room = self.admit(node);
+            let room = admit(self, node).own_commands;
             let bundle = self.own.queue.next_bundle(&node.env.config, room, u64::MAX);
             let Some(bundle) = bundle else { return };
             let queue_time = bundle.waited(node.now, node.env.config.request_timeout);
@@ -396,7 +406,8 @@ impl Commands {
         self.own.appended(runs, bundle.callers, node.core.applied().index);
     }
 
-    /// Queues the commands of another server until this leader can propose them.
+    /// Queues the commands of another server until this leader can propose them. They need the
+    /// time `margin` after that.
     pub(super) fn queue_forwarded(
         &mut self,
         node: &mut NodeContext,
@@ -404,6 +415,7 @@ impl Commands {
         kind: EntryKind,
         commands: Vec<Bytes>,
         deadline: Instant,
+        margin: Duration,
     ) {
         self.last_forwarded = Some(node.now);
 
@@ -415,7 +427,7 @@ impl Commands {
         // Leave at least a quarter of the time for the response, and for applying the commands.
         let time_left = deadline.saturating_duration_since(node.now);
         // A follower repeats a request that expires with more than half of its timeout left.
-        let margin = self.margin(node).min(node.env.config.request_timeout / 2);
+        let margin = margin.min(node.env.config.request_timeout / 2);
         let margin = margin.clamp(time_left / 4, time_left);
         let expires_at = deadline - margin;
         let request = ForwardedRequest { id, kind, commands, expires_at };
@@ -426,15 +438,8 @@ impl Commands {
     }
 
     /// Fails the commands whose deadline has passed, with an error that names what delayed them.
-    pub(super) fn expire(
-        &mut self,
-        node: &mut NodeContext,
-        max_space_wait: impl Fn(&NodeContext) -> Option<Duration>,
-    ) {
-        self.reject_if_disk_stays_full(node, max_space_wait);
-
-        let admission_limit =
-            self.overload.is_held().then(|| self.admission.limit(node, &self.own.queue));
+    /// `admission_limit` is set if commands wait because they were not admitted.
+    pub(super) fn expire(&mut self, node: &mut NodeContext, admission_limit: Option<usize>) {
         let overload_limit = leader_overload_limit(node).or(admission_limit);
         self.expire_forwarded(node, overload_limit);
         self.expire_own(node, overload_limit);
@@ -478,7 +483,7 @@ impl Commands {
 
     /// Rejects the queued commands that do not fit before their deadlines, if they have waited for
     /// some time, and the shortage will not end by itself.
-    fn reject_if_disk_stays_full(
+    pub(super) fn reject_if_disk_stays_full(
         &mut self,
         node: &mut NodeContext,
         max_space_wait: impl Fn(&NodeContext) -> Option<Duration>,
@@ -504,11 +509,20 @@ impl Commands {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        !self.own.is_empty() || !self.forwarded.is_empty() || self.overload.is_busy()
+        !self.own.is_empty() || !self.forwarded.is_empty()
     }
 
     pub(super) fn has_queued(&self) -> bool {
         !self.own.queue.is_empty() || !self.forwarded.is_empty()
+    }
+
+    /// Returns the number of commands that this server has passed on, and does not apply yet.
+    pub(super) fn on_their_way(&self, node: &NodeContext) -> usize {
+        node.requests.forwarded_commands() + self.own.appended_count()
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.lacks_space_since.is_some()
     }
 
     /// Takes the space for the next commands from `allowance`. Returns whether they fit.
@@ -533,7 +547,7 @@ impl Commands {
 }
 
 /// Returns the limit that the leader has reached, if it is overloaded.
-fn leader_overload_limit(node: &NodeContext) -> Option<usize> {
+pub(super) fn leader_overload_limit(node: &NodeContext) -> Option<usize> {
     match reached_limit(node) {
         Some(limit) if node.core.is_leader() => Some(limit),
         // A follower infers the overload from the requests that it has forwarded.

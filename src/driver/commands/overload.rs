@@ -7,10 +7,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::driver::context::NodeContext;
+use super::measurements::Measurements;
 
 #[derive(Debug, Default)]
-pub(super) struct Overload {
+pub(super) struct Shedding {
     /// Since when commands have waited for their admission without a break.
     held_since: Option<Instant>,
     /// Since when this server has had more work than it can do, also from other servers.
@@ -26,7 +26,6 @@ pub(super) struct Overload {
     last_loss: Option<Instant>,
     /// Until when jobs are short, because callers have left before their commands were applied.
     impatient_until: Option<Instant>,
-    is_published: bool,
 }
 
 /// What a job has done for the callers of this server.
@@ -39,7 +38,7 @@ pub(super) struct JobResult {
     pub(super) time: Duration,
 }
 
-impl Overload {
+impl Shedding {
     /// Records whether commands are left in the queue because they were not admitted.
     pub(super) fn set_held(&mut self, is_held: bool, now: Instant) {
         if is_held {
@@ -55,14 +54,14 @@ impl Overload {
 
     /// Returns whether the queue may lose commands before their deadline. A short wait is normal,
     /// and must not cancel the commands of an application that never awaits them.
-    pub(super) fn may_refuse(&self, node: &NodeContext) -> bool {
+    pub(super) fn may_refuse(&self, current: &Measurements) -> bool {
         let Some(since) = self.held_since else { return false };
-        self.is_shedding() || since + node.env.config.request_timeout / STANDING_PART <= node.now
+        self.is_shedding() || since + current.request_timeout / STANDING_PART <= current.now
     }
 
     /// Returns how long a command may wait for its admission, if this server sheds load.
-    pub(super) fn max_wait(&self, node: &NodeContext) -> Option<Duration> {
-        self.is_shedding().then(|| self.job_target(node) / 2)
+    pub(super) fn max_wait(&self, current: &Measurements) -> Option<Duration> {
+        self.is_shedding().then(|| self.job_target(current) / 2)
     }
 
     /// Returns whether commands were lost since this server last kept up.
@@ -71,41 +70,40 @@ impl Overload {
     }
 
     /// Returns how long a job of the state machine should take.
-    pub(super) fn job_target(&self, node: &NodeContext) -> Duration {
-        let is_impatient = self.impatient_until.is_some_and(|until| node.now < until);
+    pub(super) fn job_target(&self, current: &Measurements) -> Duration {
+        let is_impatient = self.impatient_until.is_some_and(|until| current.now < until);
         let part = if is_impatient { SHORT_JOB_PART } else { JOB_PART };
-        node.env.config.request_timeout / part
+        current.request_timeout / part
     }
 
     /// Records that a command is refused because it has waited for too long.
-    pub(super) fn command_late(&mut self, node: &NodeContext) {
+    pub(super) fn command_late(&mut self, current: &Measurements) {
         self.has_late_command = true;
-        self.command_lost(node);
+        self.command_lost(current);
     }
 
     /// Records that the overload has cost a command its result.
-    pub(super) fn command_lost(&mut self, node: &NodeContext) {
-        self.last_loss = Some(node.now);
-        node.shared.load.set_refuses_commands(true);
+    pub(super) fn command_lost(&mut self, current: &Measurements) {
+        self.last_loss = Some(current.now);
     }
 
     /// Records the end of a job.
-    pub(super) fn job_finished(&mut self, node: &NodeContext, job: JobResult) {
+    pub(super) fn job_finished(&mut self, current: &Measurements, job: JobResult) {
         // Short jobs say little, so several of them count as one. They follow a slow command, or
         // have reached a limit on their size.
         self.sample.served += job.served;
         self.sample.departed += job.departed;
         self.sample.time += job.time;
-        if self.sample_ends.is_some_and(|end| node.now < end) {
+        if self.sample_ends.is_some_and(|end| current.now < end) {
             return;
         }
 
-        let min_time = self.job_target(node) * 3 / 4;
-        self.sample_ends = Some(node.now + min_time);
+        let min_time = self.job_target(current) * 3 / 4;
+        self.sample_ends = Some(current.now + min_time);
         let sample = std::mem::take(&mut self.sample);
 
         // If a link is the bottleneck, commands are held although the state machine idles.
-        let was_busy = sample.time >= min_time / 2 || self.may_refuse(node);
+        let was_busy = sample.time >= min_time / 2 || self.may_refuse(current);
         let was_wasted = was_busy && 2 * sample.departed > sample.served;
         let has_late_command = std::mem::take(&mut self.has_late_command);
         if has_late_command || was_wasted {
@@ -113,10 +111,10 @@ impl Overload {
         }
 
         if was_wasted {
-            self.command_lost(node);
+            self.command_lost(current);
             if self.is_shedding() {
-                let duration = IMPATIENT_TIMEOUTS * node.env.config.request_timeout;
-                self.impatient_until = Some(node.now + duration);
+                let duration = IMPATIENT_TIMEOUTS * current.request_timeout;
+                self.impatient_until = Some(current.now + duration);
             }
         }
     }
@@ -130,53 +128,33 @@ impl Overload {
         self.lossy_jobs = 0;
     }
 
-    /// Ends the shedding after a calm period, and shows the overload in the status. The state
-    /// machine needs `committed_work` for its backlog.
-    pub(super) fn tick(&mut self, node: &NodeContext, committed_work: Duration) {
-        let period = node.env.config.request_timeout / CALM_PART;
-        if self.last_loss.is_some_and(|at| at + period <= node.now) {
+    /// Ends the shedding after a calm period, and returns whether this server is overloaded. The
+    /// state machine needs `committed_work` for its backlog.
+    pub(super) fn tick(&mut self, current: &Measurements, committed_work: Duration) -> bool {
+        let period = current.request_timeout / CALM_PART;
+        if self.last_loss.is_some_and(|at| at + period <= current.now) {
             self.last_loss = None;
             self.lossy_jobs = 0;
             self.has_late_command = false;
-            node.shared.load.set_refuses_commands(false);
         }
 
-        let has_backlog = committed_work >= self.job_target(node) / 2
-            && !node.shared.with_state(|state| state.is_catching_up || !state.has_joined);
+        let has_backlog = committed_work >= self.job_target(current) / 2;
         if has_backlog || self.is_held() {
-            self.saturated_since.get_or_insert(node.now);
+            self.saturated_since.get_or_insert(current.now);
         } else {
             self.saturated_since = None;
         }
-        let is_saturated = self.saturated_since.is_some_and(|since| since + period <= node.now);
-        self.publish(node, is_saturated || self.is_shedding());
+        let is_saturated = self.saturated_since.is_some_and(|since| since + period <= current.now);
+        is_saturated || self.is_shedding()
     }
 
-    /// Returns whether ticks are needed to end the overload.
-    pub(super) fn is_busy(&self) -> bool {
-        self.is_published || self.last_loss.is_some()
+    /// Returns whether a command was lost, and no calm period has passed since.
+    pub(super) fn has_recent_loss(&self) -> bool {
+        self.last_loss.is_some()
     }
 
     fn is_shedding(&self) -> bool {
         self.lossy_jobs >= LOSSY_JOBS
-    }
-
-    fn publish(&mut self, node: &NodeContext, is_overloaded: bool) {
-        if self.is_published == is_overloaded {
-            return;
-        }
-        self.is_published = is_overloaded;
-        node.shared.show(|status| status.is_overloaded = is_overloaded);
-
-        if is_overloaded {
-            tracing::warn!(
-                parent: &node.shared.span,
-                "overloaded: commands arrive faster than they are committed and applied; those \
-                 that would miss their deadline are rejected"
-            );
-        } else {
-            tracing::info!(parent: &node.shared.span, "no longer overloaded");
-        }
     }
 }
 
@@ -194,3 +172,39 @@ const CALM_PART: u32 = 5;
 /// The number of jobs with losses after which the shedding begins. A single event can affect
 /// three jobs, for example if many callers leave at once.
 const LOSSY_JOBS: u32 = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn after(start: &Measurements, seconds: u32) -> Measurements {
+        Measurements { now: start.now + seconds * SECOND, ..*start }
+    }
+
+    #[test]
+    fn shedding_begins_after_repeated_losses_and_ends_after_calm() {
+        let start = Measurements::idle();
+        for (lossy_jobs, departed, sheds) in [(3, 6, false), (4, 6, true), (9, 5, false)] {
+            let mut shedding = Shedding::default();
+            for job in 0..lossy_jobs {
+                let result = JobResult { served: 10, departed, time: SECOND };
+                shedding.job_finished(&after(&start, job), result);
+            }
+
+            let end = after(&start, lossy_jobs);
+            assert_eq!(shedding.tick(&end, Duration::ZERO), sheds, "{lossy_jobs}, {departed}");
+            assert!(!shedding.tick(&after(&end, 4), Duration::ZERO));
+        }
+    }
+
+    #[test]
+    fn only_a_standing_queue_loses_commands() {
+        let start = Measurements::idle();
+        let mut shedding = Shedding::default();
+        shedding.set_held(true, start.now);
+        assert!(!shedding.may_refuse(&start));
+        assert!(shedding.may_refuse(&after(&start, 1)));
+    }
+}

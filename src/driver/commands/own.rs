@@ -196,7 +196,7 @@ impl OwnCommands {
     }
 
     /// Returns the number of commands that are in a log, but not with the state machine yet.
-    pub(super) fn appended_count(&self) -> usize {
+    pub(crate) fn appended_count(&self) -> usize {
         self.appended.len()
     }
 

@@ -96,28 +96,28 @@ impl Queue {
     }
 
     /// Returns the caller of the command that is admitted next.
-    pub(super) fn first_caller(&self) -> Option<&ProposeCaller> {
+    pub(crate) fn first_caller(&self) -> Option<&ProposeCaller> {
         self.commands.front().map(|(_, caller)| caller)
     }
 
-    pub(super) fn last_caller(&self) -> Option<&ProposeCaller> {
+    pub(crate) fn last_caller(&self) -> Option<&ProposeCaller> {
         self.commands.back().map(|(_, caller)| caller)
     }
 
     /// Returns the size of the command that is admitted next, or 0.
-    pub(super) fn first_command_bytes(&self) -> usize {
+    pub(crate) fn first_command_bytes(&self) -> usize {
         self.commands.front().map_or(0, |(command, _)| command.len())
     }
 
     /// Returns the callers of the first commands, as far as these could share a proposal.
-    pub(super) fn next_callers(&self) -> impl Iterator<Item = &ProposeCaller> {
+    pub(crate) fn next_callers(&self) -> impl Iterator<Item = &ProposeCaller> {
         let kind = self.first_caller().map(|first| first.kind);
         let callers = self.commands.iter().map(|(_, caller)| caller);
         callers.take_while(move |caller| Some(caller.kind) == kind)
     }
 
     /// Fails the first command, together with the rest of its atomic batch.
-    pub(super) fn reject_first(&mut self, error: &ProposeError) {
+    pub(crate) fn reject_first(&mut self, error: &ProposeError) {
         while let Some((_, caller)) = self.commands.pop_front() {
             caller.respond(Err(error.clone()));
             if !self.first_caller().is_some_and(|next| next.continues_atomic_batch) {
@@ -184,11 +184,11 @@ impl Queue {
         self.commands.is_empty() && self.internal.is_empty()
     }
 
-    pub(super) fn command_count(&self) -> usize {
+    pub(crate) fn command_count(&self) -> usize {
         self.commands.len()
     }
 
-    pub(super) fn has_commands(&self) -> bool {
+    pub(crate) fn has_commands(&self) -> bool {
         !self.commands.is_empty()
     }
 

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::measurements::Measurements;
 use super::speed::Latency;
-use crate::driver::context::NodeContext;
 
 pub(super) struct SlowStart {
     /// A multiple of the recent number of unapplied commands.
@@ -39,11 +39,11 @@ impl SlowStart {
     }
 
     /// Records that the state machine has been measured while `unapplied` own commands existed.
-    pub(super) fn record_concurrency(&mut self, node: &NodeContext, unapplied: usize) {
+    pub(super) fn record_concurrency(&mut self, current: &Measurements, unapplied: usize) {
         let max_commands = (GROWTH * unapplied).max(BURST_COMMANDS);
-        if max_commands >= self.max_commands || self.valid_until <= node.now {
+        if max_commands >= self.max_commands || self.valid_until <= current.now {
             self.max_commands = max_commands;
-            self.valid_until = node.now + node.env.config.request_timeout;
+            self.valid_until = current.now + current.request_timeout;
         }
     }
 
@@ -91,13 +91,13 @@ impl SlowStart {
     }
 
     /// Returns how many own commands may be unapplied, if the next one has this size.
-    pub(super) fn limit(&self, node: &NodeContext, command_bytes: usize) -> usize {
+    pub(super) fn limit(&self, current: &Measurements, command_bytes: usize) -> usize {
         // The links can be trusted to carry one append message in time.
-        let per_append = node.env.config.max_append_bytes / command_bytes.max(1) as u64;
+        let per_append = current.max_append_bytes / command_bytes.max(1) as u64;
         let per_append = usize::try_from(per_append).unwrap_or(usize::MAX);
         let burst = per_append.clamp(MIN_BURST_COMMANDS, BURST_COMMANDS);
 
-        let proven = if node.now < self.valid_until { self.per_period } else { 0 };
+        let proven = if current.now < self.valid_until { self.per_period } else { 0 };
         self.max_commands.min(burst + proven)
     }
 

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
 use crate::driver::Driver;
-use crate::driver::features::joining::DiscoveryResponse;
 use crate::driver::next::ChangeRequest;
 use crate::driver::peers::replies::encode_progress;
 use crate::driver::peers::sent_requests::MAX_HOPS;
+use crate::driver::plain::Plain;
 use crate::driver::responder::{Completion, Responder};
-use crate::membership::{Intent, Member};
+use crate::membership::Intent;
 use crate::transport::{MessageBody, Rejection, Reply, Request, RequestBody, RequestId, Route};
 
 impl Driver {
@@ -23,17 +23,18 @@ impl Driver {
 
         // A server that wants to join must prove that it knows the join secret, if there is one. If
         // the check fails without a rejection to send, the request is dropped silently.
-        if let Err(response) = self.members.admission.check_secret(&self.node, &request) {
+        if let Err(response) = self.features.check_join_secret(&self.plain.node, &request) {
             if let Some(rejection) = response
                 && let Some(address) = joiner_address(&request.body)
             {
-                self.node.network.respond_to_joiner(id, address, Err(rejection));
+                self.plain.node.network.respond_to_joiner(id, address, Err(rejection));
             }
             return;
         }
 
         let timeout = Duration::from_millis(request.timeout_ms.into());
-        let deadline = self.node.now + timeout.min(self.node.env.config.request_timeout);
+        let deadline =
+            self.plain.node.now + timeout.min(self.plain.node.env.config.request_timeout);
 
         // The name of a route reads "sender to executor".
         match request.body.properties().route {
@@ -53,11 +54,12 @@ impl Driver {
         // before its removal, and a rejection would wrongly claim that it had no effect.
         let is_forwarded = from != request.id.origin;
         if is_forwarded && !self.is_member(from) {
-            self.members.admission.report_unknown(&self.node, from);
+            self.features.report_unknown_sender(&self.plain.node, from);
             return;
         }
 
-        let is_new = self.event_loop.deduplicator.accept(&request, self.node.core.term());
+        let is_new =
+            self.plain.event_loop.deduplicator.accept(&request, self.plain.node.core.term());
         if is_new {
             self.handle_request_for_leader(from, request, deadline);
         }
@@ -70,31 +72,31 @@ impl Driver {
         // Report an unknown outcome if this server may have executed the request in an earlier
         // term, and no longer remembers it.
         if self.may_be_forgotten_duplicate(&request) {
-            return self.node.respond_to(id, Err(Rejection::Unknown));
+            return self.plain.node.respond_to(id, Err(Rejection::Unknown));
         }
 
-        if !self.node.core.is_leader() {
+        if !self.plain.node.core.is_leader() {
             return self.forward_request(request);
         }
         // A request with side effects is addressed to the leader of one term. The leader of another
         // term must not execute it.
-        if request.is_outdated(self.node.core.term()) {
-            return self.node.respond_to(id, Err(Rejection::NotLeader));
+        if request.is_outdated(self.plain.node.core.term()) {
+            return self.plain.node.respond_to(id, Err(Rejection::NotLeader));
         }
 
         // This rejection tells the origin that its request had no effect. It must therefore follow
         // the check for forgotten duplicates, which may have had one.
         let members_only = request.body.properties().route == Route::MemberToLeader;
         if members_only && let Err(rejection) = self.require_member(id.origin, from) {
-            return self.node.respond_to(id, Err(rejection));
+            return self.plain.node.respond_to(id, Err(rejection));
         }
 
         // A read needs no round of heartbeats if its origin and this leader form a quorum.
         if let Some(index) = self.immediate_read_index(from, &request) {
             // The origin must apply the log up to `index` before it reads. Let the core send the
             // commit index without waiting for the next command.
-            self.node.core.note_awaited_commit();
-            return self.node.respond_to(id, Ok(Reply::ReadAt { index }));
+            self.plain.node.core.note_awaited_commit();
+            return self.plain.node.respond_to(id, Ok(Reply::ReadAt { index }));
         }
 
         self.execute_request(id, request.body, deadline);
@@ -104,12 +106,12 @@ impl Driver {
     /// `from`, the server that has delivered the request.
     fn require_member(&mut self, origin: NodeId, from: NodeId) -> Result<(), Rejection> {
         // The cluster may have removed the origin.
-        if let Some(rejection) = self.node.shared.refusal(origin) {
+        if let Some(rejection) = self.plain.node.shared.refusal(origin) {
             return Err(rejection);
         }
 
         if !self.is_member(origin) {
-            self.members.admission.report_unknown(&self.node, from);
+            self.features.report_unknown_sender(&self.plain.node, from);
             // The sender may retry, because a new leader may not know the newest member yet.
             return Err(Rejection::NotLeader);
         }
@@ -124,7 +126,7 @@ impl Driver {
         if !matches!(request.body, RequestBody::ReadIndex) || from != request.id.origin {
             return None;
         }
-        self.node.core.short_read(from.to_raft(), request.term)
+        self.plain.node.core.short_read(from.to_raft(), request.term)
     }
 
     /// Returns whether this server may have executed `request` without remembering it.
@@ -134,19 +136,21 @@ impl Driver {
     /// request.
     fn may_be_forgotten_duplicate(&self, request: &Request) -> bool {
         let is_direct = request.hops == MAX_HOPS;
-        let leads_in_term = self.node.core.is_leader() && self.node.core.term() == request.term;
-        let may_be_evicted = self.event_loop.deduplicator.may_have_evicted(request.term);
+        let leads_in_term =
+            self.plain.node.core.is_leader() && self.plain.node.core.term() == request.term;
+        let may_be_evicted = self.plain.event_loop.deduplicator.may_have_evicted(request.term);
         request.needs_deduplication() && is_direct && !leads_in_term && may_be_evicted
     }
 
     fn is_member(&self, id: NodeId) -> bool {
-        self.node.core.membership().all_members().any(|member| member.id == id)
+        self.plain.node.core.membership().all_members().any(|member| member.id == id)
     }
 
     /// Passes a validated request of another server to the component that executes it. A component
     /// may return a follow-up step for another component, which `pass` then runs.
     fn execute_request(&mut self, id: RequestId, body: RequestBody, deadline: Instant) {
-        let Self { node, commands, leadership, members, reads, snapshots, .. } = self;
+        let Self { plain, features } = self;
+        let Plain { node, commands, leadership, members, reads, .. } = plain;
         match body {
             RequestBody::Change { change, options } => {
                 let request = ChangeRequest {
@@ -156,24 +160,20 @@ impl Driver {
                     deadline,
                 };
                 let next = members.change(node, request);
-                self.pass(next);
+                plain.pass(next);
             }
             // The sender looks for a cluster to form or join.
-            RequestBody::Discover { sender, .. } => self.introduce(id, sender),
-            RequestBody::Join { member, .. } => {
-                // A new server needs a snapshot, so it is rejected if the state cannot be saved.
-                let save_error = snapshots.unreadable_state();
-                let next = members.add_joiner(node, id, member, deadline, save_error);
-                self.pass(next);
-            }
+            RequestBody::Discover { sender, .. } => features.introduce(node, id, sender),
+            RequestBody::Join { member, .. } => features.handle_join(plain, id, member, deadline),
             RequestBody::Propose { kind, commands: forwarded } => {
-                commands.queue_forwarded(node, id, kind, forwarded, deadline);
+                let margin = features.queue_margin(node);
+                commands.queue_forwarded(node, id, kind, forwarded, deadline, margin);
             }
             // The replication progress of the members, including their snapshot transfers.
             RequestBody::Progress => {
-                let progress = snapshots.add_progress(members.progress(node));
+                let progress = features.progress(plain);
                 let reply = Reply::Progress { progress: encode_progress(&progress) };
-                node.respond_to(id, Ok(reply));
+                plain.node.respond_to(id, Ok(reply));
             }
             RequestBody::ReadIndex => {
                 let read = Completion::read(Responder::remote(id));
@@ -181,20 +181,9 @@ impl Driver {
             }
             RequestBody::Transfer { to } => {
                 let next = leadership.transfer(node, to, Responder::remote(id), deadline);
-                self.pass(next);
+                plain.pass(next);
             }
         }
-    }
-
-    /// Responds to a server that looks for a cluster.
-    fn introduce(&mut self, id: RequestId, sender: Member) {
-        let Self { node, forming, members, .. } = self;
-        forming.note_searcher(node, &sender.address);
-
-        let DiscoveryResponse { reply, needs_approval } = forming.introduce(node, &sender);
-        let approved =
-            if needs_approval { members.admission.check_approval(node, &sender) } else { Ok(()) };
-        node.network.respond_to_joiner(id, sender.address, approved.map(|()| reply));
     }
 
     /// Forwards a request to the leader, which responds directly to the sender.
@@ -211,21 +200,21 @@ impl Driver {
         // membership, so the response goes to the address in its request.
         match joiner {
             Some(address) => {
-                self.node.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));
+                self.plain.node.network.respond_to_joiner(id, address, Err(Rejection::NotLeader));
             }
-            None => self.node.respond_to(id, Err(Rejection::NotLeader)),
+            None => self.plain.node.respond_to(id, Err(Rejection::NotLeader)),
         }
     }
 
     /// Sends the request of another server on to the leader, and returns whether it was sent.
     fn try_send_to_leader(&mut self, mut request: Request) -> bool {
         // Never send a request back to its origin.
-        let leader = self.node.network.leader(&self.node.core);
+        let leader = self.plain.node.network.leader(&self.plain.node.core);
         let Some(leader) = leader.filter(|leader| leader.id != Some(request.id.origin)) else {
             // A voter that has lost its disk requests to join as a new server. If that loss has
             // cost the quorum, only an operator can help, so the status must show it.
             if let RequestBody::Join { member, .. } = &request.body {
-                self.members.replacements.note_without_leader(&self.node, member);
+                self.features.note_join_without_leader(&self.plain.node, member);
             }
             return false;
         };
@@ -235,7 +224,7 @@ impl Driver {
             return false;
         }
         request.hops -= 1;
-        self.node.network.send(&leader, MessageBody::Request(request))
+        self.plain.node.network.send(&leader, MessageBody::Request(request))
     }
 }
 

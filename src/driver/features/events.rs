@@ -1,7 +1,66 @@
 //! The calls for features, and the results of their jobs.
 
+use crate::common::error_chain::Chain;
+use crate::common::id::LogId;
 use crate::driver::comparison_record::{ComparisonRecord, Report};
+use crate::driver::responder::{BootstrapResult, CheckResult, JoinResult, Responder};
+use crate::error::StopReason;
+use crate::membership::Member;
 use crate::storage::StorageError;
+use crate::transport::health::SurveyRequest;
+use crate::transport::probe::CleanupRequest;
+
+/// A call of a handle that a feature executes.
+#[derive(Debug)]
+pub(crate) enum FeatureCall {
+    /// The result is the response to the query with the number of the request.
+    AllowCleanup(CleanupRequest),
+    Bootstrap {
+        members: Vec<Member>,
+        token: String,
+        /// The position at which the log begins.
+        first: LogId,
+        responder: Responder<BootstrapResult>,
+    },
+    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "only restorations use it"))]
+    CheckUpload(Responder<CheckResult>),
+    Join {
+        addresses: Vec<String>,
+        responder: Responder<JoinResult>,
+    },
+    /// Requests a survey as the response to the query with this number.
+    Survey(u64, SurveyRequest),
+    /// Requests a test of the store of the witness on the other server. The first call of a series
+    /// returns the number that the later ones contain.
+    TestPeer(Option<u64>, Responder<(u64, PeerTestState)>),
+}
+
+impl FeatureCall {
+    /// Fails the call because the node has stopped.
+    pub(crate) fn fail(self, reason: StopReason) {
+        match self {
+            Self::Bootstrap { responder, .. } => responder.fail(reason),
+            Self::CheckUpload(responder) => responder.fail(Chain(&reason).to_string()),
+            Self::Join { responder, .. } => responder.fail(reason),
+            // These calls have no responder. Their callers time out.
+            Self::AllowCleanup(_) | Self::Survey(..) => {}
+            // The caller notices that the responder is dropped.
+            Self::TestPeer(..) => {}
+        }
+    }
+}
+
+/// The result of a feature's work outside the event loop.
+#[derive(Debug)]
+pub(crate) enum FeatureResult {
+    Comparison(ComparisonEvent),
+    OldDataDeleted(Result<Deletion, StorageError>),
+    /// All snapshots before this one were removed, unless there was an error.
+    Pruned(LogId, Result<(), PruneError>),
+    /// A pass of scrubbing has ended, and has found these corrupt snapshots.
+    Scrubbed(Vec<(LogId, StorageError)>),
+    Upload(UploadEvent),
+}
 
 /// What the other server of a pair has responded to requests for a test of the store.
 #[derive(Debug)]

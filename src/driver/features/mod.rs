@@ -1,13 +1,158 @@
-//! The features around plain Raft. Each one has a directory.
+//! The features around plain Raft. Each one has a directory, whose `mod.rs` says what it promises.
+//!
+//! | directory | promise |
+//! |---|---|
+//! | `autopilot` | The leader promotes learners that have caught up, and removes failed servers. |
+//! | `comparison` | A server whose state differs from that of a quorum is found and healed. |
+//! | `disk_space` | A server keeps running on a full disk, and an operator can free it. |
+//! | `failover` | A leader whose machine has vanished is replaced before an election timeout. |
+//! | `health` | Each server knows which members work, and whether it is ready itself. |
+//! | `joining` | Servers form one cluster, and only permitted and reachable servers join it. |
+//! | `log_time` | TTLs and sessions expire at the same position on all servers. |
+//! | `lost_disks` | A server that has lost its data never votes under its old id, and returns. |
+//! | `overload` | An overloaded cluster keeps its throughput, and refuses the excess early. |
+//! | `restore` | A backup replaces the state of all servers at the same position. |
+//! | `scrubbing` | Corrupt files are found and replaced while the server can still heal itself. |
+//! | `skip_ahead` | No position is used a second time after a disaster recovery. |
+//! | `sleep` | An idle group of a `Host` sends nothing. |
+//! | `versions` | The cluster activates a version when all members support it. |
+//! | `witness` | Two servers and a tiebreaker survive one failure. |
+//!
+//! A feature may use the components of plain Raft, but no other feature. [`Features`] owns them
+//! all. Its methods in `wiring` are the only calls of the event loop, and pass facts from one
+//! feature to another as arguments. The order of the calls matters, so this is no plugin trait.
 
-pub(super) mod comparison;
-pub(super) mod disk_space;
+use std::sync::Arc;
+
+mod comparison;
+mod disk_space;
 pub(super) mod events;
-pub(super) mod failover;
-pub(super) mod health;
+mod failover;
+mod health;
 pub(super) mod joining;
-pub(super) mod log_time;
+mod log_time;
 pub(super) mod lost_disks;
-pub(super) mod skip_ahead;
-pub(super) mod sleep;
+mod restore;
+mod skip_ahead;
+mod sleep;
+mod wiring;
 pub(super) mod witness;
+
+use self::comparison::Comparisons;
+use self::disk_space::Space;
+use self::failover::LeaderWatch;
+use self::health::HealthExchange;
+use self::joining::FIRST_LOG_ID;
+use self::joining::permit::Permit;
+use self::joining::state::Forming;
+use self::log_time::LogClock;
+use self::lost_disks::directory::Directory;
+use self::restore::Restore;
+use self::skip_ahead::SkipAhead;
+use self::sleep::state::Sleep;
+use self::witness::Witnessing;
+use super::apply::applier::Applier;
+use super::commands::backpressure::Backpressure;
+use super::comparison_record::ComparisonRecord;
+use super::context::NodeContext;
+use super::members::admission::JoinGate;
+use super::members::autopilot::Autopilot;
+use super::members::first_activation::FirstActivation;
+use super::members::replacements::PendingReplacements;
+use super::report::reporter::Source;
+use super::snapshots::Snapshots;
+use super::snapshots::full_followers::Relief;
+use super::snapshots::reclaim::Reclaim;
+use super::snapshots::scrub::Scrubber;
+use crate::common::id::LogId;
+use crate::runtime::Files;
+
+pub(super) struct Features {
+    autopilot: Autopilot,
+    backpressure: Backpressure,
+    comparisons: Comparisons,
+    directory: Directory,
+    first_activation: FirstActivation,
+    forming: Forming,
+    health: HealthExchange,
+    join_gate: JoinGate,
+    leader_watch: LeaderWatch,
+    log_time: LogClock,
+    reclaim: Reclaim,
+    relief: Relief,
+    replacements: PendingReplacements,
+    restore: Restore,
+    scrubber: Scrubber,
+    skip_ahead: Option<Box<SkipAhead>>,
+    sleep: Sleep,
+    space: Space,
+    witness: Witnessing,
+}
+
+/// What the start of a node has found for its features.
+pub(super) struct Found {
+    pub(super) comparisons: ComparisonRecord,
+    /// The position of a database whose log is lost.
+    pub(super) database_without_log: Option<LogId>,
+    pub(super) has_fingerprints: bool,
+    pub(super) log_directory: Option<Arc<dyn Files>>,
+    pub(super) permit: Permit,
+    pub(super) witness: Witnessing,
+}
+
+impl Features {
+    /// `applier` has replayed the entries that the state machine had applied before the start.
+    pub(super) fn new(
+        node: &mut NodeContext,
+        snapshots: &Snapshots,
+        applier: &Applier,
+        found: Found,
+    ) -> Self {
+        // If this server has rejoined under a new id and still keeps its old data, the status lists
+        // it among the lost disks.
+        let directory = Directory::new(node, found.log_directory);
+        node.report_lost_disks(Source::Directory, directory.lost_disks(node));
+
+        // If the replay has ended amid the upload of a backup, a snapshot would compact its first
+        // entries.
+        let mut restore = Restore::default();
+        restore.set_applied(applier.current_upload(), node.now);
+
+        let NodeContext { core, env, now, shared, .. } = &*node;
+        let has_history = core.last().index > FIRST_LOG_ID.index;
+        let cluster = shared.local().cluster;
+        Self {
+            autopilot: Autopilot::default(),
+            backpressure: Backpressure::new(node),
+            comparisons: Comparisons::new(
+                node,
+                found.comparisons,
+                found.has_fingerprints,
+                has_history,
+            ),
+            directory,
+            first_activation: FirstActivation::NoLeader,
+            forming: Forming::new(
+                cluster,
+                found.database_without_log,
+                found.permit,
+                core,
+                env,
+                *now,
+            ),
+            health: HealthExchange::default(),
+            join_gate: JoinGate::new(*now),
+            leader_watch: LeaderWatch::new(*now),
+            log_time: LogClock::default(),
+            reclaim: Reclaim::new(node),
+            relief: Relief::new(node),
+            replacements: PendingReplacements::default(),
+            restore,
+            scrubber: Scrubber::new(node),
+            skip_ahead: SkipAhead::new(node),
+            sleep: Sleep::new(env.incarnation),
+            space: Space::new(node, snapshots.disk_use(node)),
+            witness: found.witness,
+        }
+    }
+}

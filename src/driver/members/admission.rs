@@ -11,7 +11,7 @@ use crate::transport::{Rejection, Request, RequestBody, RequestId, Route};
 
 /// Applies the join policy, and reports rejected servers.
 #[derive(Debug)]
-pub(crate) struct JoinAdmission {
+pub(crate) struct JoinGate {
     /// The earliest time at which the next rejected server is reported. An unknown host can send
     /// any number of requests.
     next_join_report: Instant,
@@ -37,7 +37,7 @@ pub(crate) struct Joiner {
     pub(crate) deadline: Instant,
 }
 
-impl JoinAdmission {
+impl JoinGate {
     pub(crate) fn new(now: Instant) -> Self {
         Self { next_join_report: now, next_request_report: now, contacts: Vec::new() }
     }
@@ -88,7 +88,7 @@ impl JoinAdmission {
     }
 
     /// Records the request `number` to a joining server, which must respond before it is added.
-    pub(crate) fn contact(&mut self, number: u64, joiner: Joiner, limits: &Limits) {
+    pub(crate) fn begin_contact(&mut self, number: u64, joiner: Joiner, limits: &Limits) {
         if limits.max_joiner_contacts.is_full(self.contacts.len()) {
             self.contacts.remove(0);
         }

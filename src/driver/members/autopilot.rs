@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::common::id::NodeId;
-use crate::common::tick::Tick;
+use crate::common::tick::{Tick, duration_of_ticks};
 use crate::config::Config;
 use crate::core::{Core, MemberProgress};
 use crate::driver::catch_up_rounds::CatchUpRounds;
@@ -23,6 +23,20 @@ pub(crate) struct Autopilot {
 }
 
 impl Autopilot {
+    /// Returns whether this leader will change the members without a call.
+    pub(crate) fn has_duties(node: &NodeContext) -> bool {
+        let membership = node.core.membership();
+
+        // A change that waits for a failed server continues when the server returns.
+        let has_change = !membership.leaving.is_empty()
+            || membership.staging.iter().any(|id| !membership.is_standby(*id));
+        let is_blocked = membership.staging.iter().any(|id| node.has_failed(*id));
+
+        let will_remove = membership.autopilot.cleanup_dead_servers
+            && membership.members().any(|member| node.has_failed(member.id));
+        (has_change && !is_blocked) || will_remove
+    }
+
     /// Records the current state of the members, if this server leads.
     pub(crate) fn observe(&mut self, NodeContext { core, env, .. }: &NodeContext) {
         // Observations count only for one term. A server can lose its leadership and win it again
@@ -159,12 +173,6 @@ fn next_step_to_replace_leaving(membership: &Membership, learners: &Learners) ->
 
     // If no voter stays, a new one is promoted first, so that this leader has a successor.
     learners.caught_up.first().copied().map(Change::Promote)
-}
-
-/// Returns the duration of a number of ticks.
-pub(crate) fn duration_of_ticks(tick: Duration, count: u64) -> Duration {
-    let nanos = tick.as_nanos().saturating_mul(count.into());
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
 /// Returns the current state of a member. Time is counted in ticks, because these stop while this

@@ -1,4 +1,5 @@
-//! Limits the time for which a new cluster delays its readiness.
+//! Raises the active version of the cluster when all members support a newer one, unless it is
+//! pinned. Rolling upgrades depend on this. `src/membership` stores the versions.
 //!
 //! A new cluster has TTLs and the other later features only after all founders have announced their
 //! versions. So it does not report readiness before: a user who then stops a server would lose them
@@ -8,9 +9,17 @@ use std::time::Instant;
 
 use crate::driver::context::NodeContext;
 
+/// Returns whether this leader should raise the active version now.
+pub(crate) fn can_raise_version(node: &NodeContext) -> bool {
+    let membership = node.core.membership();
+    let host = node.env.host.as_ref();
+    let is_held = membership.is_version_held() || host.is_some_and(|host| host.is_version_held());
+    node.core.can_serve() && !is_held && membership.supported_version() != membership.version()
+}
+
 /// Decides when this server stops waiting for the first activation of a version.
 #[derive(Debug)]
-pub(super) enum FirstActivation {
+pub(crate) enum FirstActivation {
     /// This server has known no leader since its start, so no announcement was possible.
     NoLeader,
     /// The membership has had this `index` since this time.
@@ -21,7 +30,7 @@ pub(super) enum FirstActivation {
 
 impl FirstActivation {
     /// Ends the wait when the version is active, or the announcements make no progress.
-    pub(super) fn tick(&mut self, node: &NodeContext) {
+    pub(crate) fn tick(&mut self, node: &NodeContext) {
         match self {
             Self::Ended => return,
             Self::NoLeader if node.core.leader().is_none() => return,

@@ -3,61 +3,65 @@
 use std::time::Instant;
 
 use super::Members;
-use super::admission::Joiner;
-use super::moved::{Location, locate};
-use super::replacements::Verdict;
+use super::admission::{JoinGate, Joiner};
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::context::NodeContext;
 use crate::driver::next::{ChangeRequest, Next};
 use crate::driver::responder::{Completion, Responder};
-use crate::membership::{
-    Change, ChangeOptions, Intent, LostDiskStep, Member, MembershipError, Role,
-};
-use crate::results::event::{EventKind, JoinRejection};
-use crate::results::wire::ReplacementPending;
+use crate::membership::{Change, ChangeOptions, Intent, Member, MembershipError, Role};
+use crate::results::event::JoinRejection;
 use crate::transport::{MessageBody, Peer, RequestBody, RequestId};
 
-impl Members {
+/// What happens with a request to join.
+pub(crate) enum JoinStep {
+    /// The server may be added.
+    Add(Joiner),
+    /// The request is rejected, or waits until the server has responded at its address.
+    Other(Next),
+}
+
+impl JoinGate {
     /// Handles a request to join on the leader. `save_error` is set if this leader cannot save a
     /// snapshot. A new server needs one, so it is rejected in that case.
-    pub(crate) fn add_joiner(
+    pub(crate) fn handle_join(
         &mut self,
         node: &mut NodeContext,
         request_id: RequestId,
         member: Member,
         deadline: Instant,
         save_error: Option<&str>,
-    ) -> Next {
-        if let Err(rejection) = self.admission.check_approval(node, &member) {
+    ) -> JoinStep {
+        if let Err(rejection) = self.check_approval(node, &member) {
             node.network.respond_to_joiner(request_id, member.address, Err(rejection));
-            return Next::Nothing;
+            return JoinStep::Other(Next::Nothing);
         }
 
         if node.env.server.is_single {
-            self.admission.report(node, &member, JoinRejection::SingleServer);
+            self.report(node, &member, JoinRejection::SingleServer);
             let rejection = MembershipError::SingleServer.into_rejection();
             node.network.respond_to_joiner(request_id, member.address, Err(rejection));
-            return Next::Nothing;
+            return JoinStep::Other(Next::Nothing);
         }
 
         // A deposed leader may have outdated information, so send this error only after a quorum
         // has confirmed that this server still leads.
         if let Err(error) = check_joiner(node, member.id, save_error) {
             let responder = Responder::joiner(request_id, member.address);
-            return Next::Confirm(Completion::change(responder, Err(error)), deadline);
+            let rejection = Completion::change(responder, Err(error));
+            return JoinStep::Other(Next::Confirm(rejection, deadline));
         }
 
         let is_member = node.core.membership().member(member.id).is_some();
         let joiner = Joiner { id: request_id, member, deadline };
         if is_member {
             // The response to an earlier request may have been lost.
-            return self.admit(node, joiner);
+            return JoinStep::Add(joiner);
         }
 
-        // Check that the new server is reachable at its address. It is admitted when it responds.
+        // Check that the new server is reachable at its address. It is added when it responds.
         self.contact(node, joiner);
-        Next::Nothing
+        JoinStep::Other(Next::Nothing)
     }
 
     /// Contacts a joining server at its address before it is added. A server with a wrong address
@@ -77,144 +81,20 @@ impl Members {
         let peer = Peer { id: None, address: joiner.member.address.clone() };
         let request = node.new_request(body, joiner.deadline);
 
-        self.admission.contact(request.id.number, joiner, &node.env.config.limits);
+        self.begin_contact(request.id.number, joiner, &node.env.config.limits);
         node.network.send(&peer, MessageBody::Request(request));
-    }
-
-    /// Proposes to add a joining server, after this leader has checked that it is reachable.
-    pub(crate) fn admit(&mut self, node: &mut NodeContext, joiner: Joiner) -> Next {
-        let Joiner { id: request_id, member, deadline } = joiner;
-        let responder = Responder::joiner(request_id, member.address.clone());
-
-        // Another member may still have the address or the name of the joining server, typically
-        // its own old id from before a lost disk. That member must be removed or updated first.
-        match self.resolve_conflict(node, &member) {
-            Conflict::NoAction => {}
-            // The pending change may remove that member. If this leader's disk is slow, other
-            // servers have already reported the removal.
-            Conflict::AwaitsReplacement(..) if node.core.is_changing() => {
-                node.respond(responder, Err(MembershipError::InProgress));
-                return Next::Nothing;
-            }
-            Conflict::AwaitsReplacement(old, step) => {
-                let pending = ReplacementPending { address: member.address.clone(), old, step };
-                let rejection = pending.into_rejection();
-                node.network.respond_to_joiner(request_id, member.address, Err(rejection));
-                return Next::Nothing;
-            }
-            Conflict::Clearing(next) => {
-                // The conflict is being resolved, and the joining server retries.
-                node.respond(responder, Err(MembershipError::InProgress));
-                return next;
-            }
-        }
-
-        let intent = Intent::Plain(Change::Add(entry_for_joiner(node, member)));
-        let options = ChangeOptions::default();
-        self.change(node, ChangeRequest { intent, options, responder, deadline })
-    }
-
-    /// Frees the address and the name of a joining server, if another member still has them. That
-    /// member has either moved, or is the old id of the joining server, which has lost its data.
-    fn resolve_conflict(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
-        let Some((id, role)) = conflicting_member(node, joiner) else { return Conflict::NoAction };
-
-        match (locate(node, id), role) {
-            // The member may be healthy at another address, and then updates its entry itself.
-            (Location::Moved | Location::Unknown, _) => Conflict::Clearing(Next::Nothing),
-            (Location::Known, _) if !node.core.can_serve() => Conflict::NoAction,
-            (Location::Known, Role::Learner) => self.remove_learner(node, id, joiner.id),
-            (Location::Known, Role::Voter) => self.replace_voter(node, joiner),
-        }
-    }
-
-    /// Removes the learner that has the address or the name of a joining server.
-    ///
-    /// No quorum of this cluster depends on a learner, so it is normally removed at once. On a
-    /// multi-group `Host`, however, the same server can be a voter in other Raft groups, and each
-    /// of them must keep a quorum without it.
-    fn remove_learner(
-        &mut self,
-        node: &mut NodeContext,
-        learner: NodeId,
-        joiner: NodeId,
-    ) -> Conflict {
-        if let Some(conflict) = self.conflict_with_groups(node, learner) {
-            self.replacements.wait_for_groups(node, learner, joiner);
-            return conflict;
-        }
-        if may_have_unapplied_assignments(node) {
-            return Conflict::Clearing(Next::Nothing);
-        }
-        Conflict::Clearing(self.propose_learner_removal(node, learner))
-    }
-
-    /// Returns why a joining server must wait, if a Raft group of the `Host` may need `learner` for
-    /// its quorum. Returns `None` without a `Host`.
-    fn conflict_with_groups(&self, node: &NodeContext, learner: NodeId) -> Option<Conflict> {
-        // The other servers report whether their replicas work. Check the groups twice: first a
-        // missing report counts as a failure, and then as a success.
-        let reported_health = |server| self.replacements.replicas_work(node, learner, server);
-        let is_safe = node.env.server.check_groups(|groups| {
-            groups.can_lose(learner, &|server| reported_health(server).unwrap_or(false))
-        });
-        let may_be_safe = node.env.server.check_groups(|groups| {
-            groups.can_lose(learner, &|server| reported_health(server).unwrap_or(true))
-        });
-
-        if is_safe {
-            None
-        } else if may_be_safe {
-            // Only reports are missing, so the joining server simply retries.
-            Some(Conflict::Clearing(Next::Nothing))
-        } else {
-            Some(Conflict::AwaitsReplacement(learner, LostDiskStep::GroupsNeedIt))
-        }
-    }
-
-    /// Proposes to remove a learner, and records an event if that cancels a planned change.
-    fn propose_learner_removal(&mut self, node: &mut NodeContext, learner: NodeId) -> Next {
-        // If the learner was to take over from leaving members, its removal cancels that plan.
-        let membership = node.core.membership();
-        let cancels_target = membership.is_staging(learner) && !membership.leaving.is_empty();
-
-        // The removal may be rejected. It was proposed only if it has become the pending change.
-        let was_changing = self.is_changing();
-        let next = self.change_as_leader(node, Change::Remove(learner));
-        let is_proposed = !was_changing && self.is_changing();
-        if cancels_target && is_proposed {
-            node.shared.record(EventKind::TargetCancelled { id: learner });
-        }
-        next
-    }
-
-    /// Removes the voter at the address of a joining server, when `replacements.rs` permits it.
-    fn replace_voter(&mut self, node: &mut NodeContext, joiner: &Member) -> Conflict {
-        // A replica of a group is never replaced here. Its `Host` assigns a new replica instead.
-        if node.env.host.is_some() {
-            return Conflict::NoAction;
-        }
-
-        let old = match node.core.membership().member_at(&joiner.address) {
-            Some(member) if member.id != joiner.id => member.id,
-            _ => return Conflict::NoAction,
-        };
-
-        if let Verdict::Wait(step) = self.replacements.handle_join(node, old, joiner) {
-            return Conflict::AwaitsReplacement(old, step);
-        }
-        Conflict::Clearing(self.change_without_caller(node, Intent::Vacate(old)))
     }
 }
 
-/// What happens if a member already has the address or the name of a joining server.
-enum Conflict {
-    /// There is no such member, or it stays and the request to join is rejected.
-    NoAction,
-    /// This member has lost its disk, but cannot be removed yet.
-    AwaitsReplacement(NodeId, LostDiskStep),
-    /// The member is being removed or updated, and the joining server must retry.
-    Clearing(Next),
+/// Proposes to add a joining server, after this leader has checked that it is reachable.
+pub(crate) fn add(node: &mut NodeContext, members: &mut Members, joiner: Joiner) -> Next {
+    let Joiner { id: request_id, member, deadline } = joiner;
+    let responder = Responder::joiner(request_id, member.address.clone());
+    let intent = Intent::Plain(Change::Add(entry_for_joiner(node, member)));
+    members.change(
+        node,
+        ChangeRequest { intent, options: ChangeOptions::default(), responder, deadline },
+    )
 }
 
 /// Returns the membership entry for a joining server. If an operator has already added the server,
@@ -238,14 +118,6 @@ fn initial_version(node: &NodeContext, supported: Version) -> Version {
     if is_witness_version_active { supported } else { supported.without_witness() }
 }
 
-/// Returns whether this log assigns the Raft groups of a `Host` to servers, and may have an entry
-/// that is not applied yet. Such an entry can give a server a group that no check has seen.
-fn may_have_unapplied_assignments(node: &NodeContext) -> bool {
-    let is_applied = node.core.applied().index == node.core.last().index;
-    // Here, `check_groups` only limits the condition to a `Host`.
-    !node.env.server.check_groups(|_| is_applied)
-}
-
 /// Returns an error if the state of the cluster does not permit this server to join.
 fn check_joiner(
     node: &NodeContext,
@@ -260,22 +132,6 @@ fn check_joiner(
     // A removed id can never join, so it must not wait for the member at its address, or evict it.
     let is_used = node.core.membership().removal(id).is_some() || has_acknowledged(node, id);
     if is_used { Err(MembershipError::UsedId { id }) } else { Ok(()) }
-}
-
-/// Returns the other member with the address of a joining server, or a silent one with its
-/// name.
-fn conflicting_member(node: &NodeContext, joiner: &Member) -> Option<(NodeId, Role)> {
-    let membership = node.core.membership();
-    if let Some(holder) = membership.member_at(&joiner.address)
-        && holder.id != joiner.id
-    {
-        return Some((holder.id, holder.role));
-    }
-
-    let holder = membership.members().find(|member| {
-        member.has_name_of(joiner) && !node.core.health().is_heard(member.id.to_raft())
-    })?;
-    Some((holder.id, holder.role))
 }
 
 /// Returns whether a server is known to have acknowledged entries under this id. If such a

@@ -1,48 +1,45 @@
-//! Membership changes. Callers and joining servers (`admission.rs`, `joiners.rs`) request them, and
-//! in each tick also `autopilot.rs` and `own_entry.rs`. The leader plans a change with the rules in
-//! `src/membership`, proposes it through the core, and keeps its caller in `changes.rs`. The caller
-//! receives the result after the commit is durable, when the status contains the new membership.
-//! After a change of the voters, a quorum of the new ones must also confirm it. `moved.rs` finds
-//! members with another address, and `replacements.rs` replaces voters that have lost their data.
-//! `first_activation.rs` delays the readiness of a new cluster until it has its usual version.
+//! Membership changes. The leader plans a change with the rules in `src/membership`, proposes it
+//! through the core, and keeps its caller in `changes.rs`. The caller receives the result after the
+//! commit is durable, when the status contains the new membership. After a change of the voters, a
+//! quorum of the new ones must also confirm it.
+//!
+//! Each server keeps its `own_entry.rs` up to date, and `moved.rs` finds members that run at
+//! another address.
 
-mod admission;
-mod autopilot;
+use std::time::Duration;
+
+pub(super) mod admission;
+pub(super) mod autopilot;
 mod changes;
-mod first_activation;
-mod joiners;
-mod moved;
+pub(super) mod conflicts;
+pub(super) mod first_activation;
+pub(super) mod joiners;
+pub(super) mod moved;
 mod own_entry;
-mod replacements;
+pub(super) mod replacements;
 
-use self::admission::JoinAdmission;
-use self::autopilot::{Autopilot, duration_of_ticks};
 use self::changes::MembershipChanges;
-use self::first_activation::FirstActivation;
 use self::moved::{Location, locate};
 use self::own_entry::{OwnEntry, wanted_entry};
-use self::replacements::PendingReplacements;
 use super::context::NodeContext;
 use super::next::{ChangeRequest, Next};
 use super::peers::replies::change_result;
-use super::report::reporter::Source;
 use super::responder::{ChangeResult, Completion, Responder};
 use crate::common::id::NodeId;
+use crate::common::tick::duration_of_ticks;
 use crate::core::{ChangeOutcome, MemberProgress};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::MembershipError::{AddressTaken, NameTaken};
-use crate::membership::{Change, ChangeOptions, ChangeRecord, Intent, Membership, MembershipError};
+use crate::membership::{
+    Change, ChangeOptions, ChangeRecord, Intent, Membership, MembershipError, ServerHealth,
+};
 use crate::results::event::EventKind;
 use crate::results::status::Progress;
 use crate::transport::RequestBody;
 
 /// The component of the driver that changes the membership.
 pub(super) struct Members {
-    pub(super) admission: JoinAdmission,
-    pub(super) autopilot: Autopilot,
-    pub(super) replacements: PendingReplacements,
     changes: MembershipChanges,
-    first_activation: FirstActivation,
     own_entry: OwnEntry,
 }
 
@@ -51,14 +48,7 @@ type Plan = Result<Option<ChangeRecord>, MembershipError>;
 
 impl Members {
     pub(super) fn new(node: &NodeContext) -> Self {
-        Self {
-            admission: JoinAdmission::new(node.now),
-            autopilot: Autopilot::default(),
-            replacements: PendingReplacements::default(),
-            changes: MembershipChanges::default(),
-            first_activation: FirstActivation::NoLeader,
-            own_entry: OwnEntry::new(node.now),
-        }
+        Self { changes: MembershipChanges::default(), own_entry: OwnEntry::new(node.now) }
     }
 
     /// Changes the membership, on this server or through the leader. Without a leader, the handle
@@ -202,15 +192,8 @@ impl Members {
         }
     }
 
-    /// Handles the deadlines of joining servers, of replacements and of the pending change.
+    /// Handles the deadline of the pending change.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
-        self.admission.expire(node);
-
-        for (old, probe) in self.replacements.tick(node) {
-            node.send_probes(probe, |member| member.id != old);
-        }
-        node.report_lost_disks(Source::Members, self.replacements.lost_disks(node));
-
         if let Some(completion) = self.changes.expire(node.now) {
             node.complete(completion);
         }
@@ -221,7 +204,7 @@ impl Members {
     }
 
     /// Makes a change that the leader itself has decided on.
-    fn change_as_leader(&mut self, node: &mut NodeContext, change: Change) -> Next {
+    pub(super) fn change_as_leader(&mut self, node: &mut NodeContext, change: Change) -> Next {
         let intent = match change {
             Change::Remove(_) | Change::Replace { .. } => Intent::RemoveFailed(change),
             _ => Intent::Plain(change),
@@ -229,27 +212,9 @@ impl Members {
         self.change_without_caller(node, intent)
     }
 
-    fn change_without_caller(&mut self, node: &mut NodeContext, intent: Intent) -> Next {
+    pub(super) fn change_without_caller(&mut self, node: &mut NodeContext, intent: Intent) -> Next {
         let deadline = node.now + node.env.config.request_timeout;
         self.change(node, ChangeRequest::of_leader(intent, deadline))
-    }
-
-    /// Promotes learners that have caught up, and removes servers that have failed.
-    pub(super) fn run_autopilot(&mut self, node: &mut NodeContext) -> Next {
-        match self.autopilot.next_change(node) {
-            Some(change) if !self.is_changing() => self.change_as_leader(node, change),
-            _ => Next::Nothing,
-        }
-    }
-
-    /// Raises the active version of the cluster if all members support a newer one. Every server
-    /// calls this at each tick, and also finds out here whether it still waits for that.
-    pub(super) fn raise_version(&mut self, node: &mut NodeContext) -> Next {
-        self.first_activation.tick(node);
-        if !can_raise_version(node) {
-            return Next::Nothing;
-        }
-        self.change_as_leader(node, Change::RaiseVersion)
     }
 
     /// Updates the name, address, metadata and version of this server in the membership.
@@ -267,61 +232,38 @@ impl Members {
         self.request_change(node, request)
     }
 
-    /// Returns the replication progress of all members, without the byte counts of snapshot
-    /// transfers. The list is empty unless this server leads.
-    pub(super) fn progress(&mut self, node: &NodeContext) -> Vec<Progress> {
-        if !node.core.is_leader() {
-            return Vec::new();
-        }
-
-        self.autopilot.observe(node);
-        let members = node.core.membership().all_members();
-        members.filter_map(|member| self.progress_of(node, member.id)).collect()
-    }
-
-    fn progress_of(&self, node: &NodeContext, id: NodeId) -> Option<Progress> {
-        let raft_id = id.to_raft();
-        let MemberProgress { matched, receives_snapshot, .. } = node.core.progress(raft_id)?;
-        let (health, unchanged_for) = self.autopilot.health(id);
-        let silent_ticks = node.core.health().unheard_ticks(raft_id);
-
-        Some(Progress {
-            id,
-            matched,
-            matched_term: node.core.term_of(matched),
-            recently_active: node.core.health().is_heard(raft_id),
-            silent_for: duration_of_ticks(node.env.config.tick, silent_ticks),
-            health,
-            unchanged_for,
-            snapshot: receives_snapshot,
-            sent_bytes: 0,
-            snapshot_bytes: 0,
-        })
-    }
-
     pub(super) fn is_changing(&self) -> bool {
         self.changes.is_pending()
     }
 
     pub(super) fn is_busy(&self, node: &NodeContext) -> bool {
-        self.is_changing()
-            || self.admission.is_contacting()
-            || wanted_entry(&node.core, &node.env).is_some()
+        self.is_changing() || wanted_entry(&node.core, &node.env).is_some()
     }
+}
 
-    /// Returns whether this leader will change the membership without a call.
-    pub(super) fn has_duties(node: &NodeContext) -> bool {
-        let membership = node.core.membership();
+/// Returns the replication progress of a member, without the byte counts of a snapshot transfer.
+/// `health` has been the member's health for the time `unchanged_for`.
+pub(super) fn progress_of(
+    node: &NodeContext,
+    id: NodeId,
+    (health, unchanged_for): (ServerHealth, Duration),
+) -> Option<Progress> {
+    let raft_id = id.to_raft();
+    let MemberProgress { matched, receives_snapshot, .. } = node.core.progress(raft_id)?;
+    let silent_ticks = node.core.health().unheard_ticks(raft_id);
 
-        // A change that waits for a failed server continues when the server returns.
-        let has_change = !membership.leaving.is_empty()
-            || membership.staging.iter().any(|id| !membership.is_standby(*id));
-        let is_blocked = membership.staging.iter().any(|id| node.has_failed(*id));
-
-        let will_remove = membership.autopilot.cleanup_dead_servers
-            && membership.members().any(|member| node.has_failed(member.id));
-        can_raise_version(node) || (has_change && !is_blocked) || will_remove
-    }
+    Some(Progress {
+        id,
+        matched,
+        matched_term: node.core.term_of(matched),
+        recently_active: node.core.health().is_heard(raft_id),
+        silent_for: duration_of_ticks(node.env.config.tick, silent_ticks),
+        health,
+        unchanged_for,
+        snapshot: receives_snapshot,
+        sent_bytes: 0,
+        snapshot_bytes: 0,
+    })
 }
 
 /// Plans a change, and checks that the cluster continues to work afterwards.
@@ -396,13 +338,6 @@ fn announcement(intent: &Intent) -> Option<EventKind> {
         }
         Intent::Plain(_) | Intent::Witness(_) => None,
     }
-}
-
-fn can_raise_version(node: &NodeContext) -> bool {
-    let membership = node.core.membership();
-    let host = node.env.host.as_ref();
-    let is_held = membership.is_version_held() || host.is_some_and(|host| host.is_version_held());
-    node.core.can_serve() && !is_held && membership.supported_version() != membership.version()
 }
 
 /// Returns whether a caller requests, without force, to remove a server that is already removed.

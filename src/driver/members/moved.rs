@@ -4,7 +4,7 @@ use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
 
 /// Returns whether a member still runs at the address in the membership.
-pub(super) fn locate(node: &NodeContext, id: NodeId) -> Location {
+pub(crate) fn locate(node: &NodeContext, id: NodeId) -> Location {
     let membership = node.core.membership();
 
     // This server knows its own address from its configuration.
@@ -30,7 +30,7 @@ pub(super) fn locate(node: &NodeContext, id: NodeId) -> Location {
 
 /// Whether a member runs at the address in the membership, as far as this leader knows.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Location {
+pub(crate) enum Location {
     /// It runs there, or does not respond.
     Known,
     /// It runs at another address.

@@ -12,9 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::autopilot::duration_of_ticks;
 use crate::common::id::NodeId;
-use crate::common::tick::Tick;
+use crate::common::tick::{Tick, duration_of_ticks};
 use crate::common::version::Version;
 use crate::core::witness::WitnessVote;
 use crate::driver::context::NodeContext;
@@ -52,7 +51,7 @@ struct ReplacementRequest {
 
 /// The leader's response to a server without data.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// The old voter may be removed now.
     Replace,
     Wait(LostDiskStep),
@@ -79,7 +78,7 @@ impl PendingReplacements {
     ///
     /// That voter has probably lost its disk, but the disk may also just not be mounted yet. So the
     /// server must keep asking for a waiting time. Returns whether `old` may be removed now.
-    pub(super) fn handle_join(
+    pub(crate) fn handle_join(
         &mut self,
         node: &NodeContext,
         old: NodeId,
@@ -136,7 +135,7 @@ impl PendingReplacements {
     /// Records that the learner `old` has lost its disk, but that groups of the `Host` still count
     /// on it. The probes inform all servers. Otherwise, a group that is moving a replica to this
     /// server would wait for the server forever, while the server waits for the group.
-    pub(super) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
+    pub(crate) fn wait_for_groups(&mut self, node: &NodeContext, old: NodeId, joiner: NodeId) {
         let mut request = ReplacementRequest::new(joiner, node.core.term(), node.core.now());
         request.step = LostDiskStep::GroupsNeedIt;
 
@@ -150,7 +149,7 @@ impl PendingReplacements {
 
     /// Returns whether `server` has recently reported that its replicas work in the groups of
     /// `old`, or `None` if there is no such report.
-    pub(super) fn replicas_work(
+    pub(crate) fn replicas_work(
         &self,
         node: &NodeContext,
         old: NodeId,
@@ -223,7 +222,7 @@ impl PendingReplacements {
 
     /// Drops outdated requests and reports. Returns the probes that are due, each with the old
     /// voter that it concerns. The caller sends each probe to all other members.
-    pub(super) fn tick(&mut self, node: &NodeContext) -> Vec<(NodeId, ReplacementMessage)> {
+    pub(crate) fn tick(&mut self, node: &NodeContext) -> Vec<(NodeId, ReplacementMessage)> {
         let now = node.core.now();
         let election_ticks = node.env.ticks.election as u64;
 
@@ -245,7 +244,7 @@ impl PendingReplacements {
     }
 
     /// Returns what each server without data waits for.
-    pub(super) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
+    pub(crate) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
         let membership = node.core.membership();
         let requested = self.requests.iter().map(|(old, request)| (old, request.step));
         let reported = self.reported_steps.iter().map(|(old, report)| (old, report.step));

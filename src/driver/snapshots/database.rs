@@ -13,7 +13,7 @@ use crate::driver::context::NodeContext;
 
 /// Tracks the checkpoints of a database.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Database {
+pub(crate) struct Database {
     /// The position of the newest file if it is a checkpoint, or `None` if it is a copy.
     newest_checkpoint: Option<LogId>,
     /// The number of checkpoints that must follow before the store deletes the last copy. They are

@@ -25,6 +25,7 @@ use crate::driver::jobs::spawn_job;
 use crate::driver::responder::{ExportResult, Responder};
 use crate::membership::Membership;
 use crate::results::event::EventKind;
+use crate::runtime::ByteReader;
 use crate::storage::SnapshotMeta;
 use crate::transport::{MessageBody, RaftKind, RaftMessage};
 
@@ -66,13 +67,12 @@ impl Snapshots {
             return;
         }
 
-        if !self.source.has_state_in_file(node) || self.upkeep.lacks_space() {
+        if !self.source.has_state_in_file(node) || self.disk.lacks_space() {
             return self.send_database(node, to);
         }
         match node.core.snapshot().cloned() {
             Some(meta) if meta.log_id.index > paused_at && !self.schedule.must_replace() => {
-                let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
-                self.start_transfer(node, to, meta, body);
+                self.send_file(node, to, meta);
             }
             _ if self.callers.is_empty() => self.request(node, Responder::None),
             _ => {}
@@ -116,7 +116,7 @@ impl Snapshots {
         }
 
         // A stream does not use the disk, so the pause after a full one does not apply.
-        let lacks_space = self.upkeep.lacks_space();
+        let lacks_space = self.disk.lacks_space();
         if !lacks_space && self.must_wait(node) {
             return None;
         }
@@ -128,10 +128,15 @@ impl Snapshots {
         Some(ApplyTask::Export(meta, copies, unknown_size))
     }
 
-    /// Passes a captured state to the request for which it was captured.
-    pub(in crate::driver) fn exported(&mut self, node: &mut NodeContext, captures: Captures) {
+    /// Passes a captured state to the request for which it was captured. Returns the capture if it
+    /// is an [offer](Self::request_offer), together with its receiver.
+    pub(in crate::driver) fn exported(
+        &mut self,
+        node: &mut NodeContext,
+        captures: Captures,
+    ) -> Option<(RaftId, Captures)> {
         self.schedule.end_capture();
-        if !self.upkeep.lacks_space() {
+        if !self.disk.lacks_space() {
             self.clear_problem(node);
         }
 
@@ -139,14 +144,13 @@ impl Snapshots {
             Some(Request::Backup { responder, .. }) => {
                 responder.respond_locally(Ok(Export::Live(captures)));
             }
-            Some(Request::Relief { to }) => self.send_capture_if_helpful(node, to, captures),
+            Some(Request::Offer { to }) => return Some((to, captures)),
             Some(Request::Transfer { to }) => {
                 let Captures { meta, mut readers } = captures;
                 if let Some(reader) = readers.pop()
                     && has_member(&meta, to)
                 {
-                    self.live.add(node, to, meta, reader);
-                    self.send_database(node, to);
+                    self.send_capture(node, to, meta, reader);
                 } else {
                     node.core.handle_snapshot_sent(to, false);
                 }
@@ -154,6 +158,7 @@ impl Snapshots {
             // The upload has ended before the file was written.
             Some(Request::File) | None => {}
         }
+        None
     }
 
     /// Serves all requests with the newest snapshot, unless it is a checkpoint or outdated.
@@ -161,7 +166,7 @@ impl Snapshots {
         if self.exports.is_empty() || !self.source.has_state_in_file(node) {
             return;
         }
-        if self.upkeep.lacks_space() {
+        if self.disk.lacks_space() {
             return;
         }
         let Some(meta) = node.core.snapshot().cloned() else { return };
@@ -171,10 +176,9 @@ impl Snapshots {
                 Request::Backup { responder, .. } => {
                     responder.respond_locally(Ok(Export::Stored(meta.clone())));
                 }
-                Request::File | Request::Relief { .. } => {}
+                Request::File | Request::Offer { .. } => {}
                 Request::Transfer { to } if has_member(&meta, to) => {
-                    let body = TransferBody::Stored(node.env.snapshots.clone());
-                    self.start_transfer(node, to, meta.clone(), body);
+                    self.send_file(node, to, meta.clone());
                 }
                 Request::Transfer { to } => node.core.handle_snapshot_sent(to, false),
             }
@@ -203,8 +207,7 @@ impl Snapshots {
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
             let has_state = self.source.has_state_in_file(node);
             if has_state && node.core.snapshot() == Some(&meta) && !self.stays_corrupt() {
-                let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
-                self.start_transfer(node, to, meta, body);
+                self.send_file(node, to, meta);
             } else {
                 self.send_database(node, to);
                 self.export_file(node);
@@ -215,7 +218,7 @@ impl Snapshots {
     /// Streams the state to the new members, if the snapshot file that would list them does not
     /// fit on the disk. Call this once per tick.
     pub(in crate::driver) fn stream_to_new_members(&mut self, node: &mut NodeContext) {
-        if !self.upkeep.lacks_space() || node.shared.fence.is_closed() {
+        if !self.disk.lacks_space() || node.shared.fence.is_closed() {
             return;
         }
         let Some(newest) = node.core.snapshot().cloned() else { return };
@@ -234,7 +237,41 @@ impl Snapshots {
 
     /// Returns whether the newest file is unreadable, and its replacement does not fit.
     fn stays_corrupt(&self) -> bool {
-        self.schedule.must_replace() && self.upkeep.lacks_space()
+        self.schedule.must_replace() && self.disk.lacks_space()
+    }
+
+    /// Requests a capture that the follower `to` may get, depending on its size.
+    pub(crate) fn request_offer(&mut self, to: RaftId) {
+        self.exports.add(Request::Offer { to });
+    }
+
+    pub(crate) fn has_pending_exports(&self) -> bool {
+        !self.exports.is_empty()
+    }
+
+    /// Returns whether a further transfer may read the database.
+    pub(crate) fn may_stream(&self, node: &NodeContext) -> bool {
+        !self.live.is_full(node.now)
+    }
+
+    pub(crate) fn receivers(&self) -> impl Iterator<Item = RaftId> {
+        self.transfers.receivers()
+    }
+
+    pub(crate) fn send_file(&mut self, node: &mut NodeContext, to: RaftId, meta: SnapshotMeta) {
+        let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
+        self.start_transfer(node, to, meta, body);
+    }
+
+    pub(crate) fn send_capture(
+        &mut self,
+        node: &mut NodeContext,
+        to: RaftId,
+        meta: SnapshotMeta,
+        state: ByteReader,
+    ) {
+        self.live.add(node, to, meta, state);
+        self.send_database(node, to);
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
@@ -324,7 +361,7 @@ impl Snapshots {
         let reason = format!("the state at {at} cannot be read: {reason}");
         self.schedule.store_failed(node.now);
         // Otherwise, a full disk would exempt the next capture from this delay.
-        self.upkeep.full_disk_failures = 0;
+        self.disk.full_disk_failures = 0;
         node.shared.count_snapshot_failure();
         node.shared.record(EventKind::SnapshotFailed { reason });
     }
@@ -347,7 +384,7 @@ impl Snapshots {
 
 /// Returns whether the membership in a snapshot contains a server. The server may have been removed
 /// since Raft requested the snapshot for it, and would then reject the snapshot.
-pub(super) fn has_member(meta: &SnapshotMeta, raft_id: RaftId) -> bool {
+pub(crate) fn has_member(meta: &SnapshotMeta, raft_id: RaftId) -> bool {
     let membership = Membership::decode(meta.system.clone()).unwrap_or_default();
     membership.all_members().any(|member| member.id.to_raft() == raft_id)
 }

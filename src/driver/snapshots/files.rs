@@ -10,7 +10,7 @@ use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
 
 /// Transfers and backups read the newest file. Writing a file is expensive for a large state.
-pub(super) struct Files {
+pub(crate) struct Files {
     /// The size of the state in the newest file, and the time to write or to restore it.
     pub(super) cost: Cost,
 }

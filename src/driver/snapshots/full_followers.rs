@@ -4,105 +4,118 @@
 //! The leader keeps its log, so nothing is lost if the snapshot does not fit either. The follower
 //! replaces its own log only when the snapshot is durable, as after any other transfer.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Snapshots;
 use super::exports::has_member;
-use super::pending_exports::Request;
 use super::results::Captures;
-use super::send::TransferBody;
 use super::source::Source;
 use crate::common::id::RaftId;
 use crate::driver::context::NodeContext;
 use crate::storage::SnapshotMeta;
 
-impl Snapshots {
+pub(crate) struct Relief {
+    /// The earliest time at which the state is offered to full followers.
+    next_relief: Instant,
+}
+
+impl Relief {
+    pub(crate) fn new(node: &NodeContext) -> Self {
+        Self { next_relief: node.now }
+    }
+
     /// Sends the state to the full followers that it would help. Call this once per tick.
-    pub(in crate::driver) fn relieve_full_followers(&mut self, node: &mut NodeContext) {
-        if node.now < self.upkeep.next_relief || !self.exports.is_empty() {
+    pub(crate) fn relieve_full_followers(
+        &mut self,
+        node: &mut NodeContext,
+        snapshots: &mut Snapshots,
+    ) {
+        if node.now < self.next_relief || snapshots.has_pending_exports() {
             return;
         }
 
         for follower in stuck_followers(node) {
-            if self.source.has_state_in_file(node) {
-                self.send_file_if_helpful(node, follower);
-            } else if !self.live.is_full(node.now) && may_need_capture(node, follower) {
+            if snapshots.source.has_state_in_file(node) {
+                self.send_file_if_helpful(node, snapshots, follower);
+            } else if snapshots.may_stream(node) && may_need_capture(node, follower) {
                 // Only a capture shows the size of a database.
-                self.exports.add(Request::Relief { to: follower });
-                self.upkeep.next_relief = node.now + CAPTURE_INTERVAL;
+                snapshots.request_offer(follower);
+                self.next_relief = node.now + CAPTURE_INTERVAL;
             }
         }
     }
 
     /// Sends the database that was captured for a full follower, or else drops the capture.
-    pub(super) fn send_capture_if_helpful(
+    pub(crate) fn send_capture_if_helpful(
         &mut self,
         node: &mut NodeContext,
+        snapshots: &mut Snapshots,
         to: RaftId,
         Captures { meta, mut readers }: Captures,
     ) {
         // A large database may have needed minutes to find its size.
-        let elapsed =
-            (node.now + CAPTURE_INTERVAL).saturating_duration_since(self.upkeep.next_relief);
-        self.upkeep.next_relief += PAUSE_FACTOR * elapsed;
+        let elapsed = (node.now + CAPTURE_INTERVAL).saturating_duration_since(self.next_relief);
+        self.next_relief += PAUSE_FACTOR * elapsed;
 
-        if self.is_helpful(node, to, &meta)
+        if is_helpful(node, snapshots, to, &meta)
             && let Some(reader) = readers.pop()
         {
             node.core.pause_for_snapshot(to, meta.log_id.index);
-            self.live.add(node, to, meta, reader);
-            self.send_database(node, to);
+            snapshots.send_capture(node, to, meta, reader);
         }
     }
 
-    /// Returns whether a new snapshot file may show that the state fits on a follower again.
-    pub(super) fn is_awaited_by_full_follower(&self, node: &NodeContext) -> bool {
-        // This leader has space, and must not spend most of its time on a state that stays large.
-        let is_affordable =
-            self.schedule.age(node.now) >= PAUSE_FACTOR * self.source.snapshot_cost().time;
-        let stuck = stuck_followers(node);
-        if stuck.is_empty() || !is_affordable || !self.source.has_state_in_file(node) {
-            return false;
-        }
-
-        // A new file would replace the one that a server is receiving with a chance of success.
-        let receivers: Vec<RaftId> = self.transfers.receivers().collect();
-        receivers.len() < stuck.len() && receivers.iter().all(|id| stuck.contains(id))
-    }
-
-    fn send_file_if_helpful(&mut self, node: &mut NodeContext, to: RaftId) {
+    fn send_file_if_helpful(
+        &mut self,
+        node: &mut NodeContext,
+        snapshots: &mut Snapshots,
+        to: RaftId,
+    ) {
         let Some(meta) = node.core.snapshot().cloned() else { return };
-        if self.schedule.must_replace() || !self.is_helpful(node, to, &meta) {
+        if snapshots.schedule.must_replace() || !is_helpful(node, snapshots, to, &meta) {
             return;
         }
 
-        self.upkeep.next_relief = node.now + FILE_INTERVAL;
+        self.next_relief = node.now + FILE_INTERVAL;
         node.core.pause_for_snapshot(to, meta.log_id.index);
-        let body = TransferBody::Stored(Arc::clone(&node.env.snapshots));
-        self.start_transfer(node, to, meta, body);
+        snapshots.send_file(node, to, meta);
+    }
+}
+
+/// Returns whether a new snapshot file may show that the state fits on a follower again.
+pub(crate) fn is_awaited_by_full_follower(node: &NodeContext, snapshots: &Snapshots) -> bool {
+    // This leader has space, and must not spend most of its time on a state that stays large.
+    let is_affordable =
+        snapshots.schedule.age(node.now) >= PAUSE_FACTOR * snapshots.source.snapshot_cost().time;
+    let stuck = stuck_followers(node);
+    if stuck.is_empty() || !is_affordable || !snapshots.source.has_state_in_file(node) {
+        return false;
     }
 
-    /// Returns whether a snapshot fits on a full follower, and is smaller than either the entries
-    /// that it replaces or the follower's own state.
-    fn is_helpful(&self, node: &NodeContext, to: RaftId, meta: &SnapshotMeta) -> bool {
-        let core = &node.core;
-        let Some(disk) = core.health().full_disk(to) else { return false };
-        let Some(missing) = core.missing_bytes_up_to(to, meta.log_id.index) else { return false };
+    // A new file would replace the one that a server is receiving with a chance of success.
+    let receivers: Vec<RaftId> = snapshots.receivers().collect();
+    receivers.len() < stuck.len() && receivers.iter().all(|id| stuck.contains(id))
+}
 
-        let max_bytes = match self.source {
-            // A database needs space for the received file, and then for its own copy.
-            Source::Database(_) => disk.details.spare_bytes / 2,
-            // The follower has reserved its next snapshot, perhaps on another volume than the log.
-            Source::Files(_) => {
-                disk.details.spare_bytes.saturating_mul(2).max(disk.details.snapshot_bytes)
-            }
-        };
-        let fits = meta.size_bytes <= max_bytes;
-        let is_smaller = meta.size_bytes < missing.max(disk.details.snapshot_bytes);
-        let awaits_entries = core.progress(to).is_some_and(|known| !known.receives_snapshot);
-        fits && is_smaller && core.is_leader() && awaits_entries && has_member(meta, to)
-    }
+/// Returns whether a snapshot fits on a full follower, and is smaller than either the entries
+/// that it replaces or the follower's own state.
+fn is_helpful(node: &NodeContext, snapshots: &Snapshots, to: RaftId, meta: &SnapshotMeta) -> bool {
+    let core = &node.core;
+    let Some(disk) = core.health().full_disk(to) else { return false };
+    let Some(missing) = core.missing_bytes_up_to(to, meta.log_id.index) else { return false };
+
+    let max_bytes = match snapshots.source {
+        // A database needs space for the received file, and then for its own copy.
+        Source::Database(_) => disk.details.spare_bytes / 2,
+        // The follower has reserved its next snapshot, perhaps on another volume than the log.
+        Source::Files(_) => {
+            disk.details.spare_bytes.saturating_mul(2).max(disk.details.snapshot_bytes)
+        }
+    };
+    let fits = meta.size_bytes <= max_bytes;
+    let is_smaller = meta.size_bytes < missing.max(disk.details.snapshot_bytes);
+    let awaits_entries = core.progress(to).is_some_and(|known| !known.receives_snapshot);
+    fits && is_smaller && core.is_leader() && awaits_entries && has_member(meta, to)
 }
 
 /// Returns the followers of this leader that have a lasting shortage, and lack applied entries.

@@ -7,10 +7,8 @@
 //!
 //! `source.rs` hides where the state is: in each snapshot (`files.rs`), or in a database, whose
 //! snapshots are only checkpoints (`database.rs`). `exports.rs` gives it to followers and backups.
-//!
-//! `scrub.rs` looks for corrupt files. `reclaim.rs` gets rid of them, and frees a full disk.
-//! `full_followers.rs` frees those of other servers, and `backoff.rs` delays the transfers that
-//! these reject.
+//! `backoff.rs` delays the transfers that a full follower rejects. `disk_use.rs` estimates the
+//! space of the snapshots, and `verify.rs` checks a stored one.
 
 use std::time::Duration;
 
@@ -18,28 +16,29 @@ mod backoff;
 pub(super) mod checked_write;
 mod cost;
 mod database;
-mod exports;
+mod disk_use;
+pub(super) mod exports;
 mod files;
-mod full_followers;
+pub(super) mod full_followers;
 mod live;
 mod live_transfers;
 mod need;
 mod observed_bytes;
 mod pending_exports;
 mod read_back;
-mod reclaim;
+pub(super) mod reclaim;
 pub(super) mod restore;
 pub(super) mod results;
 pub(super) mod save;
 mod schedule;
-mod scrub;
+pub(super) mod scrub;
 pub(super) mod send;
-mod source;
-mod upkeep;
-mod verify;
+pub(super) mod source;
+pub(super) mod verify;
 
 use self::backoff::Backoff;
 use self::cost::Costs;
+use self::disk_use::DiskHistory;
 pub(super) use self::files::remove_snapshots_before;
 use self::live_transfers::LiveTransfers;
 use self::need::SnapshotNeed;
@@ -48,8 +47,8 @@ use self::results::{Cost, SaveError, SnapshotKind, TakenSnapshot};
 use self::schedule::SnapshotSchedule;
 use self::send::SnapshotTransfers;
 use self::source::Source;
-use self::upkeep::Upkeep;
 use super::context::NodeContext;
+use super::pressure::SnapshotUse;
 use super::responder::{Responder, SnapshotResult};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
@@ -65,13 +64,23 @@ pub(super) struct Snapshots {
     problem: Option<SaveError>,
     /// Callers that wait for a new snapshot, each with the index that it must include.
     callers: Vec<(u64, Responder<SnapshotResult>)>,
-    schedule: SnapshotSchedule,
+    pub(super) schedule: SnapshotSchedule,
     transfers: SnapshotTransfers,
     backoff: Backoff,
     exports: PendingExports,
     live: LiveTransfers,
-    source: Source,
-    upkeep: Upkeep,
+    pub(super) source: Source,
+    pub(super) disk: DiskHistory,
+    /// Whether the next snapshot should be taken at once, because it frees or replaces files.
+    pub(super) is_urgent: bool,
+}
+
+/// When the next snapshot may be taken.
+pub(super) enum SnapshotTiming {
+    /// Now, and it gets this position.
+    At(LogId),
+    /// By the schedule. A node that is about to stop its ticks may shorten its log first.
+    WhenDue { will_sleep: bool },
 }
 
 impl Snapshots {
@@ -85,7 +94,8 @@ impl Snapshots {
             source: Source::at_start(newest, kind, cost),
             live: LiveTransfers::default(),
             problem: None,
-            upkeep: Upkeep::new(node, seed),
+            disk: DiskHistory::AT_START,
+            is_urgent: false,
             callers: Vec::new(),
             schedule: SnapshotSchedule::new(node.now, seed, first),
             transfers: SnapshotTransfers::new(node.env.config.max_snapshot_rate, node.now),
@@ -104,8 +114,9 @@ impl Snapshots {
 
     /// Records the cost of the snapshot with which a new cluster begins.
     pub(super) fn first_taken(&mut self, node: &NodeContext, taken: &TakenSnapshot) {
-        self.upkeep.reset_after_snapshot(node);
-        self.upkeep.has_older = false;
+        self.is_urgent = false;
+        self.disk.reset_after_snapshot(node);
+        self.disk.has_older = false;
         self.source = Source::at_start(taken.meta.log_id, taken.kind, taken.cost);
     }
 
@@ -163,7 +174,7 @@ impl Snapshots {
         // for the next one.
         let must_retry = self.problem.is_some() && node.shared.takes_snapshots();
         let source_need = self.source.need(node);
-        let is_urgent = must_retry || self.upkeep.wants_snapshot;
+        let is_urgent = must_retry || self.is_urgent;
         if !self.callers.is_empty() || is_urgent || source_need == SnapshotNeed::Requested {
             return SnapshotNeed::Requested;
         }
@@ -186,7 +197,7 @@ impl Snapshots {
     pub(super) fn is_busy(&self, node: &NodeContext, will_sleep: bool) -> bool {
         !self.callers.is_empty()
             || self.problem.is_some()
-            || self.upkeep.is_busy()
+            || self.is_urgent
             || self.schedule.must_replace()
             || !self.transfers.is_empty()
             || !self.exports.is_empty()
@@ -241,8 +252,9 @@ impl Snapshots {
     /// Handles a new, durable snapshot: compacts the log, and serves the pending requests.
     pub(super) fn taken(&mut self, node: &mut NodeContext, snapshot: TakenSnapshot) {
         self.schedule.schedule_next(node.now, &node.core, &node.env.config);
-        self.upkeep.reset_after_snapshot(node);
-        self.upkeep.has_older = snapshot.oldest < snapshot.meta.log_id;
+        self.is_urgent = false;
+        self.disk.reset_after_snapshot(node);
+        self.disk.has_older = snapshot.oldest < snapshot.meta.log_id;
 
         self.clear_problem(node);
         record_snapshot_event(node, &snapshot);
@@ -292,7 +304,7 @@ impl Snapshots {
             node.shared.note_snapshot_error(error);
         }
         self.schedule.not_taken(node.now);
-        self.upkeep.snapshot_failed(node, &error);
+        self.disk.snapshot_failed(node, &error);
         self.report_problem(node, error);
     }
 
@@ -384,7 +396,7 @@ impl Snapshots {
     ) {
         self.source.file_stored(at, kind, cost);
         self.schedule.costs = Costs::default();
-        self.upkeep.snapshot_restored();
+        self.disk.snapshot_restored();
         self.schedule.store_succeeded();
         // Without further commands, no snapshot of this server would end the error of its store.
         if matches!(self.problem, Some(SaveError::Store(_))) {
@@ -420,7 +432,7 @@ impl Snapshots {
     }
 
     pub(super) fn is_log_full_for_lack_of_space(&self, node: &NodeContext) -> bool {
-        self.upkeep.lacks_space() && self.full_log(node).is_some()
+        self.disk.lacks_space() && self.full_log(node).is_some()
     }
 
     /// Returns the reason why no new server can receive the state. Another snapshot is unlikely to
@@ -430,6 +442,10 @@ impl Snapshots {
             Some(SaveError::State(reason)) => Some(reason),
             _ => None,
         }
+    }
+
+    pub(super) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
+        self.disk.estimate(node, &self.source)
     }
 
     /// Fills in how much of its snapshot each member has received.

@@ -22,14 +22,14 @@ pub(super) enum Request {
     /// A file with the state from before the upload of a backup, which the database no longer has.
     File,
     /// A transfer to a full follower, which takes place only if the state is small enough.
-    Relief { to: RaftId },
+    Offer { to: RaftId },
     /// A transfer to the follower with this Raft id.
     Transfer { to: RaftId },
 }
 
 impl Request {
     fn is_transfer(&self) -> bool {
-        matches!(self, Self::Relief { .. } | Self::Transfer { .. })
+        matches!(self, Self::Offer { .. } | Self::Transfer { .. })
     }
 }
 
@@ -38,7 +38,7 @@ impl PendingExports {
     pub(super) fn add(&mut self, new: Request) {
         let is_pending = self.requests.iter().any(|old| match (old, &new) {
             (Request::File, Request::File) => true,
-            (Request::Relief { to: old }, Request::Relief { to: new })
+            (Request::Offer { to: old }, Request::Offer { to: new })
             | (Request::Transfer { to: old }, Request::Transfer { to: new }) => old == new,
             _ => false,
         });
@@ -95,7 +95,7 @@ impl PendingExports {
         for request in self.take_all() {
             match request {
                 Request::Backup { responder, .. } => responder.fail(error.clone()),
-                Request::File | Request::Relief { .. } => {}
+                Request::File | Request::Offer { .. } => {}
                 Request::Transfer { to } => receivers.push(to),
             }
         }
@@ -106,13 +106,13 @@ impl PendingExports {
     pub(super) fn next_copies(&self) -> Option<usize> {
         self.requests.front().map(|request| match request {
             Request::Backup { copies, .. } => *copies,
-            Request::File | Request::Relief { .. } | Request::Transfer { .. } => 1,
+            Request::File | Request::Offer { .. } | Request::Transfer { .. } => 1,
         })
     }
 
     /// Returns whether the first request may turn out to need no state.
     pub(super) fn is_next_optional(&self) -> bool {
-        matches!(self.requests.front(), Some(Request::Relief { .. }))
+        matches!(self.requests.front(), Some(Request::Offer { .. }))
     }
 
     pub(super) fn is_empty(&self) -> bool {

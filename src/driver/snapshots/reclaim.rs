@@ -5,187 +5,191 @@
 //! its entries are compacted, so this never loses an entry that no durable snapshot contains.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Snapshots;
-use super::upkeep::Pruning;
+use super::full_followers::is_awaited_by_full_follower;
 use super::verify::{Verdict, pace, verify};
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
-use crate::driver::features::events::PruneError;
+use crate::driver::features::events::{FeatureResult, PruneError};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
-use crate::driver::pressure::{Pressure, Shortage, SnapshotUse};
+use crate::driver::pressure::{Pressure, Shortage};
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore};
 
-impl Snapshots {
-    /// Estimates the disk space to reserve for the next snapshot, and the space of older snapshots.
-    ///
-    /// The next snapshot has an expected size, plus the growth that newer commands cause. If it is
-    /// being written, its bytes count against the expected size first, and the rest is
-    /// `written_growth`. That field is `None` if no space must be reserved for growth.
-    pub(in crate::driver) fn disk_use(&self, node: &NodeContext) -> SnapshotUse {
-        let is_too_large = self.upkeep.full_disk_failures >= TOO_LARGE_FAILURES;
-        let state_bytes = newest_snapshot_bytes(node).max(self.upkeep.failed_bytes);
+pub(crate) struct Reclaim {
+    /// Whether the log must lose all entries that the newest snapshot contains.
+    must_compact: bool,
+    /// Whether this full follower removes its entries to make room for the state of the leader.
+    needs_room_to_receive: bool,
+    /// Whether commands had no space at the last tick.
+    was_short: bool,
+    pruning: Pruning,
+    /// See [`take_kept`](Self::take_kept).
+    kept: Option<LogId>,
+}
 
-        // A state machine with its own database only writes small checkpoints, which need no
-        // reservation. A full copy of the database that they are about to replace counts as older.
-        if let Some(older_bytes) = self.source.copy_bytes(node) {
-            // Only the shared log of a `Host` reserves space for growth. None of it is written yet.
-            let written_growth = node.env.host.is_some().then_some(0);
-            return SnapshotUse {
-                needed_bytes: 0,
-                written_growth,
-                state_bytes,
-                older_bytes,
-                is_too_large,
-            };
+/// What is known about corrupt files.
+#[derive(Clone, Copy)]
+pub(crate) struct Corruption {
+    pub(crate) has_corrupt_snapshot: bool,
+    /// Whether the status shows corrupt files, also of the log.
+    pub(crate) is_reported: bool,
+}
+
+/// The removal of all snapshots but the newest one.
+#[derive(Clone, Copy, PartialEq)]
+enum Pruning {
+    /// This snapshot is readable, and no older one exists.
+    Done(LogId),
+    NotBefore(Instant),
+    Running,
+}
+
+impl Reclaim {
+    pub(crate) fn new(node: &NodeContext) -> Self {
+        Self {
+            must_compact: false,
+            needs_room_to_receive: false,
+            was_short: false,
+            pruning: Pruning::NotBefore(node.now),
+            kept: None,
         }
-
-        let reserves_growth = self.must_reserve_growth(node);
-        let growth = if reserves_growth { node.core.bytes_after_snapshot() } else { 0 };
-        let expected_bytes = self.expected_bytes_without_growth(node, growth);
-
-        // What a running snapshot has written is on disk already, and needs no reservation.
-        let written_bytes = node.shared.written_bytes.load(Ordering::Relaxed);
-        SnapshotUse {
-            needed_bytes: expected_bytes.saturating_sub(written_bytes),
-            written_growth: reserves_growth.then(|| written_bytes.saturating_sub(expected_bytes)),
-            state_bytes,
-            older_bytes: self.older_snapshot_bytes(node),
-            is_too_large,
-        }
-    }
-
-    /// Returns whether space must be reserved for the growth of the state.
-    ///
-    /// Each command may add its size to the state. If the log took that space, the snapshot would
-    /// not fit, and the log could never be compacted. The log that the groups of a `Host` share
-    /// also needs the space, to copy entries.
-    fn must_reserve_growth(&self, node: &NodeContext) -> bool {
-        let is_automatic = node.env.config.takes_snapshots();
-        let is_log_shared = node.env.host.is_some();
-        is_automatic && (is_log_shared || self.source.has_state_in_file(node))
-    }
-
-    /// Estimates the size of the next snapshot without `growth`. That is the size of the newest
-    /// snapshot, unless a failed attempt has shown that the state is larger.
-    fn expected_bytes_without_growth(&self, node: &NodeContext, growth: u64) -> u64 {
-        let failed_attempt_bytes = self.upkeep.failed_bytes.saturating_sub(growth);
-        newest_snapshot_bytes(node).max(failed_attempt_bytes)
-    }
-
-    /// Estimates the total size of the older snapshots, as if each were as large as the newest.
-    fn older_snapshot_bytes(&self, node: &NodeContext) -> u64 {
-        if !self.upkeep.has_older {
-            return 0;
-        }
-        let older_snapshots = node.env.config.snapshots_to_keep - 1;
-        newest_snapshot_bytes(node).saturating_mul(older_snapshots as u64)
     }
 
     /// Compacts the log ahead of schedule if the disk is short of space, or to get rid of corrupt
     /// files. Call this once per tick.
-    pub(in crate::driver) fn reclaim(&mut self, node: &mut NodeContext, pressure: Pressure) {
+    pub(crate) fn reclaim(
+        &mut self,
+        node: &mut NodeContext,
+        snapshots: &mut Snapshots,
+        corruption: Corruption,
+        pressure: Pressure,
+    ) {
         let Pressure { max_kept_bytes, shortage, .. } = pressure;
         node.core.limit_kept_log(max_kept_bytes);
 
         // When a shortage ends, retry a failed snapshot before the log takes the new space.
-        if self.upkeep.was_short && shortage.is_none() {
-            self.schedule.retry_soon(node.now);
+        if self.was_short && shortage.is_none() {
+            snapshots.schedule.retry_soon(node.now);
         }
-        self.upkeep.was_short = shortage.is_some();
+        self.was_short = shortage.is_some();
 
         // First remove the older snapshots and the entries that the newest snapshot covers.
         let is_log_corrupt = node.env.maintenance.as_ref().is_some_and(|log| log.blocks_healing());
-        self.upkeep.must_compact = is_log_corrupt || shortage == Some(Shortage::UntilCompaction);
+        self.must_compact = is_log_corrupt || shortage == Some(Shortage::UntilCompaction);
         // Even if the last state was too large, a smaller one may fit instead of older snapshots.
-        let blocks_next = shortage.is_some() && self.upkeep.lacks_space() && self.upkeep.has_older;
-        if self.upkeep.must_compact || self.upkeep.corrupt.is_some() || blocks_next {
-            self.drop_older(node);
+        let blocks_next =
+            shortage.is_some() && snapshots.disk.lacks_space() && snapshots.disk.has_older;
+        if self.must_compact || corruption.has_corrupt_snapshot || blocks_next {
+            self.drop_older(node, snapshots, corruption);
         }
 
         // A write that waits for space blocks the log, and with it every way out of a full disk.
-        if pressure.is_write_at_risk && self.upkeep.has_older {
-            self.drop_older(node);
+        if pressure.is_write_at_risk && snapshots.disk.has_older {
+            self.drop_older(node, snapshots, corruption);
         }
 
         // No compaction ends a lasting shortage. But a follower with a database has reserved no
         // space for a snapshot, so it needs that of its entries to receive a smaller state.
-        self.upkeep.needs_room_to_receive = shortage == Some(Shortage::Lasting)
+        self.needs_room_to_receive = shortage == Some(Shortage::Lasting)
             && !node.core.is_leader()
-            && !self.source.has_state_in_file(node);
-        if self.upkeep.needs_room_to_receive {
-            self.drop_older(node);
+            && !snapshots.source.has_state_in_file(node);
+        if self.needs_room_to_receive {
+            self.drop_older(node, snapshots, corruption);
         }
 
         // Only another snapshot can free the later entries. If automatic snapshots are disabled (a
         // threshold of 0), only corruption justifies one.
         let is_permitted = is_log_corrupt || node.env.config.takes_snapshots();
-        self.upkeep.wants_snapshot = self.is_early_snapshot_due(node, pressure)
+        snapshots.is_urgent = self.is_early_snapshot_due(node, snapshots, pressure)
             && is_permitted
-            && self.upkeep.pruning != Pruning::Running
+            && self.pruning != Pruning::Running
             && node.core.commands_since_snapshot() > 0;
     }
 
     /// Handles the result of the job that removes the snapshots before `kept`.
-    pub(in crate::driver) fn pruned(
+    pub(crate) fn pruned(
         &mut self,
         node: &mut NodeContext,
+        snapshots: &mut Snapshots,
+        corruption: Corruption,
         kept: LogId,
-        result: Result<(), PruneError>,
+        has_succeeded: bool,
     ) {
-        self.upkeep.pruning = Pruning::NotBefore(node.now + node.env.config.election_timeout);
-        match result {
-            // Scrubbing may have found the kept snapshot corrupt in the meantime.
-            Ok(()) if self.schedule.must_replace() => {}
-            Ok(()) => self.older_removed(node, kept),
-            Err(PruneError::Corrupt(error)) => self.note_corrupt(node, kept, &error),
-            Err(PruneError::Failed) => {}
+        self.pruning = Pruning::NotBefore(node.now + node.env.config.election_timeout);
+        // Scrubbing may have found the kept snapshot corrupt in the meantime.
+        if has_succeeded && !snapshots.schedule.must_replace() {
+            self.older_removed(node, snapshots, corruption, kept);
         }
+    }
+
+    /// Handles a corrupt snapshot, which may be one that was verified before.
+    pub(crate) fn corruption_found(&mut self, node: &NodeContext) {
+        if let Pruning::Done(_) = self.pruning {
+            self.pruning = Pruning::NotBefore(node.now);
+        }
+    }
+
+    /// Returns the intact snapshot before which all others were removed since the last call.
+    pub(crate) fn take_kept(&mut self) -> Option<LogId> {
+        self.kept.take()
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.must_compact
     }
 
     /// Continues after the snapshots before `kept` were deleted because of a full disk or a corrupt
     /// file. Also removes the log entries up to `kept`, if that is still needed.
-    fn older_removed(&mut self, node: &mut NodeContext, kept: LogId) {
+    fn older_removed(
+        &mut self,
+        node: &mut NodeContext,
+        snapshots: &mut Snapshots,
+        corruption: Corruption,
+        kept: LogId,
+    ) {
         // If only space is short, deleting snapshots that were larger than the log may be enough.
-        let may_have_freed_enough = self.upkeep.has_older
-            && !self.upkeep.reports_corruption
-            && self.disk_use(node).older_bytes > node.core.log_bytes();
+        let may_have_freed_enough = snapshots.disk.has_older
+            && !corruption.is_reported
+            && snapshots.disk_use(node).older_bytes > node.core.log_bytes();
 
         // Forget the deleted files. If a snapshot was taken meanwhile, `kept` is now an older one.
-        if self.upkeep.corrupt.is_some_and(|corrupt| corrupt <= kept) {
-            self.upkeep.corrupt = None;
-        }
+        self.kept = Some(kept);
         let has_newer = node.core.snapshot().is_some_and(|newest| newest.log_id > kept);
         if !has_newer {
-            self.upkeep.has_older = false;
+            snapshots.disk.has_older = false;
         }
 
         // Keep the entries until the freed space is measured. Without them, a follower that is
         // slightly behind would get one snapshot after another.
         if may_have_freed_enough {
-            self.upkeep.pruning = Pruning::NotBefore(node.now + MEASURING_TIME);
+            self.pruning = Pruning::NotBefore(node.now + MEASURING_TIME);
             return;
         }
 
-        self.upkeep.pruning = Pruning::Done(kept);
-        if self.upkeep.must_compact || self.upkeep.needs_room_to_receive {
+        self.pruning = Pruning::Done(kept);
+        if self.must_compact || self.needs_room_to_receive {
             node.core.compact_fully(kept.index);
         }
     }
 
     /// Returns whether a lack of space or a corrupt log calls for a snapshot now.
-    fn is_early_snapshot_due(&self, node: &NodeContext, pressure: Pressure) -> bool {
+    fn is_early_snapshot_due(
+        &self,
+        node: &NodeContext,
+        snapshots: &Snapshots,
+        pressure: Pressure,
+    ) -> bool {
         // Internal entries continue on a full disk, and must not cause one snapshot after another.
-        let age = self.schedule.age(node.now);
-        if self.upkeep.must_compact && age >= node.env.config.election_timeout {
+        let age = snapshots.schedule.age(node.now);
+        if self.must_compact && age >= node.env.config.election_timeout {
             return true;
         }
 
         // Even if the state did not fit, the last commands may have made it smaller.
-        let is_short = pressure.shortage.is_some() || self.is_awaited_by_full_follower(node);
+        let is_short = pressure.shortage.is_some() || is_awaited_by_full_follower(node, snapshots);
         if is_short && age >= LASTING_SHORTAGE_INTERVAL {
             return true;
         }
@@ -195,40 +199,45 @@ impl Snapshots {
     }
 
     /// Removes the snapshots before the newest one, and then the entries if necessary.
-    fn drop_older(&mut self, node: &mut NodeContext) {
+    fn drop_older(
+        &mut self,
+        node: &mut NodeContext,
+        snapshots: &mut Snapshots,
+        corruption: Corruption,
+    ) {
         // The older files must stay while the newest snapshot is unreadable.
-        if self.schedule.must_replace() {
+        if snapshots.schedule.must_replace() {
             return;
         }
         let Some(newest) = node.core.snapshot() else { return };
 
-        match self.upkeep.pruning {
+        match self.pruning {
             // The snapshots are already removed, so only the entries can remain.
-            Pruning::Done(kept) if kept == newest.log_id => self.pruned(node, kept, Ok(())),
+            Pruning::Done(kept) if kept == newest.log_id => {
+                self.pruned(node, snapshots, corruption, kept, true)
+            }
             Pruning::NotBefore(earliest) if node.now < earliest => {}
             Pruning::Running => {}
-            Pruning::Done(_) | Pruning::NotBefore(_) => self.start_pruning(node, newest.clone()),
+            Pruning::Done(_) | Pruning::NotBefore(_) => {
+                self.start_pruning(node, newest.clone(), corruption)
+            }
         }
     }
 
     /// Spawns the job that removes the snapshots before `newest`.
-    fn start_pruning(&mut self, node: &NodeContext, newest: SnapshotMeta) {
-        self.upkeep.pruning = Pruning::Running;
+    fn start_pruning(&mut self, node: &NodeContext, newest: SnapshotMeta, corruption: Corruption) {
+        self.pruning = Pruning::Running;
 
         let store = Arc::clone(&node.env.snapshots);
         // Commands may be waiting for the space, so the rate has no limit.
         let pace = pace(node, u64::MAX);
         let has_corrupt_log = node.env.maintenance.as_ref().is_some_and(|log| log.is_corrupt());
-        let is_suspect = self.upkeep.reports_corruption || has_corrupt_log;
+        let is_suspect = corruption.is_reported || has_corrupt_log;
         spawn_job(&*node.env.runtime, &node.shared, async move {
             let result = prune(&*store, &newest, is_suspect, &pace).await;
-            JobDone::Pruned(newest.log_id, result)
+            JobDone::Feature(FeatureResult::Pruned(newest.log_id, result))
         });
     }
-}
-
-fn newest_snapshot_bytes(node: &NodeContext) -> u64 {
-    node.core.snapshot().map_or(0, |meta| meta.size_bytes)
 }
 
 /// Removes all snapshots before `newest`. `is_suspect` states whether the disk has corrupted data.
@@ -260,5 +269,3 @@ async fn is_only_snapshot(store: &dyn SnapshotStore, meta: &SnapshotMeta) -> boo
 const LASTING_SHORTAGE_INTERVAL: Duration = Duration::from_secs(60);
 /// The time after which the log knows the space that a deleted snapshot has freed.
 const MEASURING_TIME: Duration = Duration::from_millis(200);
-/// After fewer failures, the cause may be the snapshot of another group, or unused log segments.
-const TOO_LARGE_FAILURES: u32 = 3;

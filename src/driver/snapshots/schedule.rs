@@ -165,7 +165,7 @@ impl SnapshotSchedule {
     /// Schedules a snapshot that replaces an unreadable one, also without new commands. The first
     /// one is due at once. The pauses then grow, because the disk may corrupt all of them. Returns
     /// `false` if one is scheduled already.
-    pub(super) fn replace_unreadable(&mut self, now: Instant) -> bool {
+    pub(crate) fn replace_unreadable(&mut self, now: Instant) -> bool {
         if self.must_replace() {
             return false;
         }
@@ -180,11 +180,11 @@ impl SnapshotSchedule {
     }
 
     /// Records that a whole snapshot was read.
-    pub(super) fn was_readable(&mut self) {
+    pub(crate) fn was_readable(&mut self) {
         self.unreadable = 0;
     }
 
-    pub(super) fn must_replace(&self) -> bool {
+    pub(crate) fn must_replace(&self) -> bool {
         self.replace_at.is_some()
     }
 
@@ -209,12 +209,12 @@ impl SnapshotSchedule {
     }
 
     /// Shortens the delay after a failure, whose cause may have ended.
-    pub(super) fn retry_soon(&mut self, now: Instant) {
+    pub(crate) fn retry_soon(&mut self, now: Instant) {
         self.retry_at = self.retry_at.map(|at| at.min(now));
     }
 
     /// Returns the time since the last snapshot, or since the start.
-    pub(super) fn age(&self, now: Instant) -> Duration {
+    pub(crate) fn age(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.taken_at)
     }
 

@@ -11,7 +11,7 @@ use crate::driver::context::NodeContext;
 ///
 /// It follows the kind of the newest snapshot file, so it can change while the node runs. A state
 /// machine with a database writes ordinary snapshots until the active version permits checkpoints.
-pub(super) enum Source {
+pub(crate) enum Source {
     Database(Database),
     Files(Files),
 }
@@ -49,7 +49,7 @@ impl Source {
 
     /// Returns whether the newest snapshot file contains the state. A follower or a backup that
     /// received a checkpoint instead would have no data.
-    pub(super) fn has_state_in_file(&self, node: &NodeContext) -> bool {
+    pub(crate) fn has_state_in_file(&self, node: &NodeContext) -> bool {
         match self {
             Self::Database(database) => !database.is_at_checkpoint(node),
             Self::Files(_) => true,
@@ -74,7 +74,7 @@ impl Source {
     }
 
     /// Returns the expected cost of the next snapshot. A checkpoint costs almost nothing.
-    pub(super) fn snapshot_cost(&self) -> Cost {
+    pub(crate) fn snapshot_cost(&self) -> Cost {
         match self {
             Self::Database(_) => Cost::default(),
             Self::Files(files) => files.cost,

@@ -7,7 +7,7 @@ use futures::io::AsyncReadExt as _;
 use crate::driver::context::NodeContext;
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore, StorageError};
 
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Corrupt(StorageError),
     Intact,
     /// The snapshot was removed, the node stops, or the process cannot open files now.
@@ -15,7 +15,7 @@ pub(super) enum Verdict {
 }
 
 /// Returns a limit for reads, which end when the node stops.
-pub(super) fn pace(node: &NodeContext, bytes_per_second: u64) -> Pace {
+pub(crate) fn pace(node: &NodeContext, bytes_per_second: u64) -> Pace {
     let runtime = Arc::clone(&node.env.runtime);
     let shared = Arc::clone(&node.shared);
     let is_cancelled = Box::new(move || shared.stop_reason().is_some());
@@ -23,7 +23,7 @@ pub(super) fn pace(node: &NodeContext, bytes_per_second: u64) -> Pace {
 }
 
 /// Reads a whole snapshot, and decides whether it is corrupt.
-pub(super) async fn verify(store: &dyn SnapshotStore, meta: &SnapshotMeta, pace: &Pace) -> Verdict {
+pub(crate) async fn verify(store: &dyn SnapshotStore, meta: &SnapshotMeta, pace: &Pace) -> Verdict {
     // One failed read does not prove that the data is lost.
     let result = match read(store, meta, pace).await {
         Err(_) => read(store, meta, pace).await,

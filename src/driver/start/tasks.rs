@@ -1,34 +1,30 @@
 //! Assembles and spawns the two tasks of a node: the event loop, and the state machine's task.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::node::StartingNode;
 use super::settings::Settings;
-use crate::common::id::LogId;
 use crate::core::witness::WitnessVote;
 use crate::core::{ApplyJob, Core};
+use crate::driver::Driver;
 use crate::driver::apply::applier::Applier;
 use crate::driver::apply::queue::ApplyQueue;
 use crate::driver::call::Call;
-use crate::driver::comparison_record::ComparisonRecord;
-use crate::driver::context::Shutdown;
+use crate::driver::context::{NodeContext, Shutdown};
 use crate::driver::env::{Env, ServerDirectory};
 use crate::driver::features::joining::permit::Permit;
+use crate::driver::features::witness::Witnessing;
 use crate::driver::features::witness::numbers::RecordNumbers;
+use crate::driver::features::{Features, Found};
+use crate::driver::log::writer::LogWriter;
 use crate::driver::peers::network::Network;
 use crate::driver::peers::pending_requests::PendingRequests;
+use crate::driver::plain::Plain;
 use crate::driver::report::metrics::Metrics;
-use crate::driver::report::reporter::{Reporter, Source};
-use crate::driver::snapshots::restore::Restored;
-use crate::driver::snapshots::results::{Cost, SnapshotKind};
-use crate::driver::{
-    Clock, Commands, Comparisons, Directory, Driver, EarlyAppends, EventLoop, FIRST_LOG_ID,
-    Forming, GroupCommit, HealthExchange, LeaderWatch, Leadership, LogClock, LogWriter, Machine,
-    Members, NodeContext, Reads, RequestDeduplicator, SharedNode, SkipAhead, Sleep, Snapshots,
-    Space, Timings, Witnessing,
-};
+use crate::driver::report::reporter::Reporter;
+use crate::driver::shared::SharedNode;
+use crate::driver::snapshots::Snapshots;
 use crate::parts::Parts;
 use crate::results::operations::StartError;
 use crate::runtime::Files;
@@ -43,12 +39,12 @@ pub(super) async fn spawn_tasks(
     node: StartingNode,
 ) -> Result<Arc<SharedNode>, StartError> {
     let StartingNode { mut core, shared, seed, restored, log_directory } = node;
-    let mut summary = RestoreSummary::of(&restored);
+    let position = restored.replayed.last.index;
 
     // Collect what both tasks need.
     let maintenance = parts.log.maintenance().map(|wrapper| wrapper.0);
     let apply_queue = ApplyQueue::new();
-    let log = LogWriter::new(parts.log, Arc::clone(&parts.runtime));
+    let mut log = LogWriter::new(parts.log, Arc::clone(&parts.runtime));
     let log_reader = log.reader();
     let now = parts.runtime.now();
     // Identifies this start, so that responses to the requests of an earlier one are ignored.
@@ -86,46 +82,28 @@ pub(super) async fn spawn_tasks(
     );
     replay_sessions(&mut applier, &mut core, restored.replayed).await?;
 
-    if may_found_with_others(&env, &shared) && summary.database_without_log.is_none() {
+    if may_found_with_others(&env, &shared) && restored.orphan.is_none() {
         env.first_fingerprint = applier.first_fingerprint().await;
     }
-    summary.has_fingerprints = applier.has_fingerprints();
-    summary.comparisons = applier.comparison_record();
+    let found = Found {
+        has_fingerprints: applier.has_fingerprints(),
+        comparisons: applier.comparison_record(),
+        database_without_log: restored.orphan,
+        log_directory,
+        permit: Permit::new(settings.permit),
+        witness,
+    };
 
     // Prepare the event loop. From here on, other servers can reach this node.
-    let context = connect(parts.transport, core, env, &shared, now);
-    let permit = Permit::new(settings.permit);
-    let mut driver = new_driver(context, log, log_directory, apply_queue, witness, permit, summary);
-    // A backup is restored by uploading it in several log entries. Tell the event loop if the
-    // replay has ended amid such an upload, because a snapshot would compact its first entries.
-    driver.machine.replacement.set_applied(applier.current_upload(), now);
+    let mut node = connect(parts.transport, core, env, &shared, now);
+    log.start_maintenance(&node);
+    let snapshots = Snapshots::new(&node, position, restored.kind, restored.cost);
+    let features = Features::new(&mut node, &snapshots, &applier, found);
+    let plain = Plain::new(node, log, apply_queue, snapshots);
 
+    let driver = Box::new(Driver { plain, features });
     driver.spawn(applier);
     Ok(shared)
-}
-
-/// What the event loop needs to know of the [`Restored`] state.
-struct RestoreSummary {
-    position: u64,
-    kind: SnapshotKind,
-    cost: Cost,
-    /// The position of a database whose log is lost.
-    database_without_log: Option<LogId>,
-    has_fingerprints: bool,
-    comparisons: ComparisonRecord,
-}
-
-impl RestoreSummary {
-    fn of(restored: &Restored) -> Self {
-        Self {
-            position: restored.replayed.last.index,
-            kind: restored.kind,
-            cost: restored.cost,
-            database_without_log: restored.orphan,
-            has_fingerprints: false,
-            comparisons: ComparisonRecord::default(),
-        }
-    }
 }
 
 /// Returns the data directory of the server, which the groups of a `Host` share.
@@ -205,69 +183,4 @@ fn connect(
         core,
         env,
     }
-}
-
-/// Creates the event loop with all its components. `summary` describes the state that the state
-/// machine has restored at startup.
-fn new_driver(
-    mut node: NodeContext,
-    mut log: LogWriter,
-    log_directory: Option<Arc<dyn Files>>,
-    apply_queue: ApplyQueue,
-    witness: Witnessing,
-    permit: Permit,
-    summary: RestoreSummary,
-) -> Box<Driver> {
-    log.start_maintenance(&node);
-    let snapshots = Snapshots::new(&node, summary.position, summary.kind, summary.cost);
-
-    // If this server has rejoined under a new id and still keeps its old data, the status lists it
-    // among the lost disks.
-    let directory = Directory::new(&node, log_directory);
-    node.report_lost_disks(Source::Directory, directory.lost_disks(&node));
-
-    let NodeContext { core, env, now, shared, .. } = &node;
-    Box::new(Driver {
-        commands: Commands::new(&node),
-        comparisons: Comparisons::new(
-            &node,
-            summary.comparisons,
-            summary.has_fingerprints,
-            core.last().index > FIRST_LOG_ID.index,
-        ),
-        directory,
-        early_appends: EarlyAppends::default(),
-        forming: Forming::new(
-            shared.local().cluster,
-            summary.database_without_log,
-            permit,
-            core,
-            env,
-            *now,
-        ),
-        health: HealthExchange::default(),
-        leader_watch: LeaderWatch::new(node.now),
-        leadership: Leadership::default(),
-        log,
-        log_time: LogClock::default(),
-        machine: Machine::new(apply_queue),
-        members: Members::new(&node),
-        reads: Reads::new(),
-        skip_ahead: SkipAhead::new(&node),
-        sleep: Sleep::new(env.incarnation),
-        space: Space::new(&node, snapshots.disk_use(&node)),
-        snapshots,
-        witness,
-        event_loop: EventLoop {
-            clock: Clock::new(&*env.runtime, *now, env.config.tick),
-            deduplicator: RequestDeduplicator::new(core.term(), Arc::clone(&shared.limits)),
-            group_commit: GroupCommit::default(),
-            timings: Timings::default(),
-            calls: Vec::new(),
-            jobs: Vec::new(),
-            inbound: Vec::new(),
-            unprocessed: VecDeque::new(),
-        },
-        node,
-    })
 }

@@ -2,7 +2,7 @@
 
 use crate::common::id::NodeId;
 use crate::core::witness::ObjectId;
-use crate::driver::{Call, PeerTestState, Responder, WitnessStore};
+use crate::driver::{Call, FeatureCall, PeerTestState, Responder, WitnessStore};
 use crate::handle::Raft;
 use crate::membership::{Member, Membership, WitnessStatus};
 use crate::results::may_stop::MayStopError;
@@ -76,7 +76,8 @@ impl Raft {
         loop {
             let (responder, response) = Responder::local();
             // If the node rejects the call, the responder is dropped.
-            let _ = self.shared().calls.push(Call::TestPeer(test_id, responder));
+            let _ =
+                self.shared().calls.push(Call::Feature(FeatureCall::TestPeer(test_id, responder)));
             let (id, state) = response.await.map_err(|_| "this server cannot request a test")?;
 
             if let PeerTestState::Done(result) = state {

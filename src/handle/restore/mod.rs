@@ -15,7 +15,7 @@ use super::{Peers, Raft};
 use crate::backup::archive::ArchiveReader;
 use crate::backup::{ArchiveError, RestoreError};
 use crate::common::id::LogId;
-use crate::driver::{Call, EFFECTIVE, InternalEntry, Responder};
+use crate::driver::{Call, EFFECTIVE, FeatureCall, InternalEntry, Responder};
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::ByteReader;
 use crate::storage::EntryKind;
@@ -113,7 +113,7 @@ impl Raft {
     async fn validate_upload(&self, upload: u64) -> Result<(), RestoreError> {
         let (responder, local_check) = Responder::local();
         let overloaded = |limit| ProposeError::Overloaded { limit };
-        self.send(Call::CheckUpload(responder), overloaded)?;
+        self.send(Call::Feature(FeatureCall::CheckUpload(responder)), overloaded)?;
 
         // This entry lets the other servers load the state while the local check runs.
         self.propose_long(&InternalEntry::Check { upload }).await?;

@@ -14,7 +14,7 @@ use futures::future::{Either, select};
 
 use crate::common::error_chain::Chain;
 use crate::driver::context::NodeContext;
-use crate::driver::features::events::Deletion;
+use crate::driver::features::events::{Deletion, FeatureResult};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
 use crate::driver::server_env::Groups;
@@ -157,7 +157,11 @@ impl Directory {
         self.old_data = OldData::Deleting;
         let groups = node.env.server.groups.as_ref().and_then(|cell| cell.get().cloned());
         let deletion = delete_old_data(Arc::clone(directory), self.log_directory.clone(), groups);
-        spawn_job(&*node.env.runtime, &node.shared, deletion.map(JobDone::OldDataDeleted));
+        spawn_job(
+            &*node.env.runtime,
+            &node.shared,
+            deletion.map(FeatureResult::OldDataDeleted).map(JobDone::Feature),
+        );
     }
 
     /// Starts or polls the check whether the directory of the log was replaced. Returns an error if

@@ -23,6 +23,7 @@ use crate::common::id::{ClusterId, GroupId, LogId, NodeId};
 use crate::common::tree::CollectTree as _;
 use crate::config::Config;
 use crate::driver::call::Call;
+use crate::driver::features::events::FeatureCall;
 use crate::driver::jobs::{Guarded, StoreUser, call_application};
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::mailbox::Mailbox;
@@ -284,9 +285,13 @@ async fn is_directory_replaced(directory: &dyn Files, runtime: &dyn Runtime) -> 
 
 fn reject(call: Call, removed: Removed) {
     match call {
-        Call::Bootstrap { responder, .. } => responder.fail(BootstrapError::AlreadyInitialized),
+        Call::Feature(FeatureCall::Bootstrap { responder, .. }) => {
+            responder.fail(BootstrapError::AlreadyInitialized)
+        }
         Call::Change(request) => request.responder.fail(removed),
-        Call::Join { responder, .. } => responder.fail(JoinError::AlreadyInitialized),
+        Call::Feature(FeatureCall::Join { responder, .. }) => {
+            responder.fail(JoinError::AlreadyInitialized)
+        }
         Call::Propose(_, caller) => caller.respond(Err(removed.into())),
         Call::ProposeMany(batch) => {
             for (_, caller) in batch {
