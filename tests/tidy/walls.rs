@@ -18,9 +18,9 @@ const READ_ONLY: &[&str] = &[
     "src/driver/directory",
     "src/driver/leadership/preferred_leader.rs",
     "src/driver/features/log_time",
-    "src/driver/members/autopilot.rs",
+    "src/driver/features/autopilot/mod.rs",
     "src/driver/members/own_entry.rs",
-    "src/driver/members/replacements.rs",
+    "src/driver/features/lost_disks/replacements.rs",
 ];
 
 /// The files that read the status, in order to pass it to the application or to its metrics.

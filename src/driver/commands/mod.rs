@@ -12,19 +12,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-mod admission;
 mod appended_callers;
-pub(super) mod backpressure;
 pub(super) mod caller;
 mod forwarded;
 pub(super) mod group_commit;
 pub(super) mod lost_responses;
-mod measurements;
-mod overload;
 mod own;
 pub(super) mod queue;
-mod slow_start;
-mod speed;
 
 use self::caller::{Bundle, ProposeCaller};
 use self::forwarded::{ForwardedCommands, ForwardedRequest, memory_of};

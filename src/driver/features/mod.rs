@@ -24,6 +24,7 @@
 
 use std::sync::Arc;
 
+mod autopilot;
 mod comparison;
 mod disk_space;
 pub(super) mod events;
@@ -32,38 +33,41 @@ mod health;
 pub(super) mod joining;
 mod log_time;
 pub(super) mod lost_disks;
+mod overload;
 mod restore;
+mod scrubbing;
 mod skip_ahead;
 mod sleep;
+mod versions;
 mod wiring;
 pub(super) mod witness;
 
+use self::autopilot::Autopilot;
 use self::comparison::Comparisons;
 use self::disk_space::Space;
+use self::disk_space::reclaim::Reclaim;
+use self::disk_space::relief::Relief;
 use self::failover::LeaderWatch;
 use self::health::HealthExchange;
 use self::joining::FIRST_LOG_ID;
+use self::joining::gate::JoinGate;
 use self::joining::permit::Permit;
 use self::joining::state::Forming;
 use self::log_time::LogClock;
 use self::lost_disks::directory::Directory;
+use self::lost_disks::replacements::PendingReplacements;
+use self::overload::Backpressure;
 use self::restore::Restore;
+use self::scrubbing::Scrubber;
 use self::skip_ahead::SkipAhead;
 use self::sleep::state::Sleep;
+use self::versions::FirstActivation;
 use self::witness::Witnessing;
 use super::apply::applier::Applier;
-use super::commands::backpressure::Backpressure;
 use super::comparison_record::ComparisonRecord;
 use super::context::NodeContext;
-use super::members::admission::JoinGate;
-use super::members::autopilot::Autopilot;
-use super::members::first_activation::FirstActivation;
-use super::members::replacements::PendingReplacements;
 use super::report::reporter::Source;
 use super::snapshots::Snapshots;
-use super::snapshots::full_followers::Relief;
-use super::snapshots::reclaim::Reclaim;
-use super::snapshots::scrub::Scrubber;
 use crate::common::id::LogId;
 use crate::runtime::Files;
 

@@ -8,15 +8,9 @@
 
 use std::time::Duration;
 
-pub(super) mod admission;
-pub(super) mod autopilot;
 mod changes;
-pub(super) mod conflicts;
-pub(super) mod first_activation;
-pub(super) mod joiners;
 pub(super) mod moved;
 mod own_entry;
-pub(super) mod replacements;
 
 use self::changes::MembershipChanges;
 use self::moved::{Location, locate};

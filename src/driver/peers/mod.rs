@@ -13,7 +13,6 @@ mod inbox;
 pub(super) mod network;
 pub(super) mod pending_requests;
 mod probes;
-mod receive_snapshot;
 pub(super) mod replies;
 pub(super) mod request_kind;
 pub(super) mod sent_requests;

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 mod cleanup;
 mod followers;
+pub(super) mod reclaim;
+pub(super) mod relief;
 mod spare;
 
 use self::cleanup::Cleanup;

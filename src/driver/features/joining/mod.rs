@@ -30,6 +30,8 @@ use std::time::Instant;
 mod discovery;
 pub(crate) mod first_members;
 mod fixed_id;
+pub(super) mod gate;
+pub(super) mod joiners;
 mod only_voter;
 pub(crate) mod permit;
 mod requests;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
+use crate::driver::features::autopilot::Autopilot;
 use crate::driver::features::failover::LeaderWatch;
+use crate::driver::features::versions::can_raise_version;
 use crate::driver::leadership::Leadership;
-use crate::driver::members::autopilot::Autopilot;
-use crate::driver::members::first_activation::can_raise_version;
 use crate::driver::plain::Plain;
 
 impl Features {

@@ -3,13 +3,13 @@
 use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
 use crate::driver::features::disk_space::Space;
+use crate::driver::features::disk_space::reclaim::Corruption;
+use crate::driver::features::versions::can_raise_version;
 use crate::driver::leadership::step_down_if_replaceable;
 use crate::driver::log::disk_state::DiskState;
-use crate::driver::members::first_activation::can_raise_version;
 use crate::driver::members::progress_of;
 use crate::driver::plain::Plain;
 use crate::driver::responder::Responder;
-use crate::driver::snapshots::reclaim::Corruption;
 use crate::membership::Change;
 use crate::results::status::Progress;
 

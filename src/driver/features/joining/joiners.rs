@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use super::Members;
-use super::admission::{JoinGate, Joiner};
+use super::gate::{JoinGate, Joiner};
 use crate::common::id::NodeId;
 use crate::common::version::Version;
 use crate::driver::context::NodeContext;
+use crate::driver::members::Members;
 use crate::driver::next::{ChangeRequest, Next};
 use crate::driver::responder::{Completion, Responder};
 use crate::membership::{Change, ChangeOptions, Intent, Member, MembershipError, Role};

@@ -5,32 +5,32 @@ use std::time::{Duration, Instant};
 
 /// The state of the node at one moment, and its settings.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Measurements {
-    pub(crate) now: Instant,
-    pub(crate) is_leader: bool,
+pub(super) struct Measurements {
+    pub(super) now: Instant,
+    pub(super) is_leader: bool,
     /// The number of commands that are in the log of this server, but not applied.
-    pub(crate) backlog: usize,
-    pub(crate) max_append_bytes: u64,
-    pub(crate) request_timeout: Duration,
-    pub(crate) tick: Duration,
+    pub(super) backlog: usize,
+    pub(super) max_append_bytes: u64,
+    pub(super) request_timeout: Duration,
+    pub(super) tick: Duration,
 }
 
 /// How far the log has come. This costs more to measure, so only ticks do.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LogProgress {
-    pub(crate) applied: u64,
-    pub(crate) commit: u64,
-    pub(crate) last: u64,
+pub(super) struct LogProgress {
+    pub(super) applied: u64,
+    pub(super) commit: u64,
+    pub(super) last: u64,
     /// On a leader: the number of commands by which the slowest healthy member is behind.
-    pub(crate) slowest_lag: Option<usize>,
+    pub(super) slowest_lag: Option<usize>,
     /// The age that the report of a member may have.
-    pub(crate) report_age: Duration,
+    pub(super) report_age: Duration,
 }
 
 #[cfg(test)]
 impl Measurements {
     /// Returns those of an idle leader with a request timeout of 16 s, so that a job takes 1 s.
-    pub(crate) fn idle() -> Self {
+    pub(super) fn idle() -> Self {
         use crate::runtime::Runtime as _;
 
         Self {

@@ -21,7 +21,7 @@ impl SharedNode {
     /// a part of it, it rejects the attempt, and offers the length and hash of that part. The
     /// sender retries with the `offset` at which `body` begins: after the part if it matches, or
     /// else 0.
-    pub(super) async fn receive_snapshot(
+    pub(crate) async fn receive_snapshot(
         &self,
         sender: NodeId,
         meta: &SnapshotMeta,

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Snapshots;
-use super::verify::{Verdict, pace, verify};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
 use crate::driver::features::events::FeatureResult;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
+use crate::driver::snapshots::Snapshots;
+use crate::driver::snapshots::verify::{Verdict, pace, verify};
 use crate::results::event::EventKind;
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore, StorageError};
 

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Snapshots;
-use super::full_followers::is_awaited_by_full_follower;
-use super::verify::{Verdict, pace, verify};
+use super::relief::is_awaited_by_full_follower;
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
 use crate::driver::features::events::{FeatureResult, PruneError};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
 use crate::driver::pressure::{Pressure, Shortage};
+use crate::driver::snapshots::Snapshots;
+use crate::driver::snapshots::verify::{Verdict, pace, verify};
 use crate::storage::{Pace, SnapshotMeta, SnapshotStore};
 
 pub(crate) struct Reclaim {

@@ -1,11 +1,11 @@
 //! Makes room for a joining server whose address or name another member still has. That member is
 //! typically its own old id from before a lost disk.
 
-use super::Members;
-use super::moved::{Location, locate};
 use super::replacements::{PendingReplacements, Verdict};
 use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
+use crate::driver::members::Members;
+use crate::driver::members::moved::{Location, locate};
 use crate::driver::next::Next;
 use crate::driver::responder::Responder;
 use crate::membership::{Change, Intent, LostDiskStep, Member, MembershipError, Role};

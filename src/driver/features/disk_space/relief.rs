@@ -6,12 +6,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::Snapshots;
-use super::exports::has_member;
-use super::results::Captures;
-use super::source::Source;
 use crate::common::id::RaftId;
 use crate::driver::context::NodeContext;
+use crate::driver::snapshots::Snapshots;
+use crate::driver::snapshots::exports::has_member;
+use crate::driver::snapshots::results::Captures;
+use crate::driver::snapshots::source::Source;
 use crate::storage::SnapshotMeta;
 
 pub(crate) struct Relief {

@@ -8,9 +8,15 @@
 
 use std::time::Duration;
 
-use super::admission::{Admission, RESERVE_PART};
-use super::measurements::{LogProgress, Measurements};
-use super::overload::{JobResult, Shedding};
+mod admission;
+mod measurements;
+mod shedding;
+mod slow_start;
+mod speed;
+
+use self::admission::{Admission, RESERVE_PART};
+use self::measurements::{LogProgress, Measurements};
+use self::shedding::{JobResult, Shedding};
 use crate::driver::apply::task::CommandWork;
 use crate::driver::commands::caller::ProposeCaller;
 use crate::driver::commands::queue::Queue;
