@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::existing_data::ExistingData;
 use super::server_env::ServerEnv;
-use super::shared::host_share::HostShare;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;
@@ -43,8 +42,6 @@ pub(super) struct Env {
     pub(super) directory: Option<ServerDirectory>,
     /// `None` unless the log is in files.
     pub(super) maintenance: Option<Arc<dyn Maintain>>,
-    /// `None` if this node does not run in a [`Host`](crate::Host).
-    pub(super) host: Option<Arc<HostShare>>,
     pub(super) server: ServerEnv,
     /// The hash of the initial state, which must be the same on all listed founders.
     pub(super) first_fingerprint: Option<u64>,
@@ -54,7 +51,7 @@ pub(super) struct Env {
 impl Env {
     /// Returns the maintenance of the log if this node runs it. In a `Host`, the catalog does.
     pub(super) fn own_maintenance(&self) -> Option<&Arc<dyn Maintain>> {
-        if self.host.is_some() {
+        if self.server.is_group() {
             return None;
         }
         self.maintenance.as_ref()
@@ -67,7 +64,7 @@ impl Env {
 
     /// Returns whether the server of another member has not failed, as far as the `Host` knows.
     pub(super) fn is_alive(&self, member: &Member) -> bool {
-        self.host.as_ref().is_none_or(|host| host.is_alive(&member.address))
+        self.server.host().is_none_or(|host| host.is_alive(&member.address))
     }
 
     /// Returns the identity that the log store records for a server in `cluster`.

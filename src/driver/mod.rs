@@ -74,12 +74,13 @@ pub(crate) use self::internal_entry::InternalEntry;
 pub(crate) use self::next::ChangeRequest;
 use self::plain::{EventLoop, Plain};
 pub(crate) use self::responder::Responder;
-#[cfg(all(feature = "storage-file", feature = "typed"))]
-pub(crate) use self::server_env::Groups;
 pub(crate) use self::server_env::ServerEnv;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
+pub(crate) use self::server_env::{Groups, Hosting};
 #[cfg(any(feature = "fuzzing", all(feature = "storage-file", feature = "typed")))]
 pub(crate) use self::sessions::table::SessionTable;
 pub(crate) use self::shared::SharedNode;
+#[cfg(all(feature = "storage-file", feature = "typed"))]
 pub(crate) use self::shared::host_share::HostShare;
 pub(crate) use self::shared::mailbox::Rejected;
 pub(crate) use self::shared::node_state::NodeState;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
+use super::shared::host_share::HostShare;
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::membership::Cluster;
@@ -26,9 +27,23 @@ pub(crate) struct ServerEnv {
     pub(crate) is_single: bool,
     /// The reason why the old data cannot be read.
     pub(crate) old_data_error: Option<StorageError>,
-    /// Exists if this node replicates the catalog of a `Host`, which is the list of its groups. The
-    /// `Host` fills the cell after the node has started.
-    pub(crate) groups: Option<Arc<OnceLock<Weak<dyn Groups>>>>,
+    pub(crate) hosting: Hosting,
+}
+
+/// What a node is in a [`Host`](crate::Host), the multi-group server.
+#[derive(Debug, Default)]
+#[cfg_attr(
+    not(all(feature = "storage-file", feature = "typed")),
+    expect(dead_code, reason = "only hosts have a catalog and groups")
+)]
+pub(crate) enum Hosting {
+    /// There is no `Host`.
+    #[default]
+    Alone,
+    /// The node replicates the list of the groups. The `Host` fills the cell after its start.
+    Catalog(Arc<OnceLock<Weak<dyn Groups>>>),
+    /// The node is a replica of a group, and shares its limits with the other replicas.
+    Group(Arc<HostShare>),
 }
 
 /// Asks a [`Host`](crate::Host) about its Raft groups, mostly after a lost disk. A group is
@@ -98,11 +113,31 @@ impl ServerEnv {
     /// Returns whether the groups fulfil a condition. Without a `Host`, this is `true`. While a
     /// `Host` starts or stops, it is `false`.
     pub(super) fn check_groups(&self, condition: impl FnOnce(&dyn Groups) -> bool) -> bool {
-        self.groups.is_none() || self.groups().is_some_and(|groups| condition(&*groups))
+        !self.is_catalog() || self.groups().is_some_and(|groups| condition(&*groups))
     }
 
     /// Returns the groups if this node replicates the catalog of a running `Host`.
     pub(super) fn groups(&self) -> Option<Arc<dyn Groups>> {
-        self.groups.as_ref()?.get()?.upgrade()
+        self.weak_groups()?.upgrade()
+    }
+
+    /// Like [`groups`](Self::groups), but also after the `Host` has stopped.
+    pub(super) fn weak_groups(&self) -> Option<&Weak<dyn Groups>> {
+        let Hosting::Catalog(groups) = &self.hosting else { return None };
+        groups.get()
+    }
+
+    /// Returns what this node shares with the other groups of its `Host`, if it is one of them.
+    pub(super) fn host(&self) -> Option<&Arc<HostShare>> {
+        let Hosting::Group(host) = &self.hosting else { return None };
+        Some(host)
+    }
+
+    pub(super) fn is_catalog(&self) -> bool {
+        matches!(self.hosting, Hosting::Catalog(_))
+    }
+
+    pub(crate) fn is_group(&self) -> bool {
+        matches!(self.hosting, Hosting::Group(_))
     }
 }

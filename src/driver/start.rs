@@ -14,7 +14,7 @@ use self::settings::{Settings, check_settings};
 use self::state::{InitialState, restore_state};
 use self::stores::{prune_snapshots, recover_stores};
 use self::tasks::spawn_tasks;
-use super::{HostShare, ServerEnv, SharedNode};
+use super::{ServerEnv, SharedNode};
 use crate::config::Config;
 use crate::parts::Parts;
 use crate::results::operations::StartError;
@@ -23,11 +23,10 @@ use crate::results::operations::StartError;
 /// its handles share with it.
 pub(crate) async fn start(
     mut parts: Parts,
-    host: Option<Arc<HostShare>>,
     server: ServerEnv,
 ) -> Result<Arc<SharedNode>, StartError> {
     // Check the settings first, so that a mistake leaves the stores untouched.
-    let settings = check_settings(&mut parts, host, server)?;
+    let settings = check_settings(&mut parts, server)?;
     let (mut parts, stored) = recover_stores(parts, &settings).await?;
 
     let restored = match restore_state(&mut parts, &settings, &stored).await? {
@@ -45,7 +44,7 @@ pub(crate) async fn start(
 /// Logs the start, warns of doubtful settings, and reports a removal that the log contains.
 fn report_start(parts: &Parts, settings: &Settings, node: &StartingNode) {
     let shared = &node.shared;
-    let is_standalone = settings.host.is_none();
+    let is_standalone = !settings.server.is_group();
     if is_standalone {
         log_start(node, &parts.config, settings.server.path.as_deref());
     }

@@ -423,8 +423,7 @@ impl Builder<Raft> {
             state_machine: self.state_machine,
         };
         let wrapped_parts = (self.wrap)(parts);
-        let host = None;
-        let raft = Raft::start_with(wrapped_parts, host, server_env).await?;
+        let raft = Raft::start_with(wrapped_parts, server_env).await?;
         raft.handle.net.get_or_init(|| self.net);
 
         raft.shared().warn_of_ignored(&ignored_settings);

@@ -12,7 +12,7 @@ use super::{Handle, Peers, Raft};
 use crate::common::id::{ClusterId, LogId};
 use crate::config::settings::Settings;
 use crate::config::{Config, ConfigError};
-use crate::driver::{self, Call, FeatureCall, HostShare, ServerEnv};
+use crate::driver::{self, Call, FeatureCall, ServerEnv};
 use crate::error::StopReason;
 use crate::format_0;
 use crate::membership::{Member, Membership};
@@ -34,43 +34,37 @@ impl Raft {
     ///
     /// See [`StartError`].
     pub async fn start(parts: Parts) -> Result<Self, StartError> {
-        Self::start_with(parts, None, ServerEnv::default()).await
+        Self::start_with(parts, ServerEnv::default()).await
     }
 
     /// Starts a node that shares limits with the others of a [`Host`](crate::Host).
     #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) async fn start_in_host(
         parts: Parts,
-        host: Arc<HostShare>,
+        host: Arc<driver::HostShare>,
     ) -> Result<Self, StartError> {
-        let server = ServerEnv { data_dir: host.data_dir.get().cloned(), ..ServerEnv::default() };
-        Self::start_with(parts, Some(host), server).await
+        let data_dir = host.data_dir.get().cloned();
+        let hosting = driver::Hosting::Group(host);
+        Self::start_with(parts, ServerEnv { data_dir, hosting, ..ServerEnv::default() }).await
     }
 
     /// Boxes the start. Each crate that awaits an `async fn` compiles its whole body again, which
     /// here includes the tasks of the driver, and keeps its future on the stack.
     pub(super) fn start_with(
         parts: Parts,
-        host: Option<Arc<HostShare>>,
         server: ServerEnv,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_driver(parts, host, server))
+        Box::pin(Self::start_driver(parts, server))
     }
 
-    /// Starts the tasks of the node (the driver), and creates its first handle. `host` is set if
-    /// the node is one of the replicas in a multi-group server.
-    async fn start_driver(
-        parts: Parts,
-        host: Option<Arc<HostShare>>,
-        server: ServerEnv,
-    ) -> Result<Self, StartError> {
+    /// Starts the tasks of the node (the driver), and creates its first handle.
+    async fn start_driver(parts: Parts, server: ServerEnv) -> Result<Self, StartError> {
         // Keep what the handle needs, because the driver consumes the parts.
         let config = parts.config.clone();
         let runtime = Arc::clone(&parts.runtime);
         let transport = Arc::downgrade(&parts.transport);
-        let is_replica = host.is_some();
-        let shared =
-            driver::start::start(parts, host, server).await.map_err(StartError::with_advice)?;
+        let is_replica = server.is_group();
+        let shared = driver::start::start(parts, server).await.map_err(StartError::with_advice)?;
 
         let replica_since = is_replica.then(|| runtime.now());
         let handle = Handle {

@@ -15,7 +15,7 @@ use super::{Host, HostHandle, Kind, reconcile};
 use crate::common::id::NodeId;
 use crate::common::tree::CollectTree as _;
 use crate::config::{Config, ConfigError};
-use crate::driver::{Groups, HostShare, ServerEnv};
+use crate::driver::{Groups, HostShare, Hosting, ServerEnv};
 use crate::handle::builder::Builder;
 use crate::handle::stores::{MountChecks, inspect_data_dir};
 use crate::results::operations::StartError;
@@ -260,7 +260,10 @@ impl HostBuilder {
             .log_store(log)
             .snapshot_store(snapshots)
             .transport(shared_transport)
-            .server_env(ServerEnv { groups: Some(Arc::clone(&host_slot)), ..server_env })
+            .server_env(ServerEnv {
+                hosting: Hosting::Catalog(Arc::clone(&host_slot)),
+                ..server_env
+            })
             // The catalog's ticks and heartbeats are most of the work of an idle `Host`.
             .configure(halve_heartbeat_rate)
             .start()

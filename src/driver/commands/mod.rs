@@ -499,7 +499,7 @@ impl Commands {
     /// not count, because thousands of them would delay its shutdown.
     pub(super) fn expects_forwarded(&self, node: &NodeContext) -> bool {
         let is_recent = |received| node.now < received + node.env.config.request_timeout;
-        node.env.host.is_none() || self.last_forwarded.is_some_and(is_recent)
+        !node.env.server.is_group() || self.last_forwarded.is_some_and(is_recent)
     }
 
     pub(super) fn is_busy(&self) -> bool {

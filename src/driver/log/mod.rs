@@ -123,7 +123,7 @@ impl LogWriter {
 
     /// Logs a rate-limited warning. A group informs its `Host` instead.
     fn report_slow_fsync(&mut self, node: &NodeContext, time: Duration) {
-        if let Some(host) = &node.env.host {
+        if let Some(host) = node.env.server.host() {
             host.note_slow_disk();
         } else if self.next_warning.is_none_or(|due| due <= node.now) {
             self.next_warning = Some(node.now + WARNING_INTERVAL);
@@ -143,7 +143,7 @@ impl LogWriter {
             _ => None,
         };
         let is_stalled = stalled_since.is_some();
-        if is_stalled && let Some(host) = &node.env.host {
+        if is_stalled && let Some(host) = node.env.server.host() {
             host.note_slow_disk();
         }
 

@@ -75,7 +75,7 @@ impl Metrics {
             queue_time: Timer { name: "raft.queueTime", labels: Arc::clone(&labels) },
             write_time: Timer { name: "raft.log.write", labels: Arc::clone(&labels) },
             labels,
-            has_shared_labels: env.host.is_some(),
+            has_shared_labels: env.server.is_group(),
             role: RaftRole::Follower,
             counters: Counters::default(),
             peers: PeerGauges::default(),
@@ -166,7 +166,7 @@ impl Drop for Metrics {
 }
 
 fn labels(env: &Env) -> Labels {
-    let (node, group) = match &env.host {
+    let (node, group) = match env.server.host() {
         Some(host) => (host.name().to_owned(), "all".to_owned()),
         None => (label(env.id, &env.config.name), env.group.to_string()),
     };

@@ -67,7 +67,7 @@ impl NodeContext {
         self.shared.show_quietly(|status| status.silent = silent);
 
         // On a `Host`, the catalog reports a failed server once for all groups.
-        if self.env.host.is_some() {
+        if self.env.server.is_group() {
             return;
         }
         for event in events {

@@ -61,7 +61,7 @@ impl DiskHistory {
         // reservation. A full copy of the database that they are about to replace counts as older.
         if let Some(older_bytes) = source.copy_bytes(node) {
             // Only the shared log of a `Host` reserves space for growth. None of it is written yet.
-            let written_growth = node.env.host.is_some().then_some(0);
+            let written_growth = node.env.server.is_group().then_some(0);
             return SnapshotUse {
                 needed_bytes: 0,
                 written_growth,
@@ -93,7 +93,7 @@ impl DiskHistory {
     /// also needs the space, to copy entries.
     fn must_reserve_growth(node: &NodeContext, source: &Source) -> bool {
         let is_automatic = node.env.config.takes_snapshots();
-        let is_log_shared = node.env.host.is_some();
+        let is_log_shared = node.env.server.is_group();
         is_automatic && (is_log_shared || source.has_state_in_file(node))
     }
 

@@ -155,7 +155,7 @@ impl Snapshots {
     /// Returns `meta`, unless the groups of a `Host` have reached their common limit on concurrent
     /// snapshots.
     fn claim_permit(&mut self, node: &NodeContext, meta: SnapshotMeta) -> Option<SnapshotMeta> {
-        if let Some(host) = &node.env.host {
+        if let Some(host) = node.env.server.host() {
             let Some(permit) = host.begin_snapshot_of(&node.shared) else {
                 // Retry in a later turn.
                 self.schedule.end_capture();

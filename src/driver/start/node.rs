@@ -153,14 +153,14 @@ fn new_shared_node(
     let decoder = parts.state_machine.decoder();
 
     // The nodes of a `Host` share one limit on pending commands.
-    let budget = match &settings.host {
+    let budget = match settings.server.host() {
         Some(host) => host.budget.part(),
         None => Budget::new(parts.config.max_pending_bytes),
     };
 
     let mut shared =
         SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
-    if let Some(host) = &settings.host {
+    if let Some(host) = settings.server.host() {
         shared.load.leaderless_calls = Arc::clone(&host.leaderless_calls);
     }
     Arc::new(shared.with_companion(settings.companion.clone()))

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::config::Ticks;
+use crate::driver::ServerEnv;
 use crate::driver::features::joining::permit::PermitSettings;
-use crate::driver::{HostShare, ServerEnv};
 use crate::parts::Parts;
 use crate::results::operations::StartError;
 use crate::state::companion::Companion;
@@ -16,8 +16,6 @@ pub(super) struct Settings {
     pub(super) companion: Option<Arc<dyn Companion>>,
     pub(super) server: ServerEnv,
     pub(super) permit: PermitSettings,
-    /// `None` if this node does not run in a [`Host`](crate::Host).
-    pub(super) host: Option<Arc<HostShare>>,
     /// The value of `max_inflight_appends` before it was limited to the queue of the transport.
     requested_inflight_appends: usize,
 }
@@ -38,7 +36,6 @@ impl Settings {
 /// Validates the configuration, and adapts it to the state machine and the transport.
 pub(super) fn check_settings(
     parts: &mut Parts,
-    host: Option<Arc<HostShare>>,
     mut server: ServerEnv,
 ) -> Result<Settings, StartError> {
     let ticks = parts.config.ticks()?;
@@ -47,7 +44,7 @@ pub(super) fn check_settings(
     if companion.is_some() {
         parts.config.support_envelopes();
     }
-    if host.is_some() {
+    if server.is_group() {
         parts.config.check_for_host()?;
     }
 
@@ -55,7 +52,7 @@ pub(super) fn check_settings(
     fit_to_transport(parts)?;
 
     // The catalog of a `Host` creates its groups, which therefore need no permit.
-    let permit = match host {
+    let permit = match server.host() {
         Some(_) => PermitSettings::default(),
         None => PermitSettings::new(parts, &server)
             .map_err(StorageError::io("looking for the permit"))?,
@@ -63,7 +60,7 @@ pub(super) fn check_settings(
     // A node in memory is for tests, and no restart of it could keep its cluster.
     server.is_single &= !parts.log.is_in_memory();
 
-    Ok(Settings { ticks, companion, server, host, permit, requested_inflight_appends })
+    Ok(Settings { ticks, companion, server, permit, requested_inflight_appends })
 }
 
 /// Checks that the transport supports the configuration, and limits the appends to its queue.

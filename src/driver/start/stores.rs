@@ -44,14 +44,14 @@ pub(super) async fn recover_stores(
     settings: &Settings,
 ) -> Result<(Parts, StoredData), StartError> {
     let is_in_memory = parts.log.is_in_memory();
-    if settings.host.is_none() && !is_in_memory {
+    if !settings.server.is_group() && !is_in_memory {
         tracing::info!("reading the log");
     }
     let mut recovered = parts.log.recover().await?;
 
     // Check that no disk was mounted over the directory, and that no other process has moved the
     // data. A group of a multi-group server (`host`) leaves the mount check to that server.
-    let is_group_of_host = settings.host.is_some();
+    let is_group_of_host = settings.server.is_group();
     let log_directory = if is_group_of_host { None } else { parts.log.directory() };
     if let Some(directory) = &log_directory {
         check_not_replaced(&**directory).await?;
@@ -161,7 +161,7 @@ fn check_data_loss(
     let Some(Identity { cluster, node, group }) = recovered.identity else { return Ok(()) };
 
     let mut text = loss.describe(recovered.hard_state.term, node.to_raft(), &membership);
-    if settings.host.is_some() && group != GroupId::default() {
+    if settings.server.is_group() && group != GroupId::default() {
         text += loss.advice_for_host();
     }
     Err(StartError::Inconsistent(format!(

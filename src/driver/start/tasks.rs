@@ -63,7 +63,6 @@ pub(super) async fn spawn_tasks(
         directory,
         first_fingerprint: None,
         maintenance,
-        host: settings.host,
         server: settings.server,
         existing_data: restored.existing_data,
     };
@@ -110,7 +109,7 @@ pub(super) async fn spawn_tasks(
 fn data_directory(settings: &Settings) -> Option<ServerDirectory> {
     let data_dir = settings.server.data_dir.as_ref();
     #[cfg(all(feature = "storage-file", feature = "typed"))]
-    let data_dir = data_dir.or_else(|| settings.host.as_ref()?.data_dir.get());
+    let data_dir = data_dir.or_else(|| settings.server.host()?.data_dir.get());
     data_dir.cloned().map(ServerDirectory::Data)
 }
 

@@ -45,7 +45,7 @@ impl Cleanup {
         self.grant = Some(Grant { term: node.core.term(), remaining_bytes: bytes, expires_at });
 
         // The catalog of a `Host` requests a cleanup whenever the removal of a group is slow.
-        if node.env.server.groups.is_none() {
+        if !node.env.server.is_catalog() {
             tracing::info!(bytes, ?duration, "commands are accepted despite full disks");
         }
         bytes

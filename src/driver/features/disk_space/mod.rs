@@ -220,7 +220,7 @@ impl Space {
 
     /// Lets the other groups of a `Host` count the entries that this one will write.
     pub(crate) fn publish_claim(&mut self, node: &NodeContext) {
-        let shares_disk = node.env.host.is_some() && node.env.maintenance.is_some();
+        let shares_disk = node.env.server.is_group() && node.env.maintenance.is_some();
         if shares_disk && self.claim != self.current_claim(node) {
             self.claim_room(node);
         }
@@ -553,7 +553,7 @@ impl Space {
             true
         });
         // The Raft groups of a `Host` share one disk, so they do not each record an event.
-        if node.env.host.is_none() {
+        if !node.env.server.is_group() {
             node.shared.record_with(EventKind::DiskSpace(level), describe_free_space(node));
         }
     }

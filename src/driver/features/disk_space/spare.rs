@@ -11,7 +11,7 @@ pub(super) fn spare_bytes(room: Room) -> u64 {
 
 /// Replaces [`spare_bytes`] if this node replicates the catalog of a `Host`.
 pub(super) fn catalog_spare_bytes(node: &NodeContext) -> Option<u64> {
-    let is_catalog = node.env.server.groups.is_some();
+    let is_catalog = node.env.server.is_catalog();
     let log = node.env.maintenance.as_ref().filter(|_| is_catalog)?;
     Some(log.catalog_bytes() / 2)
 }
@@ -27,7 +27,7 @@ pub(super) fn cleanup_capacity(node: &NodeContext, room: Option<Room>) -> u64 {
 /// of the margin, so that the next snapshot is still possible.
 pub(super) fn max_cleanup_bytes(node: &NodeContext, room: Option<Room>) -> u64 {
     match room {
-        Some(room) if node.env.server.groups.is_none() => (room.margin / 8).max(MIN_CLEANUP_BYTES),
+        Some(room) if !node.env.server.is_catalog() => (room.margin / 8).max(MIN_CLEANUP_BYTES),
         _ => MAX_CLEANUP_BYTES,
     }
 }

@@ -281,7 +281,7 @@ impl HealthExchange {
     fn keep_voters_connected(&mut self, node: &mut NodeContext) {
         let Some(leader) = node.core.leader() else { return };
         let now = node.core.now();
-        let is_due = self.next_voter_report_at <= now && node.env.host.is_none();
+        let is_due = self.next_voter_report_at <= now && !node.env.server.is_group();
         if !is_due || node.core.is_leader() || !node.is_voter() {
             return;
         }
@@ -389,7 +389,7 @@ impl HealthExchange {
             was_slow = groups.take_slow_disk();
         }
 
-        let pause_timeouts = if node.env.host.is_some() { GROUP_TEST_TIMEOUTS } else { 1 };
+        let pause_timeouts = if node.env.server.is_group() { GROUP_TEST_TIMEOUTS } else { 1 };
         let pause = pause_timeouts * node.env.ticks.election as u64;
         if was_slow && self.stored_at + pause <= node.core.now() {
             self.must_test_disk = true;

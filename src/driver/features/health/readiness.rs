@@ -96,7 +96,7 @@ impl Readiness {
     /// Lets only a limited number of calls wait if an outage lasts longer than a failover.
     fn limit_waiting_calls(&mut self, node: &NodeContext) {
         // The calls to the catalog of a `Host` are those of operators.
-        if node.env.server.groups.is_some() {
+        if node.env.server.is_catalog() {
             return;
         }
 

@@ -234,7 +234,7 @@ impl Forming {
         // A server with a fixed id may have been part of this cluster before it lost its disk. This
         // cannot happen on a `Host`, whose catalog gives each replica an id that is never used
         // again.
-        if node.env.config.id.is_some() && node.env.host.is_none() {
+        if node.env.config.id.is_some() && !node.env.server.is_group() {
             return self.check_founders(node, cluster, responder);
         }
         Some(self.start_founding(cluster, first, responder))
@@ -614,7 +614,7 @@ fn joins_only(NodeContext { env, .. }: &NodeContext) -> bool {
 /// Only one founder may be preferred, or their votes would split. A multi-group `Host` chooses it.
 /// Other founders all derive it from their first membership.
 fn founder_head_start(node: &NodeContext) -> HeadStart {
-    let is_preferred = if node.env.host.is_some() {
+    let is_preferred = if node.env.server.is_group() {
         node.env.config.priority > 0
     } else {
         let voters = node.core.membership().voters();

@@ -115,7 +115,7 @@ impl PendingReplacements {
         joiner: &Member,
     ) -> Conflict {
         // A replica of a group is never replaced here. Its `Host` assigns a new replica instead.
-        if node.env.host.is_some() {
+        if node.env.server.is_group() {
             return Conflict::NoAction;
         }
 

@@ -155,7 +155,7 @@ impl Directory {
         }
 
         self.old_data = OldData::Deleting;
-        let groups = node.env.server.groups.as_ref().and_then(|cell| cell.get().cloned());
+        let groups = node.env.server.weak_groups().cloned();
         let deletion = delete_old_data(Arc::clone(directory), self.log_directory.clone(), groups);
         spawn_job(
             &*node.env.runtime,

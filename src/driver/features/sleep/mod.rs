@@ -43,7 +43,7 @@ impl Features {
 
     /// Lets the group sleep if it was not in use for some time. Called at every tick.
     pub(crate) fn consider_sleep(&mut self, plain: &mut Plain) {
-        if plain.node.env.host.is_none() {
+        if !plain.node.env.server.is_group() {
             return;
         }
 
@@ -107,7 +107,7 @@ impl Features {
         from: NodeId,
         message: SleepMessage,
     ) {
-        if plain.node.env.host.is_none() {
+        if !plain.node.env.server.is_group() {
             return;
         }
 

@@ -12,7 +12,7 @@ use crate::driver::context::NodeContext;
 /// Returns whether this leader should raise the active version now.
 pub(crate) fn can_raise_version(node: &NodeContext) -> bool {
     let membership = node.core.membership();
-    let host = node.env.host.as_ref();
+    let host = node.env.server.host();
     let is_held = membership.is_version_held() || host.is_some_and(|host| host.is_version_held());
     node.core.can_serve() && !is_held && membership.supported_version() != membership.version()
 }
@@ -52,7 +52,7 @@ impl FirstActivation {
         let has_timed_out = node.now >= since + TIMEOUTS * node.env.config.election_timeout;
 
         // The first membership of a group of a `Host` already lists the versions of its founders.
-        let is_group = node.env.host.is_some();
+        let is_group = node.env.server.is_group();
         if must_wait && !has_timed_out && !is_group {
             *self = Self::Waiting { index, since };
             return;
