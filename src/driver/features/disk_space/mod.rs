@@ -1,8 +1,9 @@
 //! Keeps a server running on a full disk.
 //!
 //! The log says how much space commands may use beside the next snapshot
-//! (`src/storage/file/space.rs`). As it shrinks, this component asks for earlier compactions.
-//! Without any, a leader appends no commands, and a follower informs its leader (`followers.rs`).
+//! (`src/storage/file/space.rs`). As it shrinks, `plan.rs` asks for earlier compactions, which
+//! `reclaim.rs` carries out. Without any space, a leader appends no commands, and a follower
+//! informs its leader (`followers.rs`), which may send it a smaller state (`relief.rs`).
 //!
 //! A leader may exceed that space by a quarter of the margin, and a follower by half of it. On
 //! equal disks, followers therefore store all that the leader accepts before it hears of them.
@@ -16,12 +17,14 @@ use std::time::{Duration, Instant};
 
 mod cleanup;
 mod followers;
+mod plan;
 pub(super) mod reclaim;
 pub(super) mod relief;
 mod spare;
 
 use self::cleanup::Cleanup;
 use self::followers::{Leader, Succession};
+use self::plan::{Origin, Refusal, SpacePlan, leader_allowance, pressure};
 use self::spare::{catalog_spare_bytes, cleanup_capacity, max_cleanup_bytes, spare_bytes};
 use crate::common::codec::encode;
 use crate::common::id::{LogId, NodeId};
@@ -53,39 +56,13 @@ pub(crate) struct Space {
     unsaved_before_upload: Option<u64>,
     /// The time since which commands lack space that no compaction or other leader will provide.
     hopeless_since: Option<Instant>,
-    refusal: Option<Refusal>,
-    /// The shortage at the last tick, and its beginning.
-    shortage: Option<(Shortage, Instant)>,
+    plan: SpacePlan,
     level: DiskSpace,
-    /// The space at which the disk is no longer low.
-    low_until_bytes: u64,
     /// The position up to which the leader of its term needs this server to store the log.
     needed: LogId,
     next_report: Instant,
     succession: Succession,
     cleanup: Cleanup,
-}
-
-/// An entry that did not fit, although smaller ones may.
-#[derive(Clone, Copy)]
-struct Refusal {
-    /// The space for commands with which it would have fitted.
-    bytes: i64,
-    origin: Origin,
-    expires_at: Instant,
-}
-
-/// Where a refused entry came from.
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum Origin {
-    /// This server has received it as a follower.
-    Append,
-    /// The same, but the leader has since found that its whole log fits into the spare bytes.
-    NeededAppend,
-    /// This server wanted to propose it as the leader.
-    Proposal,
-    /// It was a whole snapshot. The refusal ends when this follower gets beyond its `commit` index.
-    Snapshot { commit: u64 },
 }
 
 impl Space {
@@ -99,10 +76,8 @@ impl Space {
             is_snapshot_too_large: false,
             unsaved_before_upload: None,
             hopeless_since: None,
-            refusal: None,
-            shortage: None,
+            plan: SpacePlan::default(),
             level: DiskSpace::Enough,
-            low_until_bytes: 0,
             needed: LogId::default(),
             next_report: node.now,
             succession: Succession::default(),
@@ -118,7 +93,8 @@ impl Space {
     /// whether only a cleanup may add to the log, because its snapshot does not fit.
     pub(crate) fn allowance(&mut self, node: &NodeContext, is_log_at_limit: bool) -> Allowance {
         let room = self.claim_room(node);
-        let usual = self.usual_allowance(node, room);
+        let quorum_has_space = followers::quorum_has_space(node, Leader::HasSpace);
+        let usual = leader_allowance(room, self.copies(), quorum_has_space);
         let granted_bytes = self.cleanup.remaining_bytes(node);
         let needs_cleanup = usual.bytes == 0 || is_log_at_limit;
         if !needs_cleanup || granted_bytes == 0 {
@@ -165,27 +141,6 @@ impl Space {
         let available_bytes = cleanup_capacity(node, room).min(max_cleanup_bytes(node, room));
         let granted_bytes = self.cleanup.grant(node, request, available_bytes);
         node.send_query_response(requester, request.number, encode(&granted_bytes));
-    }
-
-    fn usual_allowance(&self, node: &NodeContext, room: Option<Room>) -> Allowance {
-        let quorum_has_space = followers::quorum_has_space(node, Leader::HasSpace);
-        let Some(room) = room else {
-            let bytes = if quorum_has_space { u64::MAX } else { 0 };
-            return Allowance { bytes, burst_bytes: u64::MAX, refused: None, cleanup_bytes: None };
-        };
-
-        // A leader may exceed its space by a quarter of the margin.
-        let bytes = if quorum_has_space && room.for_commands > 0 {
-            room.for_commands.unsigned_abs() / self.copies() + room.margin / 4
-        } else {
-            0
-        };
-
-        // Limit the uncommitted commands, or one burst could take the space for the growth of the
-        // state. Each `Host` could also fill its disk with commands that never commit, because no
-        // other `Host` can store them.
-        let burst_bytes = (bytes / UNCOMMITTED_PART).saturating_sub(room.uncommitted_bytes);
-        Allowance { bytes, burst_bytes, refused: None, cleanup_bytes: None }
     }
 
     /// Records that this leader could not append a proposal of `bytes`.
@@ -256,12 +211,15 @@ impl Space {
         let reclaimable_bytes = self.reclaimable_bytes(node, room, snapshots);
         let free_after_compaction = free_bytes.saturating_add_unsigned(reclaimable_bytes);
 
-        let had_shortage = self.shortage.is_some();
-        let shortage = self.update_shortage(node.now, free_bytes, free_after_compaction);
+        let had_shortage = self.plan.shortage.is_some();
+        let shortage = self.plan.update_shortage(node.now, free_bytes, free_after_compaction);
 
         let recommended_bytes = room.map_or(0, |room| room.recommended);
         // Report the level of free space to the operator, and a shortage or its end to the leader.
-        self.update_level(node, free_after_compaction, recommended_bytes);
+        let timeout = node.env.config.election_timeout;
+        let level =
+            self.plan.update_level(node.now, timeout, free_after_compaction, recommended_bytes);
+        self.publish_level(node, level);
         self.inform_leader(node, room, had_shortage);
 
         let has_full_followers = node.core.is_leader()
@@ -304,14 +262,15 @@ impl Space {
                 node.core.observe().handle_disk_full(from.to_raft(), details);
                 followers::name_discarded_replicas(node, from);
 
-                let leader = if self.shortage.is_some() { Leader::Full } else { Leader::HasSpace };
+                let leader =
+                    if self.plan.shortage.is_some() { Leader::Full } else { Leader::HasSpace };
                 if !followers::quorum_has_space(node, leader) {
                     followers::complete_log(node, from, spare_bytes);
                 }
             }
             SpaceMessage::Needed { last } => {
                 self.needed = self.needed.max(last);
-                if let Some(refusal) = &mut self.refusal {
+                if let Some(refusal) = &mut self.plan.refusal {
                     refusal.origin = Origin::NeededAppend;
                 }
             }
@@ -345,7 +304,7 @@ impl Space {
     /// commands, so their outcome would stay unknown.
     pub(crate) fn refuses_appends(&self) -> bool {
         self.level == DiskSpace::Full
-            && self.refusal.is_some_and(|refusal| {
+            && self.plan.refusal.is_some_and(|refusal| {
                 matches!(refusal.origin, Origin::Append | Origin::Snapshot { .. })
             })
     }
@@ -366,7 +325,8 @@ impl Space {
     }
 
     fn may_recover(&self, node: &NodeContext) -> bool {
-        let will_have_space = self.shortage.is_none_or(|(shortage, _)| self.will_compact(shortage));
+        let will_have_space =
+            self.plan.shortage.is_none_or(|(shortage, _)| self.will_compact(shortage));
         if !node.core.is_leader() {
             return will_have_space;
         }
@@ -387,11 +347,11 @@ impl Space {
 
     /// Returns whether commands have no space, and this will not end within a moment.
     pub(crate) fn is_full(&self) -> bool {
-        self.level == DiskSpace::Full || matches!(self.shortage, Some((Shortage::Lasting, _)))
+        self.level == DiskSpace::Full || matches!(self.plan.shortage, Some((Shortage::Lasting, _)))
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.shortage.is_some()
+        self.plan.shortage.is_some()
     }
 
     /// Tells the log how much space this node will need, and returns the space that is left.
@@ -458,7 +418,7 @@ impl Space {
     /// the operator nor the leader would learn why this follower stays behind.
     fn note_refused_snapshot(&mut self, node: &NodeContext) {
         let applied = node.core.applied().index;
-        self.refusal.take_if(
+        self.plan.refusal.take_if(
             |refusal| matches!(refusal.origin, Origin::Snapshot { commit } if commit < applied),
         );
 
@@ -472,71 +432,7 @@ impl Space {
     fn refuse(&mut self, node: &NodeContext, bytes: u64, excess: u64, origin: Origin) {
         let bytes = bytes.cast_signed().saturating_sub_unsigned(excess);
         let expires_at = node.now + REFUSAL_TIMEOUTS * node.env.config.election_timeout;
-        self.refusal = Some(Refusal { bytes, origin, expires_at });
-    }
-
-    /// Records and returns whether the disk lacks space for new commands, and whether a log
-    /// compaction would help. Returns `None` if there is enough space.
-    fn update_shortage(
-        &mut self,
-        now: Instant,
-        free_bytes: i64,
-        free_after_compaction: i64,
-    ) -> Option<Shortage> {
-        // Any free byte is enough, unless a recently refused entry still does not fit.
-        if let Some(refusal) = self.refusal
-            && (refusal.bytes <= free_bytes || refusal.expires_at <= now)
-        {
-            self.refusal = None;
-        }
-        let required_bytes = self.refusal.map_or(1, |refusal| refusal.bytes.max(1));
-        if free_bytes >= required_bytes {
-            self.shortage = None;
-            return None;
-        }
-
-        let shortage = if free_after_compaction < required_bytes {
-            Shortage::Lasting
-        } else {
-            Shortage::UntilCompaction
-        };
-        let since = self.shortage.map_or(now, |(_, since)| since);
-        self.shortage = Some((shortage, since));
-        Some(shortage)
-    }
-
-    /// Decides whether the disk is full, is low on space or has enough, and publishes a change.
-    fn update_level(&mut self, node: &NodeContext, free_after_compaction: i64, recommended: u64) {
-        // The disk counts as full only after an election timeout. Most shortages end with the next
-        // snapshot, and need neither an operator nor an election.
-        let timeout = node.env.config.election_timeout;
-        let is_full = self.shortage.is_some_and(|(_, since)| since + timeout <= node.now);
-
-        let is_low = self.update_low_threshold(free_after_compaction, recommended);
-
-        let level = if is_full {
-            DiskSpace::Full
-        } else if is_low {
-            DiskSpace::Low
-        } else {
-            DiskSpace::Enough
-        };
-        self.publish_level(node, level);
-    }
-
-    /// Updates the threshold for low disk space, and returns whether the space is below it.
-    fn update_low_threshold(&mut self, free_after_compaction: i64, recommended: u64) -> bool {
-        // Hysteresis: the space varies with each snapshot, so a low disk stays low until it has a
-        // quarter more than is recommended.
-        let usable_bytes = free_after_compaction.max(0).unsigned_abs();
-        let is_low = usable_bytes < recommended.max(self.low_until_bytes);
-        if is_low {
-            let recommended_with_margin = recommended / 4 * 5;
-            self.low_until_bytes = self.low_until_bytes.max(recommended_with_margin);
-        } else {
-            self.low_until_bytes = 0;
-        }
-        is_low
+        self.plan.refusal = Some(Refusal { bytes, origin, expires_at });
     }
 
     /// Publishes the level of the disk space, if it has changed.
@@ -560,7 +456,7 @@ impl Space {
 
     /// Tells the leader when a shortage begins and ends, and once per heartbeat interval between.
     fn inform_leader(&mut self, node: &mut NodeContext, room: Option<Room>, was_short: bool) {
-        let message = if let Some((shortage, _)) = self.shortage
+        let message = if let Some((shortage, _)) = self.plan.shortage
             && let Some(room) = room
         {
             if was_short && node.now < self.next_report {
@@ -655,26 +551,6 @@ fn entry_bytes(append: &RaftMessage) -> u64 {
     append.entries.iter().map(|entry| entry.data.len() as u64).sum()
 }
 
-/// Returns how the log must shrink for the space on its disk.
-///
-/// Leaves most of the space to the commands that arrive during a snapshot, and to a state that has
-/// grown. The groups of a `Host` get equal shares, once their common log is large.
-fn pressure(room: Room, shortage: Option<Shortage>, pending_bytes: u64) -> Pressure {
-    let is_write_at_risk = pending_bytes > 0 && room.total == 0;
-
-    let free_bytes = room.for_commands.max(0).unsigned_abs();
-    if room.log_bytes < free_bytes / 3 || room.margin == 0 {
-        return Pressure { shortage, is_write_at_risk, ..Pressure::NONE };
-    }
-
-    Pressure {
-        max_new_bytes: (free_bytes / 3).max(room.margin / 4) / room.nodes,
-        max_kept_bytes: (free_bytes / 4).max(room.margin) / room.nodes,
-        shortage,
-        is_write_at_risk,
-    }
-}
-
 /// What is assumed of a store that only says that it is full: a few more writes will succeed, and a
 /// compaction may help.
 const FULL_STORE: Room = Room {
@@ -691,8 +567,6 @@ const FULL_STORE: Room = Room {
 /// The election timeouts for which the first commands wait on full disks. A shortage may look
 /// lasting for a moment, and a database measures its space only once per second.
 const SPACE_TIMEOUTS: u32 = 2;
-/// The uncommitted commands of all leaders on a disk may be this part of the commands that fit.
-const UNCOMMITTED_PART: u64 = 4;
 /// The number of election timeouts for which a refused entry counts. A leader repeats an append
 /// after eight at most.
 const REFUSAL_TIMEOUTS: u32 = 10;
