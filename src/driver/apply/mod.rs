@@ -9,7 +9,7 @@
 //! - `callbacks.rs` informs the state machine of deadlines and membership changes.
 //! - `snapshots.rs` captures and restores the state. `database.rs` handles a state in a database.
 //!   `counted.rs` finds the size of a state that is streamed.
-//! - `state_replacement.rs` restores a backup, and `save_check.rs` tests whether the state can be
+//! - `restore.rs` restores a backup, and `save_check.rs` tests whether the state can be
 //!   saved.
 //! - `state_comparison.rs` computes fingerprints, and `outvoted_state.rs` keeps a state that
 //!   differs from that of a quorum.

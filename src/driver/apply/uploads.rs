@@ -1,5 +1,5 @@
-//! Tracks the upload of a backup in the state machine's task. `state_replacement.rs` describes
-//! uploads.
+//! Tracks the upload of a backup in the state machine's task. `src/driver/features/restore`
+//! describes uploads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -2,7 +2,7 @@
 //! transport delivers messages to `inbox.rs`. `sent_requests.rs` sends requests,
 //! `pending_requests.rs` tracks them, and `probes.rs` sends messages without a response.
 //! `replies.rs` converts results, and `network.rs` sends everything to the addresses in
-//! `addresses.rs`. `receive_snapshot.rs` stores the snapshot of a leader in the transport's task.
+//! `addresses.rs`.
 
 mod addresses;
 mod backoff;

@@ -2,7 +2,7 @@
 //! `schedule.rs` decides whether one is due, with the comparison in `cost.rs`. The task of the
 //! state machine captures the state, and a job writes it (`save.rs`) and checks it
 //! (`read_back.rs`, or else `checked_write.rs`). `send.rs` transfers it to a server that lags
-//! behind, where `peers/receive_snapshot.rs` stores it. The task of the state machine restores a
+//! behind, where `receive.rs` stores it. The task of the state machine restores a
 //! received snapshot. `restore.rs` does so when a node starts.
 //!
 //! `source.rs` hides where the state is: in each snapshot (`files.rs`), or in a database, whose

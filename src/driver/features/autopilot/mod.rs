@@ -1,4 +1,6 @@
-//! Observes the members, and selects the changes that the leader makes itself. The rules for failed
+//! Lets the leader promote learners that have caught up, and remove servers that have failed.
+//!
+//! It observes the members in each tick, and selects at most one change. The rules for failed
 //! servers are in `src/membership/autopilot`.
 
 use std::time::{Duration, Instant};

@@ -6,6 +6,12 @@
 //!
 //! An outvoted server serves nobody, but stays a normal member for Raft. It requests the state of
 //! the leader (`healing.rs`), which offers it only if a quorum has confirmed it (`offers.rs`).
+//!
+//! Its other parts:
+//!
+//! - `src/driver/comparison_record.rs` derives the findings from the entries of the log.
+//! - `src/driver/apply/state_comparison.rs` and `src/typed/fingerprint.rs` compute the fingerprint.
+//! - `src/driver/shared/fence.rs` lets the handles of an outvoted server reject their calls.
 
 use std::time::{Duration, Instant};
 

@@ -11,6 +11,21 @@
 //! Two kinds of commands may use more, because they lead out of a full disk: those that an operator
 //! has allowed (`cleanup.rs`), and those with which the catalog of a `Host` removes or moves
 //! groups.
+//!
+//! Its other parts:
+//!
+//! - `src/storage/file/space.rs` divides the disk between a reserve, the next snapshot, a margin
+//!   and commands.
+//! - `src/core/health/space.rs`, `src/core/space.rs` and `followers.rs` track the full members, and
+//!   control the replication to them.
+//! - `src/handle/cleanup.rs` and `cleanup.rs` request and grant the allowance for commands that
+//!   delete data.
+//! - `src/host/full_disks.rs` lets a `Host` with a full disk remove and move groups.
+//! - `src/handle/database_space.rs` lets a database report its space, so that commands are rejected
+//!   before it fills its disk.
+//! - `sqlite/src/disk.rs` measures that space for SQLite, and sizes the reserve.
+//! - `sqlite/src/machine/space.rs` waits for space if a committed command still does not fit,
+//!   because it can no longer be rejected.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -3,6 +3,17 @@
 //! The transport runs the test, and `src/core/engine/failover.rs` uses the evidence. A silent
 //! machine only counts while this server hears from a quorum. Otherwise, the whole network may have
 //! failed, and the leader should stay if it returns soon.
+//!
+//! Its other parts:
+//!
+//! - `src/core/engine/failover.rs` shares the evidence between the voters, and decides which of
+//!   them campaigns first.
+//! - `transports/tcp/src/redial.rs` detects a process that has ended.
+//! - This file and `transports/tcp/src/vanished.rs` detect a machine that has vanished.
+//! - `src/core/promises.rs` tracks the promises behind lease reads, which a fast election must
+//!   keep.
+//! - `src/driver/peers/pending_requests.rs` ends requests to the old leader, so that they can be
+//!   retried.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Makes this server part of a cluster, and introduces it to other servers that look for one.
+//! On the leader, `gate.rs` applies the join policy, and `joiners.rs` adds the servers that pass.
 //!
-//! One state machine ([`Phase`]) does this. Its events are ticks, calls, responses, finished
-//! writes and an applied membership:
+//! One state machine ([`Phase`]) leads into a cluster. Its events are ticks, calls, responses,
+//! finished writes and an applied membership:
 //!
 //! | from | event | to |
 //! |---|---|---|

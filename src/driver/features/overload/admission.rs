@@ -2,7 +2,7 @@
 //!
 //! A command in the log must be applied, however late. Outside of the log, it can still be refused.
 //! Commands therefore wait at the server of their caller, which alone knows whether the caller is
-//! still there. `overload.rs` decides when they are refused.
+//! still there. `shedding.rs` decides when they are refused.
 //!
 //! While the state machine applies one *job*, each server passes on its share of the next one. This
 //! is its *window*. The state machine never idles, and a command spends at most two jobs in the

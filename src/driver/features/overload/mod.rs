@@ -5,6 +5,14 @@
 //! queue of their server. `shedding.rs` tells a burst from an overload, and decides how long they
 //! may wait there. These files only compute: this one takes their `measurements.rs`, and applies
 //! their decisions to the queue.
+//!
+//! Its other parts:
+//!
+//! - `src/driver/shared/load.rs` and `src/handle/commands/prepare.rs` let a handle reject a call
+//!   before it reaches the event loop.
+//! - `src/driver/early_appends.rs` and `src/core/engine/window.rs` keep repeated appends from
+//!   filling a link that reorders or loses messages.
+//! - `src/core/engine/read_ahead.rs` reads many appends at once for a follower that is far behind.
 
 use std::time::Duration;
 

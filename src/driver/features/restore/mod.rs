@@ -8,8 +8,8 @@
 //! Before the last entry, all state machines check the parts, which may take minutes. Meanwhile,
 //! internal entries are applied, so that reads of the old state succeed.
 //!
-//! This file is the part of the event loop. `src/driver/apply/restore.rs` checks and
-//! loads the backup, and `src/handle/restore` uploads it.
+//! This file is the part of the event loop. `src/driver/apply/restore.rs` checks and loads the
+//! backup, and `src/handle/restore` uploads it.
 
 use std::time::{Duration, Instant};
 

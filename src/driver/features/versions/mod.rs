@@ -4,6 +4,20 @@
 //! A new cluster has TTLs and the other later features only after all founders have announced their
 //! versions. So it does not report readiness before: a user who then stops a server would lose them
 //! until that server returns. But a founder that is already down must not keep the others unready.
+//!
+//! Its other parts:
+//!
+//! - `src/common/version.rs` lists the data versions, and explains the protocol.
+//! - `src/driver/members/own_entry.rs` announces the versions of this server.
+//! - `src/membership/activation.rs` and this file find what delays the first activation, and limit
+//!   the wait of `ready` for it.
+//! - `src/membership/mod.rs` stores the active version.
+//! - `src/handle/commands/versions.rs` rejects a command with `NotYet` while the version that it
+//!   needs is not active.
+//! - `src/driver/start/stores.rs` refuses to start a release that does not support the active
+//!   version.
+//! - `transports/tcp/src/handshake.rs` selects the newest protocol version that both ends of a
+//!   connection support.
 
 use std::time::Instant;
 

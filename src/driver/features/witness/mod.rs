@@ -4,6 +4,18 @@
 //! A process first tests the store (`object.rs`). Each voter then reads the object periodically, so
 //! that the status shows a failed store (`health.rs`), and stores the highest record number
 //! (`numbers.rs`). The leader adds, exchanges and retires the witness (`exchange.rs`).
+//!
+//! Its other parts:
+//!
+//! - `src/core/witness` implements the protocol and the record.
+//! - `src/core/engine/witness.rs` and `src/membership/witness.rs` present the witness as a voter to
+//!   the engine and the membership.
+//! - `src/witness`, `src/http/witness_client.rs` and `src/http/witness_handler.rs` provide the
+//!   stores: a shared directory, memory and HTTP.
+//! - `src/handle/may_stop/witness.rs` checks that the remaining server can use the witness before
+//!   its peer stops.
+//! - `src/recovery/witness.rs` and `src/recovery/old_witness.rs` retire the old cluster's witness
+//!   in a disaster recovery or a restore.
 
 mod exchange;
 mod health;
