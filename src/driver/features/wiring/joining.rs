@@ -66,7 +66,7 @@ impl Features {
             if let Ok(taken) = &result {
                 plain.snapshots.first_taken(&plain.node, taken);
             }
-            let write = self.forming.first_snapshot_taken(&mut plain.node, result);
+            let write = self.forming.first_snapshot_taken(&plain.node, result);
             start_first_write(plain, write);
             return None;
         }
