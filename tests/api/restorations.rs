@@ -227,6 +227,9 @@ pub(crate) async fn lost_restoration_ends_with_the_leadership(mut cluster: Clust
         let second = cluster.leader().await;
         assert_ne!(second, leader);
         cluster.write(second, "b").await;
+
+        // The new leader refuses the transfer until it has heard from the old one again.
+        cluster.pause(2_000).await;
         cluster.raft(second).transfer_leadership(id(leader)).await.unwrap();
         cluster.write(leader, "c").await;
         leader = cluster.leader().await;

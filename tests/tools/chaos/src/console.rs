@@ -18,7 +18,7 @@ pub(crate) fn run(words: &[&str]) -> Result<(), String> {
 
 async fn serve(words: &[&str]) -> Result<(), Error> {
     let value = |name: &str| {
-        let option = words.chunks_exact(2).find(|option| option[0] == name);
+        let option = words.as_chunks::<2>().0.iter().find(|option| option[0] == name);
         option.map(|option| option[1]).ok_or_else(|| format!("{name} is required"))
     };
 
