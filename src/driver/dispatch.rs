@@ -1,6 +1,7 @@
 //! Passes each event to the component that it concerns. This file has the calls of handles and the
-//! results of jobs, `inbound.rs` and `requests.rs` the messages of other servers, and `tick.rs` the
-//! periodic work. `submit.rs` passes the collected work on at the end of a turn.
+//! results of jobs, `dispatch/inbound.rs` and `dispatch/requests.rs` the messages of other servers,
+//! and `dispatch/tick.rs` the periodic work. `dispatch/submit.rs` passes the collected work on at
+//! the end of a turn.
 
 mod inbound;
 mod requests;

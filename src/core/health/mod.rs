@@ -2,9 +2,9 @@
 //! it was last heard from. `docs/architecture.md` lists which decision needs which property.
 //!
 //! A leader knows all members, and a follower usually only its leader. The engine feeds the model
-//! with the messages of Raft, and `src/driver/features/health` with the reports of the members. `storing.rs`
-//! compares the disks, `space.rs` knows the full ones, `silence.rs` finds lasting silence for
-//! operators, and `survey.rs` collects evidence for checks that permit something.
+//! with the messages of Raft, and `src/driver/features/health` with the reports of the members.
+//! `storing.rs` compares the disks, `space.rs` knows the full ones, `silence.rs` finds lasting
+//! silence for operators, and `survey.rs` collects evidence for checks that permit something.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -31,8 +31,8 @@
 //!    A server that leaves the voters instead writes an `end` that covers them.
 //!
 //! All three assume that there is only one object, and that it never returns to an earlier content.
-//! `src/driver/features/witness` protects that assumption: an object is created once and never again, and a
-//! server that has seen a newer record refuses an old copy. A removed witness gets a
+//! `src/driver/features/witness` protects that assumption: an object is created once and never
+//! again, and a server that has seen a newer record refuses an old copy. A removed witness gets a
 //! [final](Record::is_final) record.
 //!
 //! The witness never takes part in a lease, because it does not promise to withhold its vote for

@@ -1,4 +1,5 @@
-//! Tells subscriptions that a disaster recovery has skipped positions (`src/driver/features/skip_ahead/mod.rs`).
+//! Tells subscriptions that a disaster recovery has skipped positions
+//! (`src/driver/features/skip_ahead`).
 //!
 //! The state machine does not see the skip. A subscriber from before it may have seen commands that
 //! the recovery has lost, so it must read the state again.

@@ -2,7 +2,7 @@
 //!
 //! They form an atomic batch: the leader appends all of them together and in order, or none. If a
 //! later one is committed, so are the earlier ones (thesis 3.5). An atomic batch is never divided
-//! on its way to the leader (`continues_atomic_batch` in `src/driver/messages.rs`).
+//! on its way to the leader (`continues_atomic_batch` in `src/driver/commands/caller.rs`).
 
 use std::time::Instant;
 
