@@ -32,6 +32,9 @@ impl Run {
         if !servers.iter().all(is_idle) || self.is_moving() || cluster.has_pending_change() {
             return false;
         }
+        if cluster.has_joiner_without_directory() {
+            return false;
+        }
 
         // While the record is closed, both servers have everything, and the witness elects either.
         let is_pair = servers.len() == 1 && !self.has_loss() && cluster.ready_pair().is_some();
@@ -56,6 +59,16 @@ impl Cluster {
     /// Like [`lost_members`](Self::lost_members), without those with unnoticed corruption.
     pub(crate) fn absent_members(&self) -> Vec<NodeId> {
         self.lost_members().into_iter().filter(|&id| !self.has_data_of(id)).collect()
+    }
+
+    /// Returns whether a server that is no member runs on a directory that a mount has hidden. It
+    /// may become a voter before it notices that, and is then a further loss.
+    fn has_joiner_without_directory(&self) -> bool {
+        let members = self.checker.membership();
+        let running = self.numbers(|state| state == State::Up);
+        running
+            .into_iter()
+            .any(|n| self.has_other_directory(n) && members.member(self.id(n)).is_none())
     }
 
     fn has_quorum_without(&self, servers: &[u64]) -> bool {
