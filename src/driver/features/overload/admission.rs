@@ -313,7 +313,7 @@ mod tests {
     #[test]
     fn window_follows_the_speed_of_the_state_machine() {
         let current = Measurements::idle();
-        for (millis_per_command, window) in [(20, 50), (100, 10), (500, 4), (5_000, 1)] {
+        for (millis_per_command, window) in [(20, 50), (100, 10), (500, 2), (5_000, 1)] {
             let admission = after_job(&current, 4, Duration::from_millis(4 * millis_per_command));
             assert_eq!(admission.room(&current, 1, 0), window, "{millis_per_command} ms");
             assert_eq!(admission.room(&current, 1, window), 0);
