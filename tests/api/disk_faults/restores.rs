@@ -128,26 +128,37 @@ fn shutdown_ends_a_stalled_reception() {
     });
 }
 
+/// Leaves server 2 space for the two copies of a restore, but not for a temporary file.
+async fn limit_disk(machines: &Machines) {
+    machines.sim.set_free_disk_bytes(2, Some(11 * STATE_BYTES / 4));
+    machines.pause(5 * SECOND).await;
+}
+
 #[test]
 fn backup_without_space_for_a_third_copy_is_streamed() {
     run(|machines| async move {
         let ([a, b, _c], backup) = servers_and_backup(&machines).await;
-        let limit_disk = || machines.sim.set_free_disk_bytes(2, Some(5 * STATE_BYTES / 2));
-        limit_disk();
-        machines.pause(5 * SECOND).await;
+        limit_disk(&machines).await;
 
-        let stalled = Stalled::begin(&machines, &b, backup.clone()).await;
+        let stalled = Stalled::begin(&machines, &b, backup).await;
         assert_eq!(a.propose(&"+".to_owned()).await, Err(ProposeError::StateReplaced));
         assert_eq!(steps(&a), [RestoreStep::Replacing]);
-        drop(stalled);
+
+        let done = RestoreStep::Done { at: stalled.finish().await.unwrap() };
+        assert_eq!(read(&a).await, "");
+        assert_eq!(steps(&b), [RestoreStep::Replacing, done]);
+    });
+}
+
+#[test]
+fn abandoned_stream_is_reported_as_cancelled() {
+    run(|machines| async move {
+        let ([a, b, _c], backup) = servers_and_backup(&machines).await;
+        limit_disk(&machines).await;
+        drop(Stalled::begin(&machines, &b, backup).await);
 
         machines.pause(60 * SECOND).await;
         assert_eq!(steps(&a), [RestoreStep::Replacing, RestoreStep::Cancelled]);
-
-        // The cancelled upload is still in the log, so give the second one the same space.
-        limit_disk();
-        b.raft().restore(Box::pin(Cursor::new(backup))).await.unwrap();
-        assert_eq!(read(&a).await, "");
-        assert!(!steps(&b).contains(&RestoreStep::Receiving));
+        write(&a, "+after").await;
     });
 }
