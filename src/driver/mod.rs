@@ -14,8 +14,9 @@
 //! events, and passes on what it returns, such as a [`Next`](next::Next).
 //!
 //! Everything else, such as the handling of overload and of full disks, is behind [`Features`]. The
-//! event loop tells it what has happened, and asks it for limits. A healthy cluster reaches none of
-//! them, so **to read plain Raft, skip each call of `features`**.
+//! event loop tells it what has happened, and asks it for limits and permission. **To read plain
+//! Raft, assume that it always agrees**, as it does in a healthy cluster: commands are appended, a
+//! due snapshot begins (`Snapshots::start_due`), and a finished one compacts the log.
 //!
 //! Operations that many components have share a name: `expire` fails operations whose deadline has
 //! passed, `is_busy` says that ticks are needed, and `fail_all` fails all operations because the

@@ -1,4 +1,4 @@
-//! What the component `space` exchanges with commands and snapshots.
+//! What the feature `disk_space` exchanges with commands and snapshots.
 
 /// The disk space of the snapshots of a node.
 #[derive(Clone, Copy, Debug, Default)]

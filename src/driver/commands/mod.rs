@@ -4,8 +4,9 @@
 //! caller in `appended_callers.rs`, and then in `ApplyingCallers` for the task of the state
 //! machine, which responds. `group_commit.rs` lets simultaneous commands share one log write.
 //!
-//! Two values limit what leaves the queues: what is [`Admitted`], and the [`Allowance`] of disk
-//! space. `lost_responses.rs` ends the wait for a response of the leader that will not come.
+//! The features limit what leaves the queues, by what is [`Admitted`] and by the [`Allowance`] of
+//! disk space. `src/driver/features/wiring/commands.rs` has their reasons to reject a command.
+//! `lost_responses.rs` ends the wait for a response of the leader that will not come.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

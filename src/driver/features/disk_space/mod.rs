@@ -15,7 +15,7 @@
 //! Its other parts:
 //!
 //! - `src/storage/file/space.rs` divides the disk between a reserve, the next snapshot, a margin
-//!   and commands.
+//!   and commands. `src/driver/snapshots/disk_use.rs` estimates the size of that snapshot.
 //! - `src/core/health/space.rs`, `src/core/space.rs` and `followers.rs` track the full members, and
 //!   control the replication to them.
 //! - `src/handle/cleanup.rs` and `cleanup.rs` request and grant the allowance for commands that

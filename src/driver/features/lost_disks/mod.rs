@@ -2,7 +2,8 @@
 //!
 //! Such a voter has forgotten its votes and acknowledgements, so it must not return under its old
 //! id. When it asks to join, `conflicts.rs` finds the old id at its address, and `replacements.rs`
-//! decides when the leader removes that id. The server then joins with a new one.
+//! decides when the leader removes that id, at the earliest after `Config::replace_lost_after`. The
+//! server then joins with a new one.
 //!
 //! `directory.rs` stops a node whose data directory is deleted, or hidden by a late mount.
 //! `foreign_database.rs` lets a removed server start although its database has a new owner.

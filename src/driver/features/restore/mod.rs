@@ -9,7 +9,9 @@
 //! internal entries are applied, so that reads of the old state succeed.
 //!
 //! This file is the part of the event loop. `src/driver/apply/restore.rs` checks and loads the
-//! backup, and `src/handle/restore` uploads it.
+//! backup, and `src/handle/restore` uploads it, which means that it proposes the parts. The leader
+//! cancels an upload that is idle for `Config::request_timeout`. A client that stalls while it
+//! sends the backup meets the timeout of the HTTP server instead (`src/http/server_config.rs`).
 
 use std::time::{Duration, Instant};
 

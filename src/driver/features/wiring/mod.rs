@@ -1,4 +1,6 @@
 //! The methods of [`Features`](super::Features), by the place from which the event loop calls them.
+//! They also combine the decisions of the features: `commands.rs` has the reasons to reject a
+//! command, and `applying.rs` the reasons to postpone a snapshot.
 
 mod applying;
 mod commands;
