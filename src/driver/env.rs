@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::existing_data::ExistingData;
 use super::server_env::ServerEnv;
+use super::start::existing_data::ExistingData;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::config::{Config, Ticks};
 use crate::membership::Member;

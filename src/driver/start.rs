@@ -3,9 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+pub(super) mod existing_data;
 mod node;
 mod settings;
 mod state;
+pub(super) mod stored_state;
 mod stores;
 mod tasks;
 

@@ -1,7 +1,6 @@
 //! Tests of the driver on the simulated runtime. Each test decides when messages and calls arrive.
 //! Comments name pitfalls with their numbers in `docs/pitfalls.md`, such as P12.
 
-mod admission;
 mod atomic_batches;
 mod autopilot;
 mod changes;
@@ -17,6 +16,7 @@ mod forwarding;
 mod gate;
 mod initialize;
 mod installs;
+mod joining;
 mod leases;
 mod limits;
 mod logs;

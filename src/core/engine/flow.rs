@@ -4,7 +4,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Inflights, ProgressState};
 
 use super::Engine;
-use super::probes::Probes;
+use super::trial_appends::Probes;
 use super::window::Windows;
 use crate::common::id::RaftId;
 use crate::config::Ticks;

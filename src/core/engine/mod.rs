@@ -36,7 +36,6 @@ mod flow;
 mod health;
 mod inspect;
 mod log;
-mod probes;
 mod read_ahead;
 mod ready;
 mod snapshots;
@@ -45,6 +44,7 @@ mod status;
 mod terms;
 #[cfg(test)]
 pub(super) mod tests;
+mod trial_appends;
 mod window;
 mod witness;
 mod writes;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use super::access::{MachineLock, NodeAccess};
 use super::call_times::CallTimes;
+use super::progress::{Callbacks, Database, Fingerprints, Progress};
 use super::recent_responses::RecentResponses;
-use super::save_check::StateTests;
 use super::task::ApplyTask;
-use super::task_state::{Callbacks, Database, Fingerprints, Progress};
-use super::uploads::Uploads;
 use crate::common::position::EntryIndex;
 use crate::core::Core;
 use crate::driver::env::Env;
+use crate::driver::features::restore::uploads::Uploads;
+use crate::driver::features::save_check::StateTests;
 use crate::driver::job_done::JobDone;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
@@ -24,23 +24,23 @@ use crate::storage::{LogReader, StorageError};
 
 /// The state machine, and everything that its task remembers between two operations.
 pub(crate) struct Applier {
-    pub(super) machine: MachineLock,
-    pub(super) node: NodeAccess,
+    pub(crate) machine: MachineLock,
+    pub(crate) node: NodeAccess,
     tasks: Arc<Mailbox<ApplyTask>>,
-    pub(super) uploads: Uploads,
-    pub(super) progress: Progress,
-    pub(super) sessions: SessionTable,
-    pub(super) callbacks: Callbacks,
-    pub(super) database: Database,
-    pub(super) fingerprints: Fingerprints,
-    pub(super) call_times: CallTimes,
-    pub(super) state_tests: StateTests,
-    pub(super) has_reported_loss: bool,
+    pub(crate) uploads: Uploads,
+    pub(crate) progress: Progress,
+    pub(crate) sessions: SessionTable,
+    pub(crate) callbacks: Callbacks,
+    pub(crate) database: Database,
+    pub(crate) fingerprints: Fingerprints,
+    pub(crate) call_times: CallTimes,
+    pub(crate) state_tests: StateTests,
+    pub(crate) has_reported_loss: bool,
 }
 
 impl Applier {
     /// Creates the task for a state machine that is at the applied position of `core`.
-    pub(in crate::driver) fn new(
+    pub(crate) fn new(
         machine: Box<dyn StateMachine>,
         log: Arc<dyn LogReader>,
         tasks: Arc<Mailbox<ApplyTask>>,

@@ -12,7 +12,7 @@ use crate::driver::report::metrics::Timer;
 use crate::driver::shared::SharedNode;
 use crate::runtime::Runtime;
 
-pub(super) struct CallTimes {
+pub(crate) struct CallTimes {
     apply: Timer,
     capture: Timer,
     slow_apply: Threshold,

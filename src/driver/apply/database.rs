@@ -12,14 +12,14 @@ use super::applier::Applier;
 use super::buffered::buffered_copies;
 use super::counted::with_counted_size;
 use super::disk_failure::machine_failed;
+use super::progress::Database;
 use super::task::UnknownSize;
-use super::task_state::Database;
-use super::uploads::OldStates;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::lock::lock;
 use crate::common::version::Version;
 use crate::driver::features::events::{FeatureResult, UploadEvent};
+use crate::driver::features::restore::uploads::OldStates;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
 use crate::driver::snapshots::results::{SaveError, SnapshotKind};
@@ -53,7 +53,7 @@ enum Durability {
 
 impl Applier {
     /// Starts to write a checkpoint if the state is in a database, and otherwise a snapshot.
-    pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
+    pub(crate) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         self.deliver_membership_changes().await?;
 
         match self.plan_save(meta).await? {
@@ -126,7 +126,7 @@ impl Applier {
     ///
     /// A special case is an *upload*, in which a backup is being restored through a series of log
     /// entries. A follower must replay that whole series, so it gets the state from before it.
-    pub(super) async fn export(
+    pub(crate) async fn export(
         &mut self,
         meta: SnapshotMeta,
         copies: usize,
@@ -189,7 +189,7 @@ impl Applier {
     /// A lagging follower must replay the whole series, so it needs a snapshot from before the
     /// upload. If that state were gone and the quorum needed this follower, the cluster would be
     /// stuck. A capture can be read only once, so this returns several, for retries.
-    pub(super) async fn capture_pre_upload_state(
+    pub(crate) async fn capture_pre_upload_state(
         &mut self,
         position: LogId,
     ) -> Option<Vec<Box<dyn Snapshot>>> {
@@ -219,7 +219,7 @@ impl Applier {
 
     /// Keeps the result of [`capture_pre_upload_state`](Self::capture_pre_upload_state) until it is
     /// written to a file. Drops it if the database has not changed after all.
-    pub(super) async fn keep_old_state_if_changed(
+    pub(crate) async fn keep_old_state_if_changed(
         &mut self,
         old_states: Option<Vec<Box<dyn Snapshot>>>,
     ) {
@@ -307,7 +307,7 @@ impl Applier {
 
     /// Records this server as the owner of the database. Stops the node if another server owns it:
     /// two servers that share a database would apply each command twice.
-    pub(super) async fn claim_database(&mut self) -> Result<(), StopReason> {
+    pub(crate) async fn claim_database(&mut self) -> Result<(), StopReason> {
         let id = self.node.shared.id();
         let owner = call_application(self.machine.lock().await.claim(id)).await;
         let owner = owner.map_err(|error| stop_reason("claim", &error))?;
@@ -322,7 +322,7 @@ impl Applier {
 
     /// Makes a newly restored state durable, with this server as its owner. Returns the kind of the
     /// file that it came from.
-    pub(super) async fn finish_restore(&mut self) -> Result<SnapshotKind, StopReason> {
+    pub(crate) async fn finish_restore(&mut self) -> Result<SnapshotKind, StopReason> {
         self.database = Database::default();
         self.claim_database().await?;
         Ok(match self.sync().await? {

@@ -12,7 +12,7 @@ use crate::storage::StorageError;
 
 /// Returns whether an error of the state machine, or one of its causes, comes from a disk or a
 /// database.
-pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
         // Not every `io::Error` comes from a disk: for a malformed command, decoders return kinds
@@ -34,7 +34,7 @@ pub(super) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
 
 /// Returns the reason with which the node stops after a disk failure. `problem` says what has
 /// failed, and why.
-pub(super) fn disk_failed(problem: &str) -> StopReason {
+pub(crate) fn disk_failed(problem: &str) -> StopReason {
     let text = format!(
         "{problem}; free space or repair the disk, and start again (only if all servers stop here \
          although their disks are healthy, see kontiki::guide::tasks::skip_command)"
@@ -43,7 +43,7 @@ pub(super) fn disk_failed(problem: &str) -> StopReason {
 }
 
 /// Returns the reason with which the node stops after `error`, whether or not a disk has caused it.
-pub(super) fn machine_failed(problem: String, error: &BoxError) -> StopReason {
+pub(crate) fn machine_failed(problem: String, error: &BoxError) -> StopReason {
     if is_disk_failure(&**error) {
         disk_failed(&problem)
     } else {

@@ -17,26 +17,19 @@
 //! - `disk_failure.rs` classifies the errors of the state machine, `advice.rs` says what helps, and
 //!   `call_times.rs` reports slow calls.
 
-mod access;
+pub(super) mod access;
 mod advice;
 pub(super) mod applier;
 mod buffered;
 mod call_times;
-mod callbacks;
 mod commands;
 mod counted;
 mod database;
-mod disk_failure;
+pub(super) mod disk_failure;
 mod entries;
-mod internal_entries;
-mod outvoted_state;
+pub(super) mod progress;
 pub(super) mod queue;
 pub(super) mod recent_responses;
 mod replay;
-mod restore;
-mod save_check;
 mod snapshots;
-mod state_comparison;
 pub(super) mod task;
-mod task_state;
-mod uploads;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::applier::Applier;
 use super::call_times::timed;
 use super::disk_failure::machine_failed;
-use super::task_state::Callbacks;
+use super::progress::Callbacks;
 use crate::common::error_chain::Chain;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::{call_application, caught};
@@ -21,7 +21,7 @@ use crate::storage::{SnapshotMeta, StorageError};
 impl Applier {
     /// Takes a point-in-time view of the state, and starts a job that writes it to a snapshot. The
     /// outcome is reported as `SnapshotTaken`. The result only says that this task is free again.
-    pub(super) async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
+    pub(crate) async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
         let began = self.node.now();
         let state = match self.capture_machine().await {
             Ok(state) => state,
@@ -53,7 +53,7 @@ impl Applier {
     }
 
     /// Starts to test whether the state can be saved and read back, if such a test is due.
-    pub(super) async fn test_snapshot_if_due(&mut self) {
+    pub(crate) async fn test_snapshot_if_due(&mut self) {
         // A check of an uploaded state uses the state machine, and this task must not wait for it.
         if self.state_tests.is_due()
             && !self.uploads.is_active()
@@ -66,7 +66,7 @@ impl Applier {
     }
 
     /// Lets the state machine know once this server has begun to serve.
-    pub(super) fn note_serving(&self) {
+    pub(crate) fn note_serving(&self) {
         let shared = &self.node.shared;
         if !shared.applying.loss.is_serving() && shared.with_state(NodeState::has_served) {
             shared.applying.loss.begin_serving();
@@ -74,7 +74,7 @@ impl Applier {
     }
 
     /// Reports that the state has lost stored data, or is complete again, like a test result.
-    pub(super) fn report_loss(&mut self) {
+    pub(crate) fn report_loss(&mut self) {
         let loss = self.node.shared.applying.loss.reason();
         if self.has_reported_loss != loss.is_some() {
             self.has_reported_loss = loss.is_some();
@@ -84,7 +84,7 @@ impl Applier {
     }
 
     /// Captures the state of the state machine. Returns the reason if this fails.
-    pub(super) async fn capture_machine(&mut self) -> Result<Box<dyn Snapshot>, String> {
+    pub(crate) async fn capture_machine(&mut self) -> Result<Box<dyn Snapshot>, String> {
         // The snapshot would replace the only copy of the data that the state lacks.
         if let Some(loss) = self.node.shared.applying.loss.reason() {
             return Err(loss);
@@ -105,7 +105,7 @@ impl Applier {
 
     /// Replaces the state and the sessions by a snapshot from the leader. If the file cannot be
     /// opened at the moment, returns `NotRestored`, and the event loop retries.
-    pub(super) async fn restore(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
+    pub(crate) async fn restore(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
         let began = self.node.now();
         let mut reader = match self.node.snapshots.open(&meta, 0).await {
             Ok(reader) => reader,

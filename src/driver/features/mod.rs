@@ -25,7 +25,7 @@
 use std::sync::Arc;
 
 mod autopilot;
-mod comparison;
+pub(super) mod comparison;
 mod disk_space;
 pub(super) mod events;
 mod failover;
@@ -34,7 +34,8 @@ pub(super) mod joining;
 mod log_time;
 pub(super) mod lost_disks;
 mod overload;
-mod restore;
+pub(super) mod restore;
+pub(super) mod save_check;
 mod scrubbing;
 mod skip_ahead;
 mod sleep;

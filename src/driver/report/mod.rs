@@ -7,7 +7,6 @@
 //! machine hangs.
 
 mod catch_up;
-mod lost_disks;
 #[cfg_attr(not(feature = "metrics"), path = "no_metrics.rs")]
 pub(super) mod metrics;
 #[cfg(feature = "metrics")]

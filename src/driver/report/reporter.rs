@@ -27,7 +27,7 @@ pub(crate) struct Reporter {
     /// Whether this leader steps down because its disk does not respond.
     is_disk_stalled: bool,
     pub(crate) catch_up: CatchUp,
-    pub(super) lost_disks: Vec<(Source, LostDisk)>,
+    pub(crate) lost_disks: Vec<(Source, LostDisk)>,
 }
 
 /// The progress of a restarted server; see `catch_up.rs`.

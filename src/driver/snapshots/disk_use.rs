@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::results::SaveError;
 use super::source::Source;
 use crate::driver::context::NodeContext;
-use crate::driver::pressure::SnapshotUse;
+use crate::driver::disk_pressure::SnapshotUse;
 
 /// What the earlier snapshots have shown about the disk.
 pub(crate) struct DiskHistory {

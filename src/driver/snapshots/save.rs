@@ -190,7 +190,7 @@ pub(crate) async fn read_sessions(snapshot: &mut ByteReader) -> io::Result<Sessi
 ///
 /// The file may be a checkpoint, whose state stays in the state machine's database. Only then is a
 /// log id returned: the last change that this database must contain.
-pub(super) async fn read_head(
+pub(crate) async fn read_head(
     snapshot: &mut ByteReader,
 ) -> io::Result<(SessionTable, Option<LogId>)> {
     let mut prefix = [0; 8];

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::settings::Settings;
+use super::stored_state::Restored;
 use super::stores::StoredData;
 use crate::config::Config;
 use crate::core::{Core, HeadStart, Start};
@@ -12,7 +13,6 @@ use crate::driver::features::lost_disks::foreign_database::spawn_removed;
 use crate::driver::shared::budget::Budget;
 use crate::driver::shared::node_state::NodeState;
 use crate::driver::shared::status_cell::StatusCell;
-use crate::driver::snapshots::restore::Restored;
 use crate::error::Removed;
 use crate::parts::Parts;
 use crate::results::operations::StartError;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use super::existing_data::ExistingData;
 use super::settings::Settings;
+use super::stored_state::{Restored, restore};
 use super::stores::StoredData;
 use crate::config::Config;
-use crate::driver::existing_data::ExistingData;
 use crate::driver::features::lost_disks::foreign_database::find_removal;
-use crate::driver::snapshots::restore::{Restored, restore};
 use crate::error::Removed;
 use crate::membership::Membership;
 use crate::parts::Parts;

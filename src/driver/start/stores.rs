@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tracing::Instrument as _;
 
 use super::settings::Settings;
+use super::stored_state::{Restored, usable_snapshots};
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::version::UnsupportedVersion;
 use crate::config::{Config, ConfigError};
 use crate::core::{DataLoss, committed_membership, membership_at};
 use crate::driver::SharedNode;
-use crate::driver::snapshots::restore::{Restored, usable_snapshots};
 use crate::driver::snapshots::save::prune;
 use crate::format_0;
 use crate::membership::Membership;

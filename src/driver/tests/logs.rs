@@ -9,11 +9,11 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use super::admission::send_request;
 use super::fake_transport::FakeTransport;
 use super::server::TestServer;
 use crate::common::id::{GroupId, LogId};
 use crate::config::join_policy::JoinPolicy;
+use crate::driver::tests::joining::send_request;
 use crate::error::Removed;
 use crate::handle::builder::Builder;
 use crate::host::{Host, Kind};

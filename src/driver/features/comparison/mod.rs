@@ -10,15 +10,17 @@
 //! Its other parts:
 //!
 //! - `src/driver/comparison_record.rs` derives the findings from the entries of the log.
-//! - `src/driver/apply/state_comparison.rs` and `src/typed/fingerprint.rs` compute the fingerprint.
+//! - `src/driver/features/comparison/fingerprints.rs` and `src/typed/fingerprint.rs` compute the fingerprint.
 //! - `src/driver/shared/fence.rs` lets the handles of an outvoted server reject their calls.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+mod fingerprints;
 mod healing;
 mod offers;
+mod outvoted_state;
 mod publish;
 mod schedule;
 

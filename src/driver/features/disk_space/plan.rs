@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::driver::pressure::{Allowance, Pressure, Shortage};
+use crate::driver::disk_pressure::{Allowance, Pressure, Shortage};
 use crate::results::status::DiskSpace;
 use crate::storage::Room;
 

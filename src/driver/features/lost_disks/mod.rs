@@ -15,7 +15,7 @@
 //! - `src/driver/features/joining/fixed_id.rs` keeps a server with a fixed id from forming its
 //!   cluster a second time.
 //! - `src/host/lost_disks.rs` checks that the groups of a `Host` permit the next step.
-//! - `src/driver/report/lost_disks.rs` publishes the progress.
+//! - `src/driver/features/lost_disks/status.rs` publishes the progress.
 //! - `src/recovery` and `src/driver/features/skip_ahead/mod.rs` recover from the loss of a quorum,
 //!   and skip the positions that the old cluster may have used.
 
@@ -23,3 +23,4 @@ mod conflicts;
 pub(crate) mod directory;
 pub(crate) mod foreign_database;
 pub(super) mod replacements;
+mod status;

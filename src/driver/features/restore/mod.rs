@@ -8,7 +8,7 @@
 //! Before the last entry, all state machines check the parts, which may take minutes. Meanwhile,
 //! internal entries are applied, so that reads of the old state succeed.
 //!
-//! This file is the part of the event loop. `src/driver/apply/restore.rs` checks and loads the
+//! This file is the part of the event loop. `src/driver/features/restore/backup.rs` checks and loads the
 //! backup, and `src/handle/restore` uploads it, which means that it proposes the parts. The leader
 //! cancels an upload that is idle for `Config::request_timeout`. A client that stalls while it
 //! sends the backup meets the timeout of the HTTP server instead (`src/http/server_config.rs`).
@@ -16,6 +16,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+
+mod backup;
+pub(crate) mod uploads;
 
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;

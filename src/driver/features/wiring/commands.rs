@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::driver::commands::{Admitted, Commands, Proposal};
 use crate::driver::context::NodeContext;
+use crate::driver::disk_pressure::Allowance;
 use crate::driver::features::Features;
 use crate::driver::plain::Plain;
-use crate::driver::pressure::Allowance;
 use crate::results::operations::ProposeError;
 use crate::results::wire::log_full;
 use crate::storage::EntryKind;

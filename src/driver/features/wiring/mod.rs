@@ -3,8 +3,10 @@
 //! command, and `applying.rs` the reasons to postpone a snapshot.
 
 mod applying;
+mod callbacks;
 mod commands;
 mod idle;
+mod internal_entries;
 mod joining;
 mod messages;
 mod results;

@@ -4,8 +4,8 @@
 //! several founders, the replicas would differ. A server that joins receives the state of the
 //! cluster, which would erase the data. Only a server that forms a cluster alone replicates it.
 
-use super::jobs::call_application;
 use crate::common::id::LogId;
+use crate::driver::jobs::call_application;
 use crate::parts::Parts;
 use crate::results::database::DatabaseMismatch;
 use crate::results::operations::StartError;
@@ -28,7 +28,7 @@ impl ExistingData {
     ///
     /// Joining a cluster replaces the state. So this returns an error if the data must not be
     /// erased (`Protected`), and the node could join without a further call of the application.
-    pub(super) async fn detect_and_check(
+    pub(crate) async fn detect_and_check(
         parts: &mut Parts,
         companion: Option<&dyn Companion>,
         recovered: &Recovered,
@@ -55,7 +55,7 @@ impl ExistingData {
     }
 
     /// Returns whether this server may be one of so many founders of a cluster.
-    pub(super) fn may_found(self, founders: usize) -> bool {
+    pub(crate) fn may_found(self, founders: usize) -> bool {
         founders <= 1 || self == Self::Absent
     }
 

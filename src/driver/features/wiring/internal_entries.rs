@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use super::applier::Applier;
-use super::uploads::Upload;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
+use crate::driver::apply::applier::Applier;
 use crate::driver::comparison_record::ComparisonRecord;
+use crate::driver::features::restore::uploads::Upload;
 use crate::driver::internal_entry::{EFFECTIVE, InternalEntry};
 use crate::driver::responder::Responder;
 use crate::error::StopReason;
@@ -20,7 +20,7 @@ impl Applier {
     /// `Begin`, each `Part` carries a chunk, `Check` validates the backup, and `Replace` loads it.
     /// The response is [`EFFECTIVE`] if the entry has continued or completed the current upload.
     /// All other responses are empty.
-    pub(super) async fn apply_internal(
+    pub(crate) async fn apply_internal(
         &mut self,
         entry: &Entry,
         position: LogId,

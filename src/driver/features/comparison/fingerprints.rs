@@ -10,11 +10,11 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use sha2::{Digest as _, Sha256};
 
-use super::applier::Applier;
-use super::task_state::FingerprintSource;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
+use crate::driver::apply::applier::Applier;
+use crate::driver::apply::progress::FingerprintSource;
 use crate::driver::comparison_record::{ComparisonRecord, Fingerprint, Plan, Report};
 use crate::driver::features::events::{ComparisonEvent, FeatureResult};
 use crate::driver::job_done::JobDone;
@@ -29,23 +29,23 @@ use crate::state::machine::{Decoder, Snapshot};
 type Captured = (Box<dyn Snapshot>, Option<Arc<dyn Decoder>>);
 
 impl Applier {
-    pub(in crate::driver) fn has_fingerprints(&self) -> bool {
+    pub(crate) fn has_fingerprints(&self) -> bool {
         self.fingerprints.source.is_some()
     }
 
-    pub(in crate::driver) fn comparison_record(&self) -> ComparisonRecord {
+    pub(crate) fn comparison_record(&self) -> ComparisonRecord {
         self.sessions.comparisons.clone()
     }
 
     /// Returns the hash of the state before its first command, if it has one.
-    pub(in crate::driver) async fn first_fingerprint(&mut self) -> Option<u64> {
+    pub(crate) async fn first_fingerprint(&mut self) -> Option<u64> {
         let captured = self.capture_for_comparison(LogId::default()).await;
         hash(captured.ok()??, &self.node.shared).await.ok()
     }
 
     /// Begins the comparison of the entry `index`. This server reports its state, unless it only
     /// replays the entry after a restart.
-    pub(super) async fn begin_comparison(
+    pub(crate) async fn begin_comparison(
         &mut self,
         index: EntryIndex,
         position: LogId,
@@ -83,7 +83,7 @@ impl Applier {
     }
 
     /// Changes the record, and closes or opens the fence before any later command is applied.
-    pub(super) fn change_record(&mut self, change: impl FnOnce(&mut ComparisonRecord)) {
+    pub(crate) fn change_record(&mut self, change: impl FnOnce(&mut ComparisonRecord)) {
         let record = &mut self.sessions.comparisons;
         change(record);
         self.node.shared.fence.set_closed(record.fenced_since().is_some());
@@ -91,7 +91,7 @@ impl Applier {
     }
 
     /// Sends the record to the event loop, if it has changed.
-    pub(super) fn publish_record(&mut self) {
+    pub(crate) fn publish_record(&mut self) {
         if std::mem::take(&mut self.fingerprints.has_record_changed) {
             let record = Box::new(self.comparison_record());
             self.node.shared.job_done(JobDone::Feature(FeatureResult::Comparison(

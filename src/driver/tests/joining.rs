@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::server::TestServer;
 use crate::common::id::{ClusterId, GroupId, NodeId};
 use crate::common::limits::Limits;
 use crate::config::join_policy::JoinPolicy;
+use crate::driver::tests::server::TestServer;
 use crate::membership::{Change, ChangeOptions, Member};
 use crate::results::operations::{JoinError, StartError};
 use crate::transport::{

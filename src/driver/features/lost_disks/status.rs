@@ -2,8 +2,8 @@
 
 use std::mem::discriminant;
 
-use super::reporter::Source;
 use crate::driver::context::NodeContext;
+use crate::driver::report::reporter::Source;
 use crate::membership::{LostDisk, LostDiskStep};
 use crate::results::event::EventKind;
 

@@ -16,7 +16,7 @@ use crate::state::time::LogTime;
 use crate::storage::SnapshotMeta;
 
 /// How far the task has applied the log.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The last entry that this task has applied.
     applied: EntryIndex,
     /// The last entry of the log when the node started.
@@ -33,16 +33,16 @@ pub(super) struct Progress {
 
 /// What the current job has applied.
 #[derive(Default)]
-pub(super) struct Work {
+pub(crate) struct Work {
     /// The number of commands and other entries.
-    pub(super) count: u64,
+    pub(crate) count: u64,
     /// What they have cost, and would cost again after a restart.
-    pub(super) cost: Cost,
-    pub(super) commands: CommandWork,
+    pub(crate) cost: Cost,
+    pub(crate) commands: CommandWork,
 }
 
 impl Progress {
-    pub(super) fn new(core: &Core) -> Self {
+    pub(crate) fn new(core: &Core) -> Self {
         let positions = core.positions();
         Self {
             applied: positions.entry(core.applied().index),
@@ -55,12 +55,12 @@ impl Progress {
     }
 
     /// Lets the task skip all commands outside of `positions`.
-    pub(super) fn apply_only(&mut self, positions: Range<u64>) {
+    pub(crate) fn apply_only(&mut self, positions: Range<u64>) {
         self.range = positions;
     }
 
     /// Counts the commands of the entry that ends at `position`.
-    pub(super) fn count(&mut self, position: LogId, commands: u64) {
+    pub(crate) fn count(&mut self, position: LogId, commands: u64) {
         if self.should_apply(position) {
             self.work.count += commands;
         }
@@ -68,48 +68,48 @@ impl Progress {
 
     /// Records an empty entry, and returns whether it is one of the several entries of one term
     /// with which a stored log can skip positions. A leader begins its term with only one.
-    pub(super) fn note_empty(&mut self, entry: EntryIndex, term: u64) -> bool {
+    pub(crate) fn note_empty(&mut self, entry: EntryIndex, term: u64) -> bool {
         let previous = self.last_empty.replace((entry, term));
         previous.is_some_and(|(last, last_term)| last.next() == entry && last_term == term)
     }
 
-    pub(super) fn add_bytes(&mut self, bytes: usize) {
+    pub(crate) fn add_bytes(&mut self, bytes: usize) {
         self.work.cost.bytes += bytes as u64;
     }
 
-    pub(super) fn add_time(&mut self, time: Duration) {
+    pub(crate) fn add_time(&mut self, time: Duration) {
         self.work.cost.time += time;
     }
 
     /// Records a call in which the state machine has applied commands.
-    pub(super) fn add_call(&mut self, commands: usize, time: Duration) {
+    pub(crate) fn add_call(&mut self, commands: usize, time: Duration) {
         self.add_time(time);
         self.work.commands.count += commands;
         self.work.commands.time += time;
     }
 
     /// Ends a job at the entry `last`, and returns what the job has applied.
-    pub(super) fn finish_job(&mut self, last: EntryIndex) -> Work {
+    pub(crate) fn finish_job(&mut self, last: EntryIndex) -> Work {
         self.applied = last;
         std::mem::take(&mut self.work)
     }
 
-    pub(super) fn should_apply(&self, position: LogId) -> bool {
+    pub(crate) fn should_apply(&self, position: LogId) -> bool {
         self.range.contains(&position.index)
     }
 
-    pub(super) fn next_entry(&self) -> EntryIndex {
+    pub(crate) fn next_entry(&self) -> EntryIndex {
         self.applied.next()
     }
 
     /// Returns whether an entry is beyond the log with which the node has started. This server may
     /// have executed the checks of earlier entries before its restart.
-    pub(super) fn is_appended_since_start(&self, entry: EntryIndex) -> bool {
+    pub(crate) fn is_appended_since_start(&self, entry: EntryIndex) -> bool {
         entry > self.last_at_start
     }
 
     /// Returns whether that log may have had this entry. One of a later term has replaced its end.
-    pub(super) fn was_stored_at_start(&self, entry: EntryIndex, term: u64) -> bool {
+    pub(crate) fn was_stored_at_start(&self, entry: EntryIndex, term: u64) -> bool {
         !self.is_appended_since_start(entry) && term <= self.last_term_at_start
     }
 }
@@ -117,13 +117,13 @@ impl Progress {
 /// The membership changes and the deadline of the state machine. The task remembers them, because
 /// it cannot call the state machine during the check of a backup.
 #[derive(Debug, Default)]
-pub(super) struct Callbacks {
+pub(crate) struct Callbacks {
     /// The changes of which the state machine is not informed yet.
     changes: Vec<(LogId, Membership)>,
     /// Whether the event loop knows of such changes.
     are_deferred: bool,
     /// The last result of `next_deadline`.
-    pub(super) deadline: Option<LogTime>,
+    pub(crate) deadline: Option<LogTime>,
     /// The deadline for which `expire` was called last.
     expired_deadline: Option<LogTime>,
     /// The number of consecutive calls for that deadline.
@@ -131,17 +131,17 @@ pub(super) struct Callbacks {
 }
 
 impl Callbacks {
-    pub(super) fn push_change(&mut self, position: LogId, membership: Membership) {
+    pub(crate) fn push_change(&mut self, position: LogId, membership: Membership) {
         self.changes.push((position, membership));
     }
 
-    pub(super) fn take_changes(&mut self) -> Vec<(LogId, Membership)> {
+    pub(crate) fn take_changes(&mut self) -> Vec<(LogId, Membership)> {
         std::mem::take(&mut self.changes)
     }
 
     /// Marks the pending changes as deferred. Returns the position of the first one, unless they
     /// were deferred already.
-    pub(super) fn defer_changes(&mut self) -> Option<LogId> {
+    pub(crate) fn defer_changes(&mut self) -> Option<LogId> {
         if self.are_deferred {
             return None;
         }
@@ -151,52 +151,52 @@ impl Callbacks {
     }
 
     /// Returns whether changes were deferred, and clears that mark.
-    pub(super) fn take_deferred(&mut self) -> bool {
+    pub(crate) fn take_deferred(&mut self) -> bool {
         std::mem::take(&mut self.are_deferred)
     }
 
     /// Records the deadline that has passed, if any. Returns how often in a row it has passed.
-    pub(super) fn count_expiration(&mut self, deadline: Option<LogTime>) -> u32 {
+    pub(crate) fn count_expiration(&mut self, deadline: Option<LogTime>) -> u32 {
         let is_repeated = deadline.is_some() && deadline == self.expired_deadline;
         self.expired_deadline = deadline;
         self.expire_calls = if is_repeated { self.expire_calls.saturating_add(1) } else { 1 };
         self.expire_calls
     }
 
-    pub(super) fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
 }
 
 /// What the task knows about a state in a database.
 #[derive(Debug, Default)]
-pub(super) struct Database {
+pub(crate) struct Database {
     /// The last command that the state machine has received since the start.
-    pub(super) last_command: LogId,
-    pub(super) has_owner: bool,
+    pub(crate) last_command: LogId,
+    pub(crate) has_owner: bool,
     /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
     /// because the sync might never catch up with the commands.
-    pub(super) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
+    pub(crate) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
 }
 
 /// What the task needs for comparisons, apart from the record, which is stored with the sessions.
-pub(super) struct Fingerprints {
-    pub(super) source: Option<FingerprintSource>,
+pub(crate) struct Fingerprints {
+    pub(crate) source: Option<FingerprintSource>,
     /// Whether the state has changed since the last comparison.
-    pub(super) has_state_changed: bool,
+    pub(crate) has_state_changed: bool,
     /// Whether the event loop has an outdated copy of the record.
-    pub(super) has_record_changed: bool,
+    pub(crate) has_record_changed: bool,
 }
 
 /// What provides the bytes that are equal for equal states.
 #[derive(Clone)]
-pub(super) enum FingerprintSource {
+pub(crate) enum FingerprintSource {
     Fingerprinter(Arc<dyn Fingerprinter>),
     Snapshots,
 }
 
 impl Fingerprints {
-    pub(super) fn new(machine: &dyn StateMachine) -> Self {
+    pub(crate) fn new(machine: &dyn StateMachine) -> Self {
         let source = match machine.fingerprinter() {
             Some(fingerprinter) => Some(FingerprintSource::Fingerprinter(fingerprinter)),
             None => machine.has_comparable_snapshots().then_some(FingerprintSource::Snapshots),

@@ -9,8 +9,8 @@ use futures::StreamExt as _;
 use futures::channel::mpsc;
 use futures::future::join;
 
-use super::applier::Applier;
 use crate::common::error_chain::Chain;
+use crate::driver::apply::applier::Applier;
 use crate::driver::features::events::{ComparisonEvent, FeatureResult};
 use crate::driver::job_done::JobDone;
 use crate::driver::shared::SharedNode;
@@ -21,7 +21,7 @@ use crate::state::machine::{BoxError, Snapshot};
 impl Applier {
     /// Starts to write the state that the comparison `since` has outvoted. A failure does not
     /// prevent the healing: a corrupt database or a small disk would keep this server unavailable.
-    pub(super) async fn keep_outvoted_state(&mut self, since: u64) -> JobDone {
+    pub(crate) async fn keep_outvoted_state(&mut self, since: u64) -> JobDone {
         let state = self.capture_machine().await;
         let directory = self.node.directory.clone();
         let shared = Arc::clone(&self.node.shared);

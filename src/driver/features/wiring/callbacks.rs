@@ -3,10 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::applier::Applier;
-use super::disk_failure::{disk_failed, is_disk_failure};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::driver::apply::applier::Applier;
+use crate::driver::apply::disk_failure::{disk_failed, is_disk_failure};
 use crate::driver::features::events::{FeatureResult, UploadEvent};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
@@ -18,7 +18,7 @@ use crate::state::time::LogTime;
 impl Applier {
     /// Calls `expire` on the state machine if its next deadline, such as the end of a TTL, has
     /// passed. The entry at `position` has just advanced the replicated clock.
-    pub(super) async fn expire(&mut self, position: LogId) -> Result<(), StopReason> {
+    pub(crate) async fn expire(&mut self, position: LogId) -> Result<(), StopReason> {
         self.deliver_membership_changes().await?;
 
         // `expire` may change a database while a backup is being uploaded through the log. A
@@ -66,7 +66,7 @@ impl Applier {
     ///
     /// The check of a backup may hold the state machine for minutes. The change is then deferred,
     /// because this task must go on to the later entries, which keep the upload going.
-    pub(super) async fn membership_changed(
+    pub(crate) async fn membership_changed(
         &mut self,
         position: LogId,
         membership: &Membership,
@@ -77,7 +77,7 @@ impl Applier {
 
     /// Passes the pending changes to the state machine, unless it checks a backup. The event loop
     /// then lets reads wait.
-    pub(super) async fn report_or_defer_changes(&mut self) -> Result<(), StopReason> {
+    pub(crate) async fn report_or_defer_changes(&mut self) -> Result<(), StopReason> {
         let is_checking = self.uploads.is_active() && self.machine.try_lock().is_none();
         if !is_checking {
             return self.deliver_membership_changes().await;
@@ -92,7 +92,7 @@ impl Applier {
     }
 
     /// Passes the pending changes to the state machine. Call this before each other use of it.
-    pub(super) async fn deliver_membership_changes(&mut self) -> Result<(), StopReason> {
+    pub(crate) async fn deliver_membership_changes(&mut self) -> Result<(), StopReason> {
         for (position, membership) in self.callbacks.take_changes() {
             let old_states = self.capture_pre_upload_state(position).await;
             let mut machine = self.machine.lock().await;
@@ -116,7 +116,7 @@ impl Applier {
 
     /// Asks the state machine for its next deadline, and returns the time until then. During the
     /// check of a backup, the last known deadline is used.
-    pub(super) fn refresh_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
+    pub(crate) fn refresh_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
         if let Some(machine) = self.machine.try_lock() {
             let deadline = catch_unwind(AssertUnwindSafe(|| machine.next_deadline()));
             self.callbacks.deadline = deadline.map_err(|panic| {
@@ -130,7 +130,7 @@ impl Applier {
     }
 
     /// Lets reads see the time of the state.
-    pub(super) fn publish_time(&self) {
+    pub(crate) fn publish_time(&self) {
         let is_running = self.callbacks.deadline.is_some();
         self.node.shared.log_time.set(self.sessions.state_time, is_running, || self.node.now());
     }

@@ -16,7 +16,7 @@ use crate::state::machine::{Decoder, Snapshot};
 
 /// Decides when the state is tested, and tests it.
 #[derive(Debug)]
-pub(super) struct StateTests {
+pub(crate) struct StateTests {
     /// The number of commands since the start of the node.
     commands: u64,
     /// The number of commands before the last test, or `None` if there was none.
@@ -37,23 +37,23 @@ enum TestResult {
 impl StateTests {
     /// `snapshot_bytes` is the size of the newest snapshot. A large state is tested only by its
     /// snapshots.
-    pub(super) fn new(snapshot_bytes: u64) -> Self {
+    pub(crate) fn new(snapshot_bytes: u64) -> Self {
         let is_large = snapshot_bytes > MAX_BYTES;
         Self { commands: 0, commands_at_last_test: None, last_result: Arc::default(), is_large }
     }
 
-    pub(super) fn applied(&mut self, commands: usize) {
+    pub(crate) fn applied(&mut self, commands: usize) {
         self.commands += commands as u64;
     }
 
     /// Records the size of a state that has replaced the one before.
-    pub(super) fn restored(&mut self, bytes: u64) {
+    pub(crate) fn restored(&mut self, bytes: u64) {
         self.is_large = bytes > MAX_BYTES;
     }
 
     /// Returns whether to test the state now. The tests become rarer, because ordinary snapshots
     /// follow. After a failure, the next command may already correct the state.
-    pub(super) fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         if self.is_large {
             return false;
         }
@@ -73,7 +73,7 @@ impl StateTests {
 
     /// Starts a job that tests whether a captured state can be written and read back. If the
     /// capture has failed, reports that as the result.
-    pub(super) fn start(
+    pub(crate) fn start(
         &mut self,
         state: Result<Box<dyn Snapshot>, String>,
         decoder: Arc<dyn Decoder>,

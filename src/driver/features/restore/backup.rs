@@ -7,12 +7,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::{BufMut as _, BytesMut};
 use futures::{TryStreamExt as _, stream};
 
-use super::applier::Applier;
-use super::disk_failure::{disk_failed, is_disk_failure};
 use super::uploads::Upload;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
+use crate::driver::apply::applier::Applier;
+use crate::driver::apply::disk_failure::{disk_failed, is_disk_failure};
 use crate::driver::features::events::{FeatureResult, UploadEvent};
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::job_done::JobDone;
@@ -47,7 +47,7 @@ impl Applier {
     /// Replaces the state and the client sessions by a backup that was uploaded through the log in
     /// parts. `end` is the index of the entry that completes the upload, and `position` is the log
     /// id that the state machine sees for that entry.
-    pub(super) async fn replace_state(
+    pub(crate) async fn replace_state(
         &mut self,
         upload: Upload,
         end: EntryIndex,
@@ -85,7 +85,7 @@ impl Applier {
     /// Starts a job in which the state machine validates a backup before it replaces the state. The
     /// backup was uploaded through the log, in parts before the entry `end`. The job holds the lock
     /// of the state machine, and sends its result to `responder`.
-    pub(super) async fn start_check(&mut self, end: EntryIndex, responder: Responder<CheckResult>) {
+    pub(crate) async fn start_check(&mut self, end: EntryIndex, responder: Responder<CheckResult>) {
         self.uploads.mark_checked();
         let Some(upload) = self.uploads.current() else {
             // The upload was interrupted and will never be loaded, so there is nothing to reject.
@@ -113,14 +113,14 @@ impl Applier {
     }
 
     /// Cancels the current upload, if there is one, because a command follows its parts.
-    pub(super) fn cancel_upload_by_command(&mut self) {
+    pub(crate) fn cancel_upload_by_command(&mut self) {
         if let Some(first) = self.uploads.cancel() {
             self.report_restore(RestoreStep::Cancelled, first);
         }
     }
 
     /// Shows the `step` to which the log `entry` has brought a restore.
-    pub(super) fn report_restore(&self, step: RestoreStep, entry: EntryIndex) {
+    pub(crate) fn report_restore(&self, step: RestoreStep, entry: EntryIndex) {
         let shared = &self.node.shared;
         if self.progress.is_appended_since_start(entry) {
             shared.show(|status| status.restore = Some(step));

@@ -11,7 +11,7 @@ use crate::common::position::EntryIndex;
 use crate::state::machine::Snapshot;
 
 #[derive(Default)]
-pub(super) struct Uploads {
+pub(crate) struct Uploads {
     /// The state that is being uploaded through the log.
     current: Option<Upload>,
     accepted: AcceptedUpload,
@@ -21,7 +21,7 @@ pub(super) struct Uploads {
 
 impl Uploads {
     /// Begins an upload, and cancels any other one.
-    pub(super) fn begin(&mut self, id: u64, first: EntryIndex, begun_at: LogId, sessions: Bytes) {
+    pub(crate) fn begin(&mut self, id: u64, first: EntryIndex, begun_at: LogId, sessions: Bytes) {
         self.current = Some(Upload {
             id,
             first,
@@ -35,30 +35,30 @@ impl Uploads {
 
     /// Cancels the current upload, if there is one, and returns its first entry. A check that still
     /// reads its parts fails.
-    pub(super) fn cancel(&mut self) -> Option<EntryIndex> {
+    pub(crate) fn cancel(&mut self) -> Option<EntryIndex> {
         self.current.take().map(|upload| upload.first)
     }
 
     /// Records the last entry of the upload `id`. Returns the upload, unless it was interrupted.
-    pub(super) fn finish(&mut self, id: u64) -> Option<Upload> {
+    pub(crate) fn finish(&mut self, id: u64) -> Option<Upload> {
         self.has_ended = true;
         self.current.take_if(|upload| upload.id == id)
     }
 
     /// Returns whether [`finish`](Self::finish) was called since the last call of this method.
-    pub(super) fn take_ended(&mut self) -> bool {
+    pub(crate) fn take_ended(&mut self) -> bool {
         std::mem::take(&mut self.has_ended)
     }
 
     /// Records that the state machine begins to check the current upload.
-    pub(super) fn mark_checked(&mut self) {
+    pub(crate) fn mark_checked(&mut self) {
         if let Some(upload) = &mut self.current {
             upload.is_checked = true;
         }
     }
 
     /// Records a part of the current upload.
-    pub(super) fn add_part(&mut self, data: &[u8]) {
+    pub(crate) fn add_part(&mut self, data: &[u8]) {
         if let Some(upload) = &mut self.current
             && !data.is_empty()
         {
@@ -67,64 +67,64 @@ impl Uploads {
         }
     }
 
-    pub(super) fn current(&self) -> Option<&Upload> {
+    pub(crate) fn current(&self) -> Option<&Upload> {
         self.current.as_ref()
     }
 
-    pub(super) fn accepted(&self) -> &AcceptedUpload {
+    pub(crate) fn accepted(&self) -> &AcceptedUpload {
         &self.accepted
     }
 
-    pub(super) fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.current.is_some()
     }
 
-    pub(super) fn is_current(&self, id: u64) -> bool {
+    pub(crate) fn is_current(&self, id: u64) -> bool {
         self.current().is_some_and(|upload| upload.id == id)
     }
 
-    pub(super) fn is_checked(&self) -> bool {
+    pub(crate) fn is_checked(&self) -> bool {
         self.current().is_some_and(|upload| upload.is_checked)
     }
 }
 
 /// Identical captures of a database. Each attempt to export that state consumes one.
 #[derive(Default)]
-pub(super) struct OldStates {
-    pub(super) captures: Vec<Box<dyn Snapshot>>,
-    pub(super) was_attempted: bool,
+pub(crate) struct OldStates {
+    pub(crate) captures: Vec<Box<dyn Snapshot>>,
+    pub(crate) was_attempted: bool,
 }
 
 /// The upload whose parts the state machine's task has seen.
-pub(super) struct Upload {
-    pub(super) id: u64,
+pub(crate) struct Upload {
+    pub(crate) id: u64,
     /// The entry that has started it.
-    pub(super) first: EntryIndex,
+    pub(crate) first: EntryIndex,
     /// The position of that entry.
-    pub(super) begun_at: LogId,
+    pub(crate) begun_at: LogId,
     /// Captures of a database from before that entry, if the database has changed since, and no
     /// file has that state yet.
-    pub(super) old_states: Arc<Mutex<OldStates>>,
+    pub(crate) old_states: Arc<Mutex<OldStates>>,
     /// The encoded sessions before this entry.
-    pub(super) sessions: Bytes,
+    pub(crate) sessions: Bytes,
     /// Whether the state machine has begun to check the state.
     is_checked: bool,
     /// Readers of the parts fail when this value is dropped.
-    pub(super) alive: Arc<()>,
+    pub(crate) alive: Arc<()>,
 }
 
 /// The number of the last upload that has passed the check of the state machine. The task of the
 /// check sets it.
 #[derive(Clone, Default)]
-pub(super) struct AcceptedUpload(Arc<AtomicU64>);
+pub(crate) struct AcceptedUpload(Arc<AtomicU64>);
 
 impl AcceptedUpload {
-    pub(super) fn set(&self, id: Option<u64>) {
+    pub(crate) fn set(&self, id: Option<u64>) {
         // No upload has the number 0.
         self.0.store(id.unwrap_or(0), Ordering::Relaxed);
     }
 
-    pub(super) fn is(&self, id: u64) -> bool {
+    pub(crate) fn is(&self, id: u64) -> bool {
         self.0.load(Ordering::Relaxed) == id
     }
 }
