@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use super::access::{MachineLock, NodeAccess};
 use super::call_times::CallTimes;
-use super::progress::{Callbacks, Database, Fingerprints, Progress};
+use super::database::Database;
+use super::progress::Progress;
 use super::recent_responses::RecentResponses;
 use super::task::ApplyTask;
-use crate::common::position::EntryIndex;
 use crate::core::Core;
 use crate::driver::env::Env;
-use crate::driver::features::restore::uploads::Uploads;
-use crate::driver::features::save_check::StateTests;
+use crate::driver::features::TaskFeatures;
 use crate::driver::job_done::JobDone;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
@@ -27,15 +26,11 @@ pub(crate) struct Applier {
     pub(crate) machine: MachineLock,
     pub(crate) node: NodeAccess,
     tasks: Arc<Mailbox<ApplyTask>>,
-    pub(crate) uploads: Uploads,
+    pub(crate) features: TaskFeatures,
     pub(crate) progress: Progress,
     pub(crate) sessions: SessionTable,
-    pub(crate) callbacks: Callbacks,
     pub(crate) database: Database,
-    pub(crate) fingerprints: Fingerprints,
     pub(crate) call_times: CallTimes,
-    pub(crate) state_tests: StateTests,
-    pub(crate) has_reported_loss: bool,
 }
 
 impl Applier {
@@ -49,27 +44,16 @@ impl Applier {
         env: &Env,
         shared: &Arc<SharedNode>,
     ) -> Self {
-        let fingerprints = Fingerprints::new(&*machine);
-        let snapshot_bytes = core.snapshot().map_or(0, |meta| meta.size_bytes);
-        let snapshot_position = core.snapshot().map_or(0, |meta| meta.log_id.index);
-        shared.skipped_positions.set_start(snapshot_position);
-
-        sessions.comparisons.started(env.id.to_raft(), snapshot_position);
-        shared.fence.set_closed(sessions.comparisons.fenced_since().is_some());
-
+        let features = TaskFeatures::new(&*machine, &mut sessions, core, shared);
         Self {
             machine: MachineLock::new(machine),
             node: NodeAccess::new(log, env, shared),
             tasks,
-            uploads: Uploads::default(),
+            features,
             progress: Progress::new(core),
             sessions,
-            callbacks: Callbacks::default(),
             database: Database::default(),
-            fingerprints,
             call_times: CallTimes::new(env),
-            state_tests: StateTests::new(snapshot_bytes),
-            has_reported_loss: false,
         }
     }
 
@@ -79,13 +63,12 @@ impl Applier {
     /// The result `ApplierIdle` only says that this task is free again. Work that continues in the
     /// background reports its own result later.
     pub(crate) async fn run(mut self) -> JobDone {
-        self.publish_time();
-        self.test_snapshot_if_due().await;
+        self.start_features().await;
 
         let mut received = Vec::new();
         loop {
             poll_fn(|cx| self.tasks.poll_take(cx, &mut received)).await;
-            self.note_serving();
+            self.before_tasks();
             for task in received.drain(..) {
                 let result = match task {
                     ApplyTask::Apply { job, keep_responses } => {
@@ -98,34 +81,17 @@ impl Applier {
                         }
                     }
                     ApplyTask::Capture(meta) => self.save(meta).await,
-                    // Validate a backup that has arrived through the log, before it is restored.
-                    ApplyTask::CheckUpload(responder) => {
-                        self.start_check(self.progress.next_entry(), responder).await;
-                        Ok(JobDone::ApplierIdle)
-                    }
                     ApplyTask::Export(meta, copies, unknown_size) => {
                         self.export(meta, copies, unknown_size).await
                     }
-                    ApplyTask::KeepState(since) => Ok(self.keep_outvoted_state(since).await),
-                    // Deliver the membership changes that were deferred to validate a backup.
-                    ApplyTask::ReportChanges => {
-                        self.report_or_defer_changes().await.map(|()| JobDone::ApplierIdle)
-                    }
+                    ApplyTask::Feature(task) => self.run_feature_task(task).await,
                     ApplyTask::Restore(meta) => self.restore(meta).await,
                     ApplyTask::Stop => return JobDone::Ended,
                 };
                 self.node.shared.job_done(result.unwrap_or_else(JobDone::Failed));
             }
-
-            self.publish_record();
-            self.report_loss();
-            self.test_snapshot_if_due().await;
+            self.after_tasks().await;
         }
-    }
-
-    /// Returns the number and the first entry of the upload whose parts have been applied.
-    pub(crate) fn current_upload(&self) -> Option<(u64, EntryIndex)> {
-        self.uploads.current().map(|upload| (upload.id, upload.first))
     }
 
     /// Handles a failure to apply entries. It stops the node, unless the entries were compacted: a

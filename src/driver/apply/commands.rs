@@ -80,8 +80,7 @@ impl Applier {
         buffer: &mut CommandBuffer,
         kept_responses: &mut Option<RecentResponses>,
     ) -> Result<(), StopReason> {
-        // A batch aborts an unfinished restore of a backup, even if all its commands are skipped.
-        self.cancel_upload_by_command();
+        self.before_batch();
         buffer.commands.reserve(batch.len());
 
         let kind = batch.kind;
@@ -185,18 +184,11 @@ impl Applier {
             return Ok(());
         };
 
-        // Any command aborts an unfinished restore of a backup. Membership changes were deferred
-        // while the state machine validated that backup, and must reach it before these commands.
-        self.cancel_upload_by_command();
-        if self.callbacks.has_changes() {
-            self.deliver_membership_changes().await?;
-        }
+        self.before_commands(commands.len()).await?;
 
-        // Record the work, on which the next snapshot test, snapshot and checkpoint depend.
-        self.state_tests.applied(commands.len());
+        // Record the work, on which the next snapshot and the next checkpoint depend.
         self.progress.add_bytes(bytes);
         self.database.last_command = last_position;
-        self.fingerprints.has_state_changed = true;
 
         let stores_responses = kept_responses.is_some() || !command_ids.is_empty();
         let method = self.choose_method(has_envelopes, stores_responses, last_position);
@@ -320,8 +312,8 @@ impl Applier {
         StopReason::StateMachine(format!("{reason}; {advice}").into())
     }
 
-    /// Passes the responses to commands to their callers, unless a quorum has outvoted the state
-    /// that they come from. The other servers have applied the commands, with unknown results.
+    /// Passes the responses to commands to their callers, unless the fence forbids this server to
+    /// show its state. The other servers have applied the commands, with unknown results.
     fn respond(
         &self,
         positions: &[LogId],

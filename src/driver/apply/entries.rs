@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::access::NodeAccess;
 use super::applier::Applier;
 use super::commands::CommandBuffer;
+use super::progress::Work;
 use super::recent_responses::RecentResponses;
 use super::task::AppliedEntries;
 use crate::common::id::LogId;
@@ -50,37 +51,9 @@ impl Applier {
             caller.respond(Err(ProposeError::Superseded));
         }
 
-        // Membership changes are deferred while the state machine validates a backup that is being
-        // uploaded through the log. Deliver them if these entries have ended that upload.
-        if !self.uploads.is_active() && self.callbacks.has_changes() {
-            self.deliver_membership_changes().await?;
-        }
-
-        self.finish_apply_job(last, positions, kept_responses)
-    }
-
-    /// Ends a job that has applied the entries up to `last`, and summarizes it for the event loop.
-    fn finish_apply_job(
-        &mut self,
-        last: LogId,
-        positions: Positions,
-        kept_responses: Option<RecentResponses>,
-    ) -> Result<AppliedEntries, StopReason> {
-        let work = self.progress.finish_job(positions.entry(last.index));
-        let has_upload_ended = self.uploads.take_ended();
-        let time_to_deadline = self.refresh_deadline()?;
-        Ok(AppliedEntries {
-            last,
-            count: work.count,
-            cost: work.cost,
-            commands: work.commands,
-            has_uncompared_changes: self.fingerprints.has_state_changed,
-            responses: kept_responses,
-            upload: self.current_upload(),
-            has_upload_ended,
-            time_step: self.sessions.step(),
-            time_to_deadline,
-        })
+        let for_features = self.after_entries().await?;
+        let Work { count, cost, commands } = self.progress.finish_job(positions.entry(last.index));
+        Ok(AppliedEntries { last, count, cost, commands, responses: kept_responses, for_features })
     }
 
     /// Reads the first entries of `missing` from the log, and removes them from that range. Retries
@@ -158,9 +131,7 @@ impl Applier {
                     }
                 }
                 EntryKind::Empty => {
-                    if self.progress.note_empty(numbering.entry(position.index), position.term) {
-                        self.node.shared.skipped_positions.record(position.index);
-                    }
+                    self.handle_empty_entry(numbering.entry(position.index), position)
                 }
                 // These kinds only occur inside of a batch.
                 EntryKind::Envelope | EntryKind::SessionEnvelope => {}
@@ -171,8 +142,7 @@ impl Applier {
         self.flush(&mut buffer, kept_responses).await
     }
 
-    /// Applies an internal entry, and records its cost. These entries can be expensive: they
-    /// contain whole backups, and let deadlines expire.
+    /// Applies an internal entry, and records its cost. Some are as expensive as many commands.
     async fn apply_internal_timed(
         &mut self,
         entry: &Entry,

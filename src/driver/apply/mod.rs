@@ -2,20 +2,17 @@
 //! committed entries or a snapshot. `applier.rs`, the task that owns the state machine, executes it
 //! and responds to callers. The event loop passes the result back to `queue.rs`.
 //!
-//! The task keeps its state in the types of `access.rs`, `task_state.rs` and `uploads.rs`. Its work
-//! is divided as follows:
-//!
-//! - `entries.rs` applies the log, with `commands.rs` and `internal_entries.rs`.
-//! - `callbacks.rs` informs the state machine of deadlines and membership changes.
-//! - `snapshots.rs` captures and restores the state. `database.rs` handles a state in a database.
-//!   `counted.rs` finds the size of a state that is streamed.
-//! - `restore.rs` restores a backup, and `save_check.rs` tests whether the state can be
-//!   saved.
-//! - `state_comparison.rs` computes fingerprints, and `outvoted_state.rs` keeps a state that
-//!   differs from that of a quorum.
+//! - `entries.rs` applies the log, with `commands.rs`.
+//! - `snapshots.rs` saves and restores the state, and `database.rs` writes the checkpoint of a
+//!   state in a database.
+//! - `export.rs` captures the state for a stream. `buffered.rs` and `counted.rs` find its size.
 //! - `replay.rs` rebuilds the sessions when the node starts.
 //! - `disk_failure.rs` classifies the errors of the state machine, `advice.rs` says what helps, and
 //!   `call_times.rs` reports slow calls.
+//!
+//! Methods of `Applier` that are not in this directory, such as `before_commands`, belong to the
+//! features. To read plain Raft, assume that they do nothing, apart from passing membership changes
+//! and deadlines to the state machine, and registering sessions.
 
 pub(super) mod access;
 mod advice;
@@ -27,7 +24,8 @@ mod counted;
 mod database;
 pub(super) mod disk_failure;
 mod entries;
-pub(super) mod progress;
+mod export;
+mod progress;
 pub(super) mod queue;
 pub(super) mod recent_responses;
 mod replay;

@@ -7,11 +7,9 @@ use std::sync::Arc;
 use super::applier::Applier;
 use super::call_times::timed;
 use super::disk_failure::machine_failed;
-use super::progress::Callbacks;
 use crate::common::error_chain::Chain;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::{call_application, caught};
-use crate::driver::shared::node_state::NodeState;
 use crate::driver::snapshots::results::{SaveError, SnapshotKind};
 use crate::driver::snapshots::save::{prune, read_sessions, restore_cost, write_snapshot};
 use crate::error::StopReason;
@@ -19,20 +17,32 @@ use crate::state::machine::Snapshot;
 use crate::storage::{SnapshotMeta, StorageError};
 
 impl Applier {
-    /// Takes a point-in-time view of the state, and starts a job that writes it to a snapshot. The
+    /// Starts to save the state at the position in `meta`, so that the log can be compacted. The
     /// outcome is reported as `SnapshotTaken`. The result only says that this task is free again.
-    pub(crate) async fn capture(&mut self, meta: SnapshotMeta) -> JobDone {
+    pub(super) async fn save(&mut self, meta: SnapshotMeta) -> Result<JobDone, StopReason> {
+        self.deliver_membership_changes().await?;
+
+        // A database is on disk already, and needs only a checkpoint.
+        match self.sync_for_checkpoint(&meta).await? {
+            Some(synced) => self.start_checkpoint(meta, synced).await?,
+            None => self.capture(meta).await,
+        }
+        Ok(JobDone::ApplierIdle)
+    }
+
+    /// Takes a point-in-time view of the state, and starts a job that writes it to a snapshot.
+    async fn capture(&mut self, meta: SnapshotMeta) {
         let began = self.node.now();
         let state = match self.capture_machine().await {
             Ok(state) => state,
             Err(reason) => {
                 self.node.shared.job_done(JobDone::SnapshotTaken(Err(SaveError::State(reason))));
-                return JobDone::ApplierIdle;
+                return;
             }
         };
 
         let sessions = self.sessions.encode();
-        let pause = self.node.now().saturating_duration_since(began);
+        let pause = self.node.elapsed_since(began);
 
         let snapshots = Arc::clone(&self.node.snapshots);
         let shared = Arc::clone(&self.node.shared);
@@ -49,38 +59,6 @@ impl Applier {
             }
             JobDone::SnapshotTaken(written)
         });
-        JobDone::ApplierIdle
-    }
-
-    /// Starts to test whether the state can be saved and read back, if such a test is due.
-    pub(crate) async fn test_snapshot_if_due(&mut self) {
-        // A check of an uploaded state uses the state machine, and this task must not wait for it.
-        if self.state_tests.is_due()
-            && !self.uploads.is_active()
-            && self.node.shared.takes_snapshots()
-            && let Some(decoder) = self.node.shared.snapshot_decoder()
-        {
-            let state = self.capture_machine().await;
-            self.state_tests.start(state, decoder, &*self.node.runtime, &self.node.shared);
-        }
-    }
-
-    /// Lets the state machine know once this server has begun to serve.
-    pub(crate) fn note_serving(&self) {
-        let shared = &self.node.shared;
-        if !shared.applying.loss.is_serving() && shared.with_state(NodeState::has_served) {
-            shared.applying.loss.begin_serving();
-        }
-    }
-
-    /// Reports that the state has lost stored data, or is complete again, like a test result.
-    pub(crate) fn report_loss(&mut self) {
-        let loss = self.node.shared.applying.loss.reason();
-        if self.has_reported_loss != loss.is_some() {
-            self.has_reported_loss = loss.is_some();
-            let result = loss.map_or(Ok(()), Err);
-            self.node.shared.job_done(JobDone::StateTested(Some(result)));
-        }
     }
 
     /// Captures the state of the state machine. Returns the reason if this fails.
@@ -116,8 +94,7 @@ impl Applier {
         // The file begins with the sessions.
         let sessions = read_sessions(&mut reader).await;
         self.sessions = sessions.map_err(StorageError::io("reading a snapshot"))?;
-
-        self.prepare_for_restored_state(&meta);
+        self.before_snapshot_load(&meta);
 
         // The state machine reads the rest of the file.
         let mut machine = self.machine.lock().await;
@@ -130,28 +107,11 @@ impl Applier {
 
         // Make the new state durable. `kind` says whether the file was a copy of a database.
         let kind = self.finish_restore().await?;
+        self.after_snapshot_load(&meta);
 
-        let owner = self.node.shared.id().to_raft();
-        self.change_record(|record| record.received(owner, meta.log_id.index));
-
-        // Older snapshots are useless: the log begins at this one, or their state was outvoted.
+        // Older snapshots are useless: their state has been replaced.
         prune(&*self.node.snapshots, &self.node.shared, meta.log_id, 1).await;
         Ok(JobDone::Restored { log_id: meta.log_id, kind, cost })
-    }
-
-    /// Adapts this task to the snapshot `meta`, whose sessions have just been loaded.
-    fn prepare_for_restored_state(&mut self, meta: &SnapshotMeta) {
-        // Drop what belongs to the old state: a partly uploaded backup, and pending callbacks.
-        if self.uploads.cancel().is_some() {
-            // The snapshot does not tell how the restore has ended.
-            self.node.shared.show(|status| status.restore = None);
-        }
-        self.callbacks = Callbacks::default();
-
-        // The replicated clock was loaded with the sessions.
-        self.publish_time();
-        // The periodic test of encoding and decoding the state runs only if the state is small.
-        self.state_tests.restored(meta.size_bytes);
     }
 }
 

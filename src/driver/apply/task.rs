@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use super::recent_responses::RecentResponses;
 use crate::common::id::LogId;
-use crate::common::position::EntryIndex;
 use crate::core::ApplyJob;
-use crate::driver::responder::{CheckResult, Responder};
+use crate::driver::features::events::{AppliedFacts, FeatureTask};
 use crate::driver::snapshots::results::Cost;
 use crate::storage::SnapshotMeta;
 
@@ -19,14 +18,9 @@ pub(crate) enum ApplyTask {
         keep_responses: bool,
     },
     Capture(SnapshotMeta),
-    /// Checks whether the state machine accepts the uploaded state.
-    CheckUpload(Responder<CheckResult>),
     /// Captures the state this number of times, for a transfer or a backup.
     Export(SnapshotMeta, usize, UnknownSize),
-    /// Writes the state that the comparison at this position has outvoted to a file.
-    KeepState(u64),
-    /// Informs the state machine of the membership changes that have waited for a check.
-    ReportChanges,
+    Feature(FeatureTask),
     Restore(SnapshotMeta),
     Stop,
 }
@@ -47,18 +41,8 @@ pub(crate) struct AppliedEntries {
     pub(crate) count: u64,
     pub(crate) cost: Cost,
     pub(crate) commands: CommandWork,
-    /// Whether the state has changed since the last comparison.
-    pub(crate) has_uncompared_changes: bool,
     pub(crate) responses: Option<RecentResponses>,
-    /// The upload whose parts the state machine has received, if it is not in force yet, and its
-    /// first entry.
-    pub(crate) upload: Option<(u64, EntryIndex)>,
-    /// An upload was put into force, or should have been, but was interrupted before.
-    pub(crate) has_upload_ended: bool,
-    /// The interval at which the leader advances the time of the sessions, if there are any.
-    pub(crate) time_step: Option<Duration>,
-    /// The time until the deadline of the state, if it has one.
-    pub(crate) time_to_deadline: Option<Duration>,
+    pub(crate) for_features: AppliedFacts,
 }
 
 /// The commands that have reached the state machine in one job, and the time of those calls.

@@ -63,8 +63,11 @@ impl Driver {
             return plain.applying.start(ApplyTask::Restore(meta));
         }
 
-        if let Some(task) = self.take_capture_task().or_else(|| self.features.take_apply_task()) {
+        if let Some(task) = self.take_capture_task() {
             return self.plain.applying.start(task);
+        }
+        if let Some(task) = self.features.take_apply_task() {
+            return self.plain.applying.start(ApplyTask::Feature(task));
         }
 
         if self.features.may_apply()

@@ -1,8 +1,12 @@
-//! The calls for features, and the results of their jobs.
+//! The calls and tasks of features, and their results.
+
+use std::time::Duration;
 
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
+use crate::common::position::EntryIndex;
 use crate::driver::comparison_record::{ComparisonRecord, Report};
+use crate::driver::job_done::JobDone;
 use crate::driver::responder::{BootstrapResult, CheckResult, JoinResult, Responder};
 use crate::error::StopReason;
 use crate::membership::Member;
@@ -50,6 +54,33 @@ impl FeatureCall {
     }
 }
 
+/// Work of a feature for the state machine's task.
+#[derive(Debug)]
+pub(crate) enum FeatureTask {
+    /// Checks whether the state machine accepts the uploaded state.
+    CheckUpload(Responder<CheckResult>),
+    /// Writes the state that the comparison at this position has outvoted to a file.
+    KeepState(u64),
+    /// Informs the state machine of the membership changes that have waited for a check.
+    ReportChanges,
+}
+
+/// What applied entries mean for the features.
+#[derive(Debug)]
+pub(crate) struct AppliedFacts {
+    /// Whether the state has changed since the last comparison.
+    pub(super) has_uncompared_changes: bool,
+    /// The upload whose parts the state machine has received, if it is not in force yet, and its
+    /// first entry.
+    pub(super) upload: Option<(u64, EntryIndex)>,
+    /// An upload was put into force, or should have been, but was interrupted before.
+    pub(super) has_upload_ended: bool,
+    /// The interval at which the leader advances the time of the sessions, if there are any.
+    pub(super) time_step: Option<Duration>,
+    /// The time until the deadline of the state, if it has one.
+    pub(super) time_to_deadline: Option<Duration>,
+}
+
 /// The result of a feature's work outside the event loop.
 #[derive(Debug)]
 pub(crate) enum FeatureResult {
@@ -83,6 +114,12 @@ pub(crate) enum UploadEvent {
     OldStateKept(u64),
 }
 
+impl From<UploadEvent> for JobDone {
+    fn from(event: UploadEvent) -> Self {
+        Self::Feature(FeatureResult::Upload(event))
+    }
+}
+
 /// What the state machine's task reports about comparisons of the states.
 #[derive(Debug)]
 pub(crate) enum ComparisonEvent {
@@ -96,6 +133,12 @@ pub(crate) enum ComparisonEvent {
     Skipped(Report),
     /// The attempt to write the outvoted state to a file has ended.
     StateKept,
+}
+
+impl From<ComparisonEvent> for JobDone {
+    fn from(event: ComparisonEvent) -> Self {
+        Self::Feature(FeatureResult::Comparison(event))
+    }
 }
 
 /// The reason why older snapshots stay.

@@ -12,6 +12,7 @@
 //! | `lost_disks` | A server that has lost its data never votes under its old id, and returns. |
 //! | `overload` | An overloaded cluster keeps its throughput, and refuses the excess early. |
 //! | `restore` | A backup replaces the state of all servers at the same position. |
+//! | `save_check` | A state that cannot be saved is found long before its first snapshot. |
 //! | `scrubbing` | Corrupt files are found and replaced while the server can still heal itself. |
 //! | `skip_ahead` | No position is used a second time after a disaster recovery. |
 //! | `sleep` | An idle group of a `Host` sends nothing. |
@@ -21,11 +22,12 @@
 //! A feature may use the components of plain Raft, but no other feature. [`Features`] owns them
 //! all. Its methods in `wiring` are the only calls of the event loop, and pass facts from one
 //! feature to another as arguments. The order of the calls matters, so this is no plugin trait.
+//! [`TaskFeatures`] and `wiring/applier.rs` are the same for the task of the state machine.
 
 use std::sync::Arc;
 
 mod autopilot;
-pub(super) mod comparison;
+mod comparison;
 mod disk_space;
 pub(super) mod events;
 mod failover;
@@ -34,8 +36,8 @@ pub(super) mod joining;
 mod log_time;
 pub(super) mod lost_disks;
 mod overload;
-pub(super) mod restore;
-pub(super) mod save_check;
+mod restore;
+mod save_check;
 mod scrubbing;
 mod skip_ahead;
 mod sleep;
@@ -63,6 +65,7 @@ use self::scrubbing::Scrubber;
 use self::skip_ahead::SkipAhead;
 use self::sleep::state::Sleep;
 use self::versions::FirstActivation;
+pub(super) use self::wiring::applier::TaskFeatures;
 use self::witness::Witnessing;
 use super::apply::applier::Applier;
 use super::comparison_record::ComparisonRecord;
@@ -121,7 +124,7 @@ impl Features {
         // If the replay has ended amid the upload of a backup, a snapshot would compact its first
         // entries.
         let mut restore = Restore::default();
-        restore.set_applied(applier.current_upload(), node.now);
+        restore.set_applied(applier.features.uploads.progress(), node.now);
 
         let NodeContext { core, env, now, shared, .. } = &*node;
         let has_history = core.last().index > FIRST_LOG_ID.index;

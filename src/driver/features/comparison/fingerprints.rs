@@ -14,23 +14,47 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::apply::applier::Applier;
-use crate::driver::apply::progress::FingerprintSource;
 use crate::driver::comparison_record::{ComparisonRecord, Fingerprint, Plan, Report};
-use crate::driver::features::events::{ComparisonEvent, FeatureResult};
-use crate::driver::job_done::JobDone;
+use crate::driver::features::events::ComparisonEvent;
 use crate::driver::jobs::call_application;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::status_cell::StatusWatch;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::error::StopReason;
-use crate::state::machine::{Decoder, Snapshot};
+use crate::state::machine::{Decoder, Fingerprinter, Snapshot, StateMachine};
+
+/// What the task needs for comparisons, apart from the record, which is stored with the sessions.
+pub(crate) struct Fingerprints {
+    source: Option<FingerprintSource>,
+    /// Whether the state has changed since the last comparison.
+    pub(crate) has_state_changed: bool,
+    /// Whether the event loop has an outdated copy of the record.
+    has_record_changed: bool,
+}
+
+/// What provides the bytes that are equal for equal states.
+#[derive(Clone)]
+enum FingerprintSource {
+    Fingerprinter(Arc<dyn Fingerprinter>),
+    Snapshots,
+}
+
+impl Fingerprints {
+    pub(crate) fn new(machine: &dyn StateMachine) -> Self {
+        let source = match machine.fingerprinter() {
+            Some(fingerprinter) => Some(FingerprintSource::Fingerprinter(fingerprinter)),
+            None => machine.has_comparable_snapshots().then_some(FingerprintSource::Snapshots),
+        };
+        Self { source, has_state_changed: false, has_record_changed: false }
+    }
+}
 
 /// Bytes to hash, and the decoder that must accept them.
 type Captured = (Box<dyn Snapshot>, Option<Arc<dyn Decoder>>);
 
 impl Applier {
     pub(crate) fn has_fingerprints(&self) -> bool {
-        self.fingerprints.source.is_some()
+        self.features.fingerprints.source.is_some()
     }
 
     pub(crate) fn comparison_record(&self) -> ComparisonRecord {
@@ -59,7 +83,7 @@ impl Applier {
         let takes_part =
             plan.contains(server) && !self.progress.was_stored_at_start(index, position.term);
         self.change_record(|record| record.begin(position.index, plan));
-        self.fingerprints.has_state_changed = false;
+        self.features.fingerprints.has_state_changed = false;
         if !takes_part {
             return Ok(());
         }
@@ -68,12 +92,10 @@ impl Applier {
         let report =
             Report { server, at: position.index, fingerprint: None, is_copy, cost: Duration::ZERO };
         // The check of a backup may use the state machine, and this task must not wait for it.
-        let is_busy =
-            self.uploads.is_active() || self.node.shared.is_fingerprinting.load(Ordering::Relaxed);
+        let is_busy = self.features.uploads.is_active()
+            || self.node.shared.is_fingerprinting.load(Ordering::Relaxed);
         if is_busy {
-            self.node.shared.job_done(JobDone::Feature(FeatureResult::Comparison(
-                ComparisonEvent::Skipped(report),
-            )));
+            self.node.shared.job_done(ComparisonEvent::Skipped(report).into());
             return Ok(());
         }
 
@@ -87,16 +109,14 @@ impl Applier {
         let record = &mut self.sessions.comparisons;
         change(record);
         self.node.shared.fence.set_closed(record.fenced_since().is_some());
-        self.fingerprints.has_record_changed = true;
+        self.features.fingerprints.has_record_changed = true;
     }
 
     /// Sends the record to the event loop, if it has changed.
     pub(crate) fn publish_record(&mut self) {
-        if std::mem::take(&mut self.fingerprints.has_record_changed) {
+        if std::mem::take(&mut self.features.fingerprints.has_record_changed) {
             let record = Box::new(self.comparison_record());
-            self.node.shared.job_done(JobDone::Feature(FeatureResult::Comparison(
-                ComparisonEvent::Recorded(record),
-            )));
+            self.node.shared.job_done(ComparisonEvent::Recorded(record).into());
         }
     }
 
@@ -104,9 +124,7 @@ impl Applier {
     async fn start_report(&mut self, mut report: Report, position: LogId) {
         let shared = Arc::clone(&self.node.shared);
         shared.is_fingerprinting.store(true, Ordering::Relaxed);
-        shared.job_done(JobDone::Feature(FeatureResult::Comparison(ComparisonEvent::Began(
-            report.at,
-        ))));
+        shared.job_done(ComparisonEvent::Began(report.at).into());
 
         let began = shared.now();
         let captured = self.capture_for_comparison(position).await;
@@ -126,7 +144,7 @@ impl Applier {
             report.fingerprint = hashed.ok().flatten().map(|hash| Fingerprint { version, hash });
             report.cost = shared.now().saturating_duration_since(began);
             shared.is_fingerprinting.store(false, Ordering::Relaxed);
-            JobDone::Feature(FeatureResult::Comparison(ComparisonEvent::Computed(report)))
+            ComparisonEvent::Computed(report).into()
         });
     }
 
@@ -137,7 +155,7 @@ impl Applier {
             return Ok(None);
         }
 
-        match self.fingerprints.source.clone() {
+        match self.features.fingerprints.source.clone() {
             Some(FingerprintSource::Fingerprinter(fingerprinter)) => {
                 let captured = call_application(fingerprinter.capture(at)).await;
                 Ok(Some((captured.map_err(|error| Chain(&*error).to_string())?, None)))

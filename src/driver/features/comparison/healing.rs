@@ -14,8 +14,8 @@
 use std::time::Instant;
 
 use crate::common::id::NodeId;
-use crate::driver::apply::task::ApplyTask;
 use crate::driver::context::NodeContext;
+use crate::driver::features::events::FeatureTask;
 use crate::driver::peers::inbound::ReceivePermit;
 use crate::storage::SnapshotMeta;
 use crate::transport::probe::HealingMessage;
@@ -88,10 +88,10 @@ impl Healing {
         false
     }
 
-    pub(super) fn take_task(&mut self) -> Option<ApplyTask> {
+    pub(super) fn take_task(&mut self) -> Option<FeatureTask> {
         let Step::MustKeep(since) = self.step else { return None };
         self.step = Step::Keeping;
-        Some(ApplyTask::KeepState(since))
+        Some(FeatureTask::KeepState(since))
     }
 
     pub(super) fn state_kept(&mut self) {

@@ -1,23 +1,24 @@
 //! Finds servers whose states differ, and heals them.
 //!
 //! `schedule.rs` decides when this server begins a comparison. The task of the state machine
-//! computes the fingerprint, and keeps the [`ComparisonRecord`], which has the findings. This
-//! component appends the server's report, and shows the findings (`publish.rs`).
+//! computes the fingerprint (`fingerprints.rs`), and keeps the [`ComparisonRecord`], which has the
+//! findings. This file appends the server's report, and `publish.rs` shows the findings.
 //!
-//! An outvoted server serves nobody, but stays a normal member for Raft. It requests the state of
-//! the leader (`healing.rs`), which offers it only if a quorum has confirmed it (`offers.rs`).
+//! An outvoted server serves nobody, but stays a normal member for Raft. It keeps its state in a
+//! file (`outvoted_state.rs`), and requests the state of the leader (`healing.rs`). The leader
+//! offers its state only if a quorum has confirmed it (`offers.rs`).
 //!
 //! Its other parts:
 //!
 //! - `src/driver/comparison_record.rs` derives the findings from the entries of the log.
-//! - `src/driver/features/comparison/fingerprints.rs` and `src/typed/fingerprint.rs` compute the fingerprint.
+//! - `src/typed/fingerprint.rs` encodes a typed state for its fingerprint.
 //! - `src/driver/shared/fence.rs` lets the handles of an outvoted server reject their calls.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-mod fingerprints;
+pub(super) mod fingerprints;
 mod healing;
 mod offers;
 mod outvoted_state;
@@ -30,11 +31,10 @@ use self::publish::Published;
 use self::schedule::Schedule;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::version::Version;
-use crate::driver::apply::task::ApplyTask;
 use crate::driver::commands::caller::{Presence, ProposeCaller};
 use crate::driver::comparison_record::{ComparisonRecord, Plan, Report};
 use crate::driver::context::NodeContext;
-use crate::driver::features::events::ComparisonEvent;
+use crate::driver::features::events::{ComparisonEvent, FeatureTask};
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::responder::Responder;
 use crate::storage::EntryKind;
@@ -156,7 +156,7 @@ impl Comparisons {
     }
 
     /// Takes the task that writes the outvoted state to a file, if that is due.
-    pub(crate) fn take_task(&mut self) -> Option<ApplyTask> {
+    pub(crate) fn take_task(&mut self) -> Option<FeatureTask> {
         self.healing.take_task()
     }
 

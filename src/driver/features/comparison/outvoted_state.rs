@@ -11,8 +11,7 @@ use futures::future::join;
 
 use crate::common::error_chain::Chain;
 use crate::driver::apply::applier::Applier;
-use crate::driver::features::events::{ComparisonEvent, FeatureResult};
-use crate::driver::job_done::JobDone;
+use crate::driver::features::events::ComparisonEvent;
 use crate::driver::shared::SharedNode;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::runtime::{FileId, FileOp, Files, OpenMode};
@@ -21,7 +20,7 @@ use crate::state::machine::{BoxError, Snapshot};
 impl Applier {
     /// Starts to write the state that the comparison `since` has outvoted. A failure does not
     /// prevent the healing: a corrupt database or a small disk would keep this server unavailable.
-    pub(crate) async fn keep_outvoted_state(&mut self, since: u64) -> JobDone {
+    pub(crate) async fn keep_outvoted_state(&mut self, since: u64) {
         let state = self.capture_machine().await;
         let directory = self.node.directory.clone();
         let shared = Arc::clone(&self.node.shared);
@@ -41,9 +40,8 @@ impl Applier {
                     tracing::warn!(error = %Chain(&*error), "the outvoted state cannot be kept");
                 }
             }
-            JobDone::Feature(FeatureResult::Comparison(ComparisonEvent::StateKept))
+            ComparisonEvent::StateKept.into()
         });
-        JobDone::ApplierIdle
     }
 }
 

@@ -12,8 +12,8 @@ mod counter;
 
 use self::counter::Counter;
 use crate::common::version::Version;
-use crate::driver::apply::task::AppliedEntries;
 use crate::driver::context::NodeContext;
+use crate::driver::features::events::AppliedFacts;
 use crate::driver::internal_entry::InternalEntry;
 
 /// Decides when the leader appends time.
@@ -35,12 +35,12 @@ impl LogClock {
     /// Replicas must agree on what has expired, so time advances only through log entries. There
     /// are two clocks: `sessions` expires client sessions, and `state` serves the deadlines of the
     /// state machine, such as TTLs.
-    pub(crate) fn applied(&mut self, node: &NodeContext, entries: &AppliedEntries) {
+    pub(crate) fn applied(&mut self, node: &NodeContext, facts: &AppliedFacts) {
         // `plan` sets the interval between the entries that advance a clock.
-        self.sessions.plan(entries.time_step);
+        self.sessions.plan(facts.time_step);
 
         // The clock of the state machine runs only while the state machine has a deadline.
-        let Some(remaining) = entries.time_to_deadline else {
+        let Some(remaining) = facts.time_to_deadline else {
             self.warn_at = None;
             self.stop_state_time();
             return;

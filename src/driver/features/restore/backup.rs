@@ -13,9 +13,8 @@ use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::apply::applier::Applier;
 use crate::driver::apply::disk_failure::{disk_failed, is_disk_failure};
-use crate::driver::features::events::{FeatureResult, UploadEvent};
+use crate::driver::features::events::UploadEvent;
 use crate::driver::internal_entry::InternalEntry;
-use crate::driver::job_done::JobDone;
 use crate::driver::jobs::call_application;
 use crate::driver::responder::{CheckResult, Responder};
 use crate::driver::snapshots::save::read_sessions;
@@ -62,7 +61,7 @@ impl Applier {
         // result. A state machine that has accepted the backup may load it without reading it
         // again.
         let mut machine = self.machine.lock().await;
-        let is_accepted = self.uploads.accepted().is(upload.id);
+        let is_accepted = self.features.uploads.accepted().is(upload.id);
 
         // The backup begins with the sessions, and the state machine reads the rest.
         let restored = match read_sessions(&mut parts).await {
@@ -86,8 +85,8 @@ impl Applier {
     /// backup was uploaded through the log, in parts before the entry `end`. The job holds the lock
     /// of the state machine, and sends its result to `responder`.
     pub(crate) async fn start_check(&mut self, end: EntryIndex, responder: Responder<CheckResult>) {
-        self.uploads.mark_checked();
-        let Some(upload) = self.uploads.current() else {
+        self.features.uploads.mark_checked();
+        let Some(upload) = self.features.uploads.current() else {
             // The upload was interrupted and will never be loaded, so there is nothing to reject.
             responder.respond_locally(Ok(()));
             return;
@@ -98,7 +97,7 @@ impl Applier {
         // An earlier check may hold the lock. It ends soon, because its upload has ended.
         let mut machine = self.machine.lock_owned().await;
         // This shared cell tells the later restore which upload has passed the validation.
-        let accepted = self.uploads.accepted().clone();
+        let accepted = self.features.uploads.accepted().clone();
         accepted.set(None);
 
         self.node.spawn_job(async move {
@@ -108,13 +107,13 @@ impl Applier {
             }
             drop(machine);
             responder.respond_locally(result.map_err(|error| Chain(&*error).to_string()));
-            JobDone::Feature(FeatureResult::Upload(UploadEvent::CheckEnded))
+            UploadEvent::CheckEnded.into()
         });
     }
 
     /// Cancels the current upload, if there is one, because a command follows its parts.
     pub(crate) fn cancel_upload_by_command(&mut self) {
-        if let Some(first) = self.uploads.cancel() {
+        if let Some(first) = self.features.uploads.cancel() {
             self.report_restore(RestoreStep::Cancelled, first);
         }
     }

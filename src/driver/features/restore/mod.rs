@@ -8,23 +8,25 @@
 //! Before the last entry, all state machines check the parts, which may take minutes. Meanwhile,
 //! internal entries are applied, so that reads of the old state succeed.
 //!
-//! This file is the part of the event loop. `src/driver/features/restore/backup.rs` checks and loads the
-//! backup, and `src/handle/restore` uploads it, which means that it proposes the parts. The leader
-//! cancels an upload that is idle for `Config::request_timeout`. A client that stalls while it
-//! sends the backup meets the timeout of the HTTP server instead (`src/http/server_config.rs`).
+//! `src/handle/restore` *uploads* the backup, which means that it proposes the parts. This file is
+//! the part of the event loop. The state machine's task tracks the upload in `uploads.rs`, checks
+//! and loads the backup in `backup.rs`, and serves lagging followers with `old_state.rs`.
+//!
+//! The leader cancels an upload that is idle for `Config::request_timeout`. A client that stalls
+//! while it sends the backup meets the timeout of the HTTP server (`src/http/server_config.rs`).
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 mod backup;
+mod old_state;
 pub(crate) mod uploads;
 
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
-use crate::driver::apply::task::{AppliedEntries, ApplyTask};
 use crate::driver::context::NodeContext;
-use crate::driver::features::events::UploadEvent;
+use crate::driver::features::events::{AppliedFacts, FeatureTask, UploadEvent};
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::responder::{CheckResult, Responder};
 
@@ -107,11 +109,11 @@ impl Restore {
     }
 
     /// Records the progress of the state machine.
-    pub(crate) fn applied(&mut self, entries: &AppliedEntries, now: Instant, timeout: Duration) {
-        self.set_applied(entries.upload, now);
-        if entries.has_upload_ended {
+    pub(crate) fn applied(&mut self, facts: &AppliedFacts, now: Instant, timeout: Duration) {
+        self.set_applied(facts.upload, now);
+        if facts.has_upload_ended {
             // Another upload may have begun.
-            self.reject_until = entries.upload.map(|_| now + timeout);
+            self.reject_until = facts.upload.map(|_| now + timeout);
             self.cancel_at = self.reject_until;
         }
     }
@@ -161,12 +163,12 @@ impl Restore {
     }
 
     /// Returns the next work for an upload, apart from its entries.
-    pub(crate) fn take_upload_task(&mut self) -> Option<ApplyTask> {
+    pub(crate) fn take_upload_task(&mut self) -> Option<FeatureTask> {
         if self.has_check_ended {
             self.has_check_ended = false;
-            return Some(ApplyTask::ReportChanges);
+            return Some(FeatureTask::ReportChanges);
         }
-        self.upload_checks.pop().map(ApplyTask::CheckUpload)
+        self.upload_checks.pop().map(FeatureTask::CheckUpload)
     }
 
     /// Ends the upload of a state whose sender has failed. An open upload prevents snapshots.

@@ -1,5 +1,4 @@
-//! Tracks the upload of a backup in the state machine's task. `src/driver/features/restore`
-//! describes uploads.
+//! Tracks the upload of a backup in the state machine's task.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -69,6 +68,11 @@ impl Uploads {
 
     pub(crate) fn current(&self) -> Option<&Upload> {
         self.current.as_ref()
+    }
+
+    /// Returns the number and the first entry of the upload whose parts have been applied.
+    pub(crate) fn progress(&self) -> Option<(u64, EntryIndex)> {
+        self.current().map(|upload| (upload.id, upload.first))
     }
 
     pub(crate) fn accepted(&self) -> &AcceptedUpload {

@@ -7,15 +7,17 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
+use crate::driver::apply::applier::Applier;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
 use crate::driver::shared::SharedNode;
+use crate::driver::shared::node_state::NodeState;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::runtime::Runtime;
 use crate::state::machine::{Decoder, Snapshot};
 
 /// Decides when the state is tested, and tests it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StateTests {
     /// The number of commands since the start of the node.
     commands: u64,
@@ -24,6 +26,8 @@ pub(crate) struct StateTests {
     /// The result of the last test, once it has ended.
     last_result: Arc<OnceLock<TestResult>>,
     is_large: bool,
+    /// Whether the event loop knows that the state has lost stored data.
+    has_reported_loss: bool,
 }
 
 #[derive(Debug)]
@@ -38,8 +42,7 @@ impl StateTests {
     /// `snapshot_bytes` is the size of the newest snapshot. A large state is tested only by its
     /// snapshots.
     pub(crate) fn new(snapshot_bytes: u64) -> Self {
-        let is_large = snapshot_bytes > MAX_BYTES;
-        Self { commands: 0, commands_at_last_test: None, last_result: Arc::default(), is_large }
+        Self { is_large: snapshot_bytes > MAX_BYTES, ..Self::default() }
     }
 
     pub(crate) fn applied(&mut self, commands: usize) {
@@ -53,7 +56,7 @@ impl StateTests {
 
     /// Returns whether to test the state now. The tests become rarer, because ordinary snapshots
     /// follow. After a failure, the next command may already correct the state.
-    pub(crate) fn is_due(&self) -> bool {
+    fn is_due(&self) -> bool {
         if self.is_large {
             return false;
         }
@@ -73,7 +76,7 @@ impl StateTests {
 
     /// Starts a job that tests whether a captured state can be written and read back. If the
     /// capture has failed, reports that as the result.
-    pub(crate) fn start(
+    fn start(
         &mut self,
         state: Result<Box<dyn Snapshot>, String>,
         decoder: Arc<dyn Decoder>,
@@ -106,6 +109,39 @@ impl StateTests {
             let _ = result_slot.set(summary);
             JobDone::StateTested(outcome)
         });
+    }
+}
+
+impl Applier {
+    /// Starts to test whether the state can be saved and read back, if such a test is due.
+    pub(crate) async fn test_snapshot_if_due(&mut self) {
+        // A check of an uploaded state uses the state machine, and this task must not wait for it.
+        if self.features.state_tests.is_due()
+            && !self.features.uploads.is_active()
+            && self.node.shared.takes_snapshots()
+            && let Some(decoder) = self.node.shared.snapshot_decoder()
+        {
+            let state = self.capture_machine().await;
+            self.features.state_tests.start(state, decoder, &*self.node.runtime, &self.node.shared);
+        }
+    }
+
+    /// Lets the state machine know once this server has begun to serve.
+    pub(crate) fn note_serving(&self) {
+        let shared = &self.node.shared;
+        if !shared.applying.loss.is_serving() && shared.with_state(NodeState::has_served) {
+            shared.applying.loss.begin_serving();
+        }
+    }
+
+    /// Reports that the state has lost stored data, or is complete again, like a test result.
+    pub(crate) fn report_loss(&mut self) {
+        let loss = self.node.shared.applying.loss.reason();
+        if self.features.state_tests.has_reported_loss != loss.is_some() {
+            self.features.state_tests.has_reported_loss = loss.is_some();
+            let result = loss.map_or(Ok(()), Err);
+            self.node.shared.job_done(JobDone::StateTested(Some(result)));
+        }
     }
 }
 

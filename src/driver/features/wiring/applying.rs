@@ -1,9 +1,10 @@
 //! What features have to do with the work of the state machine, and with snapshots.
 
 use crate::common::id::{LogId, RaftId};
-use crate::driver::apply::task::{AppliedEntries, ApplyTask};
+use crate::driver::apply::task::AppliedEntries;
 use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
+use crate::driver::features::events::FeatureTask;
 use crate::driver::peers::inbound::ReceivePermit;
 use crate::driver::plain::Plain;
 use crate::driver::snapshots::SnapshotTiming;
@@ -21,7 +22,7 @@ impl Features {
     }
 
     /// Takes work for the state machine that comes before further entries.
-    pub(crate) fn take_apply_task(&mut self) -> Option<ApplyTask> {
+    pub(crate) fn take_apply_task(&mut self) -> Option<FeatureTask> {
         // While a backup is being restored, the state machine validates it before loading it.
         if let Some(task) = self.restore.take_upload_task() {
             return Some(task);
@@ -53,9 +54,10 @@ impl Features {
             commands.own.discard_responses();
         }
 
-        self.comparisons.applied(node, entries.has_uncompared_changes);
-        self.restore.applied(entries, node.now, node.env.config.request_timeout);
-        self.log_time.applied(node, entries);
+        let facts = &entries.for_features;
+        self.comparisons.applied(node, facts.has_uncompared_changes);
+        self.restore.applied(facts, node.now, node.env.config.request_timeout);
+        self.log_time.applied(node, facts);
         self.backpressure.job_finished(commands, node, entries.commands);
     }
 

@@ -1,5 +1,6 @@
 //! Informs the state machine of deadlines and of membership changes, in the order of the log.
 
+use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -7,13 +8,28 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::driver::apply::applier::Applier;
 use crate::driver::apply::disk_failure::{disk_failed, is_disk_failure};
-use crate::driver::features::events::{FeatureResult, UploadEvent};
-use crate::driver::job_done::JobDone;
+use crate::driver::features::events::UploadEvent;
 use crate::driver::jobs::call_application;
 use crate::error::{StopReason, panic_text};
 use crate::membership::Membership;
 use crate::state::machine::BoxError;
 use crate::state::time::LogTime;
+
+/// The membership changes and the deadline of the state machine. The task remembers them, because
+/// it cannot call the state machine during the check of a backup.
+#[derive(Debug, Default)]
+pub(crate) struct Callbacks {
+    /// The changes of which the state machine is not informed yet.
+    pub(super) changes: Vec<(LogId, Membership)>,
+    /// Whether the event loop knows of such changes.
+    are_deferred: bool,
+    /// The last result of `next_deadline`.
+    deadline: Option<LogTime>,
+    /// The deadline for which `expire` was called last.
+    expired_deadline: Option<LogTime>,
+    /// The number of consecutive calls for that deadline.
+    expire_calls: u32,
+}
 
 impl Applier {
     /// Calls `expire` on the state machine if its next deadline, such as the end of a TTL, has
@@ -41,7 +57,7 @@ impl Applier {
         self.call_at(position, "expire", call).await?;
         drop(machine);
 
-        self.fingerprints.has_state_changed |= passed_deadline.is_some();
+        self.features.fingerprints.has_state_changed |= passed_deadline.is_some();
         self.count_expiration(position, passed_deadline);
         self.keep_old_state_if_changed(old_states).await;
         Ok(())
@@ -50,7 +66,12 @@ impl Applier {
     /// Warns if `expire` is called again and again for one deadline. The only other symptom is a
     /// log that grows without commands.
     fn count_expiration(&mut self, position: LogId, passed_deadline: Option<LogTime>) {
-        let calls = self.callbacks.count_expiration(passed_deadline);
+        let Callbacks { expired_deadline, expire_calls, .. } = &mut self.features.callbacks;
+        let is_repeated = passed_deadline.is_some() && passed_deadline == *expired_deadline;
+        let calls = if is_repeated { expire_calls.saturating_add(1) } else { 1 };
+        *expired_deadline = passed_deadline;
+        *expire_calls = calls;
+
         if calls == MAX_CALLS_FOR_A_DEADLINE {
             tracing::warn!(
                 parent: &self.node.shared.span,
@@ -71,29 +92,29 @@ impl Applier {
         position: LogId,
         membership: &Membership,
     ) -> Result<(), StopReason> {
-        self.callbacks.push_change(position, membership.clone());
+        self.features.callbacks.changes.push((position, membership.clone()));
         self.report_or_defer_changes().await
     }
 
     /// Passes the pending changes to the state machine, unless it checks a backup. The event loop
     /// then lets reads wait.
     pub(crate) async fn report_or_defer_changes(&mut self) -> Result<(), StopReason> {
-        let is_checking = self.uploads.is_active() && self.machine.try_lock().is_none();
+        let is_checking = self.features.uploads.is_active() && self.machine.try_lock().is_none();
         if !is_checking {
             return self.deliver_membership_changes().await;
         }
 
-        if let Some(first) = self.callbacks.defer_changes() {
-            self.node.shared.job_done(JobDone::Feature(FeatureResult::Upload(
-                UploadEvent::ChangeDeferred(first.index),
-            )));
+        let Callbacks { changes, are_deferred, .. } = &mut self.features.callbacks;
+        if !*are_deferred && let Some((first, _)) = changes.first() {
+            *are_deferred = true;
+            self.node.shared.job_done(UploadEvent::ChangeDeferred(first.index).into());
         }
         Ok(())
     }
 
     /// Passes the pending changes to the state machine. Call this before each other use of it.
     pub(crate) async fn deliver_membership_changes(&mut self) -> Result<(), StopReason> {
-        for (position, membership) in self.callbacks.take_changes() {
+        for (position, membership) in mem::take(&mut self.features.callbacks.changes) {
             let old_states = self.capture_pre_upload_state(position).await;
             let mut machine = self.machine.lock().await;
             // The state machine gets no time. No entry with the time precedes a membership change,
@@ -105,11 +126,9 @@ impl Applier {
             self.keep_old_state_if_changed(old_states).await;
         }
 
-        let were_deferred = self.callbacks.take_deferred();
+        let were_deferred = mem::take(&mut self.features.callbacks.are_deferred);
         if were_deferred {
-            self.node
-                .shared
-                .job_done(JobDone::Feature(FeatureResult::Upload(UploadEvent::ChangesReported)));
+            self.node.shared.job_done(UploadEvent::ChangesReported.into());
         }
         Ok(())
     }
@@ -119,19 +138,19 @@ impl Applier {
     pub(crate) fn refresh_deadline(&mut self) -> Result<Option<Duration>, StopReason> {
         if let Some(machine) = self.machine.try_lock() {
             let deadline = catch_unwind(AssertUnwindSafe(|| machine.next_deadline()));
-            self.callbacks.deadline = deadline.map_err(|panic| {
+            self.features.callbacks.deadline = deadline.map_err(|panic| {
                 failed(&format!("`next_deadline` panicked: {}", panic_text(&*panic)))
             })?;
         }
 
         self.publish_time();
         let now = self.sessions.state_time;
-        Ok(self.callbacks.deadline.map(|deadline| deadline.saturating_duration_since(now)))
+        Ok(self.features.callbacks.deadline.map(|deadline| deadline.saturating_duration_since(now)))
     }
 
     /// Lets reads see the time of the state.
     pub(crate) fn publish_time(&self) {
-        let is_running = self.callbacks.deadline.is_some();
+        let is_running = self.features.callbacks.deadline.is_some();
         self.node.shared.log_time.set(self.sessions.state_time, is_running, || self.node.now());
     }
 

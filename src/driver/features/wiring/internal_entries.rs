@@ -38,23 +38,23 @@ impl Applier {
                 // Cache the state machine's next TTL deadline now, because the state machine will
                 // be locked while it validates the backup.
                 self.refresh_deadline()?;
-                self.uploads.begin(upload_id, index, position, self.sessions.encode());
+                self.features.uploads.begin(upload_id, index, position, self.sessions.encode());
                 self.report_restore(RestoreStep::Replacing, index);
             }
             InternalEntry::Part { upload: upload_id, data } => {
-                if self.uploads.is_current(upload_id) {
-                    self.uploads.add_part(&data);
+                if self.features.uploads.is_current(upload_id) {
+                    self.features.uploads.add_part(&data);
                     return Ok(EFFECTIVE);
                 }
             }
             InternalEntry::Check { upload: upload_id } => {
-                if self.uploads.is_current(upload_id) {
+                if self.features.uploads.is_current(upload_id) {
                     self.validate_upload_once(index).await;
                     return Ok(EFFECTIVE);
                 }
             }
             InternalEntry::Replace { upload: upload_id } => {
-                if let Some(finished) = self.uploads.finish(upload_id) {
+                if let Some(finished) = self.features.uploads.finish(upload_id) {
                     self.install_upload(finished, index, position).await?;
                     self.report_restore(RestoreStep::Done { at: position }, index);
                     return Ok(EFFECTIVE);
@@ -62,8 +62,8 @@ impl Applier {
             }
             InternalEntry::Cancel { upload: upload_id } => {
                 // Without an id, the entry cancels any upload.
-                let is_meant = upload_id.is_none_or(|id| self.uploads.is_current(id));
-                if is_meant && self.uploads.cancel().is_some() {
+                let is_meant = upload_id.is_none_or(|id| self.features.uploads.is_current(id));
+                if is_meant && self.features.uploads.cancel().is_some() {
                     self.report_restore(RestoreStep::Cancelled, index);
                 }
             }
@@ -95,7 +95,7 @@ impl Applier {
     /// Starts to validate the backup whose parts precede the entry `index`, unless that has been
     /// done. An entry that is replayed after a restart is skipped, because its check may have run.
     async fn validate_upload_once(&mut self, index: EntryIndex) {
-        if !self.uploads.is_checked() && self.progress.is_appended_since_start(index) {
+        if !self.features.uploads.is_checked() && self.progress.is_appended_since_start(index) {
             self.start_check(index, Responder::None).await;
         }
     }
@@ -114,7 +114,7 @@ impl Applier {
         // All servers have the same state now, whatever was found in this cluster or the backup's.
         let owner = self.node.shared.id().to_raft();
         self.change_record(|record| *record = ComparisonRecord::new(owner));
-        self.fingerprints.has_state_changed = true;
+        self.features.fingerprints.has_state_changed = true;
         self.claim_database().await
     }
 }
