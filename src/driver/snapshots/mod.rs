@@ -31,6 +31,7 @@ pub(super) mod save;
 mod schedule;
 pub(super) mod send;
 pub(super) mod source;
+mod transfers;
 pub(super) mod verify;
 
 use self::backoff::Backoff;
