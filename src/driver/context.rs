@@ -29,6 +29,8 @@ pub(crate) struct NodeContext {
     pub(super) reporter: Reporter,
     pub(super) metrics: Metrics,
     pub(super) shutdown: Shutdown,
+    /// The first applied position that the state does not show yet. Only a feature sets it.
+    pub(super) unreadable_from: Option<u64>,
     /// What the witness has returned at the last tick.
     pub(super) witness_vote: WitnessVote,
 }
@@ -46,6 +48,12 @@ impl NodeContext {
     /// later.
     pub(super) fn append_internal(&mut self, entry: &InternalEntry) {
         let _ = self.core.handle_proposal(EntryKind::System, vec![entry.encode()]);
+    }
+
+    /// Returns the position up to which reads see the log. It is normally the last applied one.
+    pub(super) fn readable(&self) -> u64 {
+        let applied = self.core.applied().index;
+        self.unreadable_from.map_or(applied, |first| applied.min(first - 1))
     }
 
     /// Returns whether this server is a voter, and knows of no removal.

@@ -99,18 +99,17 @@ impl Driver {
     /// The commands bypass the queue, in which other commands could come first, and which forwards
     /// its commands to the next leader.
     fn append_after(&mut self, last: u64, commands: Vec<Bytes>, responder: Responder<u64>) {
-        let Plain { node, log, snapshots, .. } = &mut self.plain;
+        let Plain { node, log, .. } = &self.plain;
         if node.core.last().index != last {
             return;
         }
 
-        let accepts_commands = node.core.can_propose()
-            && !node.core.awaits_batches()
-            && !self.features.pauses_commands(node);
-        if !accepts_commands || log.is_full() || snapshots.full_log(node).is_some() {
+        let can_append = node.core.can_propose() && !node.core.awaits_batches() && !log.is_full();
+        if !can_append || self.features.check_commands(&self.plain, None).is_err() {
             return;
         }
 
+        let node = &mut self.plain.node;
         let positions = node.core.handle_commands(None, EntryKind::Application, commands);
         if positions.is_some() {
             responder.respond_locally(node.core.last().index);

@@ -202,15 +202,13 @@ impl Reads {
     /// Fails the reads, and the other responses that wait for a ReadIndex round, at their
     /// deadlines.
     pub(super) fn expire(&mut self, node: &mut NodeContext) {
-        // While the state machine validates a backup, it is locked, and membership changes count as
-        // applied before it has seen them. Local reads must wait for those changes. That is no
-        // failure as long as there is a leader, so they get more time.
-        let applied = node.core.applied().index;
-        let awaits_backup_check =
-            node.shared.readable(applied) < applied && node.core.leader().is_some();
-        let extension = node.env.config.request_timeout * EXTRA_TIMEOUTS_FOR_CHECK;
+        // If a feature keeps applied entries from the state, local reads must wait for them. That
+        // is no failure as long as there is a leader, so they get more time.
+        let is_state_held =
+            node.readable() < node.core.applied().index && node.core.leader().is_some();
+        let extension = node.env.config.request_timeout * EXTRA_TIMEOUTS;
         let has_expired = |pending: &Pending| {
-            if awaits_backup_check && is_local_read(&pending.completion) {
+            if is_state_held && is_local_read(&pending.completion) {
                 pending.deadline + extension <= node.now
             } else {
                 pending.deadline <= node.now
@@ -286,13 +284,9 @@ impl Reads {
             return 0;
         }
 
-        // Local reads see the log up to `readable`, which is normally the applied index. While the
-        // state machine validates a backup, the core may count a membership change as applied that
-        // the state does not show yet. `readable` then stays below that change.
-        let readable = node.shared.readable(node.core.applied().index);
-
         // Only local reads wait for the state machine. A server that has forwarded a read waits
         // until it has applied the index itself.
+        let readable = node.readable();
         let mut ready =
             self.rounds.take_confirmed_if(|pending| !is_local_read(&pending.completion));
         ready.extend(self.rounds.take_confirmed_up_to(readable));
@@ -343,6 +337,6 @@ fn max_read_rounds(node: &NodeContext) -> usize {
 /// With one round at a time, a read would wait for the end of the round before its own. With 64
 /// clients on tokio, several rounds raise the throughput by 15 %.
 const MAX_READ_ROUNDS: usize = 4;
-/// The number of additional request timeouts for which a read waits for the check of a backup. The
+/// The number of additional request timeouts for which a read waits for a held state. The
 /// documentation of `StateMachine::membership_changed` contains the total.
-const EXTRA_TIMEOUTS_FOR_CHECK: u32 = 2;
+const EXTRA_TIMEOUTS: u32 = 2;

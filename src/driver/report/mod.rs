@@ -2,9 +2,8 @@
 //! loop lets `reporter.rs` compare the core with the last status. It writes the changes to
 //! the shared status, which handles read without the event loop. `timings.rs` has durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
-//! `peer_gauges.rs` has the metrics about other members, and `lost_disks.rs` lists those without
-//! data. `catch_up.rs` finds out when a restarted server is ready, and `stalled.rs` when a state
-//! machine hangs.
+//! `peer_gauges.rs` has the metrics about other members. `catch_up.rs` finds out when a restarted
+//! server is ready, and `stalled.rs` when a state machine hangs.
 
 mod catch_up;
 #[cfg_attr(not(feature = "metrics"), path = "no_metrics.rs")]
@@ -31,7 +30,7 @@ impl NodeContext {
         let leader =
             self.core.leader().and_then(|id| self.network.peers.id(self.core.membership(), id));
         let malformed = std::mem::take(&mut self.core.output().malformed);
-        let changed = publish_status(&self.core, leader, malformed, self.now, &self.shared);
+        let changed = publish_status(self, leader, malformed);
         self.reporter.report_leader(leader, &self.core, &self.shared);
         self.track_catch_up();
 

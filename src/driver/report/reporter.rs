@@ -5,6 +5,7 @@ use std::time::Instant;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::core::Core;
+use crate::driver::context::NodeContext;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::node_state::NodeState;
 use crate::membership::{LostDisk, Membership, Role};
@@ -185,19 +186,19 @@ fn membership_changed(membership: &Membership) -> EventKind {
 ///
 /// If the membership is new, returns the members that have left or changed.
 pub(crate) fn publish_status(
-    core: &Core,
+    context: &NodeContext,
     leader: Option<NodeId>,
     newly_malformed: u64,
-    now: Instant,
-    shared: &SharedNode,
 ) -> Option<Vec<NodeId>> {
+    let NodeContext { core, now, shared, .. } = context;
     let mut changed_members = None;
     let mut change_summary = String::new();
     shared.status.publish(|node, status| {
         let watched_before = WatchedFields::of(node, status);
 
-        copy_leadership(core, leader, now, node, status);
-        copy_log_positions(core, shared, node, status);
+        copy_leadership(core, leader, *now, node, status);
+        copy_log_positions(core, node, status);
+        node.applied = context.readable();
         node.cluster = shared.local().cluster;
         status.counters.elections = core.elections();
         status.counters.malformed += newly_malformed;
@@ -262,14 +263,13 @@ fn copy_leadership(
     }
 }
 
-fn copy_log_positions(core: &Core, shared: &SharedNode, node: &mut NodeState, status: &mut Status) {
+fn copy_log_positions(core: &Core, node: &mut NodeState, status: &mut Status) {
     status.positions = core.positions();
     status.base = core.base();
     status.last = core.last();
     status.log_bytes = core.log_bytes();
 
     node.commit = core.commit();
-    node.applied = shared.readable(core.applied().index);
     node.lag = core.lag();
 
     if let Some(meta) = core.snapshot() {

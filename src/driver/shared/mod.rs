@@ -113,9 +113,6 @@ pub(crate) struct SharedNode {
     pub(super) written_bytes: AtomicU64,
     /// The space on the volume of the database beyond its reserve, if the application reports it.
     pub(crate) database_spare_bytes: Mutex<Option<i64>>,
-    /// The last position whose effects the state may show, or `u64::MAX` if it shows all applied
-    /// entries. Only the event loop uses it.
-    max_readable: AtomicU64,
     /// The reason why the node accepts no further calls. Set before the node has stopped
     /// completely.
     stop_reason: OnceLock<StopReason>,
@@ -196,8 +193,6 @@ impl SharedNode {
             snapshots: Mutex::new(Some(snapshots)),
             written_bytes: AtomicU64::new(0),
             database_spare_bytes: Mutex::default(),
-            // No limit: reads see all applied entries.
-            max_readable: AtomicU64::new(u64::MAX),
             stop_reason: OnceLock::new(),
         }
     }
@@ -319,17 +314,6 @@ impl SharedNode {
     /// Changes a counter of the status, without a notification.
     pub(crate) fn count(&self, change: impl FnOnce(&mut Counters)) {
         self.show_quietly(|status| change(&mut status.counters));
-    }
-
-    /// Records the first applied position that the state does not show yet, if there is one.
-    pub(super) fn defer_reads_from(&self, position: Option<u64>) {
-        let max_readable = position.map_or(u64::MAX, |first_deferred| first_deferred - 1);
-        self.max_readable.store(max_readable, Ordering::Relaxed);
-    }
-
-    /// Returns the position up to which the state shows the `applied` entries.
-    pub(super) fn readable(&self, applied: u64) -> u64 {
-        applied.min(self.max_readable.load(Ordering::Relaxed))
     }
 
     /// Passes a result to the event loop. After the event loop has stopped, no result matters.

@@ -11,7 +11,7 @@ use crate::driver::context::NodeContext;
 
 /// The followers whose last transfer has failed recently.
 #[derive(Default)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     /// The end of the pause, by the Raft ids of the followers.
     retry_at: BTreeMap<RaftId, Instant>,
 }
@@ -25,7 +25,7 @@ impl Backoff {
     }
 
     /// Returns whether the next transfer must wait. The pause ends when the follower has space.
-    pub(super) fn must_wait(&self, node: &NodeContext, follower: RaftId) -> bool {
+    pub(crate) fn must_wait(&self, node: &NodeContext, follower: RaftId) -> bool {
         let has_failed = self.retry_at.get(&follower).is_some_and(|retry_at| node.now < *retry_at);
         has_failed && node.core.health().full_disk(follower).is_some()
     }

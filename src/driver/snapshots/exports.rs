@@ -8,8 +8,6 @@
 //! replaced and backed up. The core never learns of such a state as a snapshot: it is not durable
 //! here, so it must not permit a log compaction.
 
-use std::time::Duration;
-
 use super::Snapshots;
 use super::pending_exports::Request;
 use super::results::{Captures, Export};
@@ -17,7 +15,6 @@ use super::source::Source;
 use crate::common::id::{LogId, RaftId};
 use crate::driver::apply::task::{ApplyTask, UnknownSize};
 use crate::driver::context::NodeContext;
-use crate::driver::internal_entry::InternalEntry;
 use crate::driver::responder::{ExportResult, Responder};
 use crate::membership::Membership;
 use crate::storage::SnapshotMeta;
@@ -38,38 +35,6 @@ impl Snapshots {
     /// state machine has kept that state, because the database has changed since.
     pub(in crate::driver) fn request_file(&mut self) {
         self.exports.add(Request::File);
-    }
-
-    /// Sends a state after the position `paused_at` to a follower that a quorum has outvoted, or
-    /// prepares that for its next request.
-    pub(in crate::driver) fn send_for_healing(
-        &mut self,
-        node: &mut NodeContext,
-        to: RaftId,
-        paused_at: u64,
-    ) {
-        self.live.keep_for_healing(to);
-        if self.transfers.receivers().any(|receiver| receiver == to) {
-            return;
-        }
-        if node.core.applied().index <= paused_at {
-            // In an idle cluster, only an entry without an effect leads to a later position.
-            if node.core.last().index <= paused_at {
-                node.append_internal(&InternalEntry::AdvanceTime { step: Duration::ZERO });
-            }
-            return;
-        }
-
-        if !self.source.has_state_in_file(node) || self.disk.lacks_space() {
-            return self.send_database(node, to);
-        }
-        match node.core.snapshot().cloned() {
-            Some(meta) if meta.log_id.index > paused_at && !self.schedule.must_replace() => {
-                self.send_file(node, to, meta);
-            }
-            _ if self.callers.is_empty() => self.request(node, Responder::None),
-            _ => {}
-        }
     }
 
     /// Returns the task that captures the state for the next request, if one can begin.
@@ -165,26 +130,6 @@ impl Snapshots {
                 }
                 Request::Transfer { to } => node.core.handle_snapshot_sent(to, false),
             }
-        }
-    }
-
-    /// Streams the state to the new members, if the snapshot file that would list them does not
-    /// fit on the disk. Call this once per tick.
-    pub(in crate::driver) fn stream_to_new_members(&mut self, node: &mut NodeContext) {
-        if !self.disk.lacks_space() || node.shared.fence.is_closed() {
-            return;
-        }
-        let Some(newest) = node.core.snapshot().cloned() else { return };
-
-        let members = node.core.membership().members().map(|member| member.id.to_raft());
-        let is_waiting = |id: &RaftId| node.core.awaits_snapshot(*id) && !has_member(&newest, *id);
-        let waiting: Vec<RaftId> = members.filter(is_waiting).collect();
-        for to in waiting {
-            if self.backoff.must_wait(node, to) {
-                continue;
-            }
-            node.core.pause_for_snapshot(to, newest.log_id.index);
-            self.send_database(node, to);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::storage::SnapshotMeta;
 
 /// Keeps each captured state until its follower has it. Newer snapshot files do not affect it.
 #[derive(Default)]
-pub(super) struct LiveTransfers {
+pub(crate) struct LiveTransfers {
     /// By the Raft ids of the followers.
     transfers: BTreeMap<RaftId, LiveTransfer>,
 }
@@ -24,7 +24,7 @@ struct LiveTransfer {
     meta: SnapshotMeta,
     state: LiveState,
     /// Whether the follower needs the state although its log has all entries.
-    is_for_healing: bool,
+    replaces_state: bool,
     /// Whether the next attempt has yet to begin.
     is_paused: bool,
     /// The bytes that the database had delivered at the end of the last attempt with progress.
@@ -47,7 +47,7 @@ impl LiveTransfers {
         let transfer = LiveTransfer {
             meta,
             state: LiveState::new(state, node.shared.limits.clone()),
-            is_for_healing: false,
+            replaces_state: false,
             is_paused: true,
             delivered_bytes: 0,
             expires_at: node.now + RESUME_TIMEOUT,
@@ -113,10 +113,10 @@ impl LiveTransfers {
             transfer.progress.update(transfer.state.written(), node.now);
 
             // The follower cannot catch up from a state whose following entries were compacted,
-            // unless it heals, and has stored them itself.
+            // unless it has stored them itself.
             let at = transfer.meta.log_id;
             let base = node.core.base().index;
-            let has_entries = transfer.is_for_healing
+            let has_entries = transfer.replaces_state
                 && node.core.progress(to).is_some_and(|progress| progress.matched >= base);
             let is_log_compacted = at.index < base && !has_entries;
             if is_log_compacted {
@@ -129,7 +129,7 @@ impl LiveTransfers {
 
             // An interrupted transfer is paused until the next attempt. Give it up at its deadline,
             // or if the follower has caught up, and stop retaining log entries for it.
-            let is_needed = transfer.is_for_healing
+            let is_needed = transfer.replaces_state
                 || node.core.progress(to).is_some_and(|progress| progress.matched < at.index);
             let is_unused = transfer.is_paused && (node.now >= transfer.expires_at || !is_needed);
             if is_unused {
@@ -141,9 +141,9 @@ impl LiveTransfers {
     }
 
     /// Keeps the state that is captured for `to` after an interruption, whatever its log has.
-    pub(super) fn keep_for_healing(&mut self, to: RaftId) {
+    pub(crate) fn keep_despite_log(&mut self, to: RaftId) {
         if let Some(transfer) = self.transfers.get_mut(&to) {
-            transfer.is_for_healing = true;
+            transfer.replaces_state = true;
         }
     }
 

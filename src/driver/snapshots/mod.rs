@@ -1,14 +1,17 @@
-//! Snapshots of this server, and those that the leader sends to others. At the end of a turn,
-//! `schedule.rs` decides whether one is due, with the comparison in `cost.rs`. The task of the
-//! state machine captures the state, and a job writes it (`save.rs`) and checks it
-//! (`read_back.rs`, or else `checked_write.rs`). `send.rs` transfers it to a server that lags
-//! behind, where `receive.rs` stores it. The task of the state machine restores a
-//! received snapshot. `restore.rs` does so when a node starts.
+//! Snapshots of this server, and those that the leader sends to others.
 //!
-//! `source.rs` hides where the state is: in each snapshot (`files.rs`), or in a database, whose
-//! snapshots are only checkpoints (`database.rs`). `exports.rs` gives it to followers and backups.
-//! `backoff.rs` delays the transfers that a full follower rejects. `disk_use.rs` estimates the
-//! space of the snapshots, and `verify.rs` checks a stored one.
+//! **Taking one.** At the end of a turn, `schedule.rs` decides whether one is due, with the
+//! comparison in `cost.rs`. The task of the state machine captures the state, and a job writes it
+//! (`save.rs`) and checks it (`read_back.rs`, or else `checked_write.rs`). [`Snapshots::taken`]
+//! then compacts the log.
+//!
+//! **Sending one.** `transfers.rs` starts a job (`send.rs`) for a follower that lags behind. There,
+//! `receive.rs` stores the snapshot, and the task of the state machine restores it. `backoff.rs`
+//! delays the transfers that a full follower rejects.
+//!
+//! `source.rs` hides where the state is: in each snapshot, or in a database, whose snapshots are
+//! only checkpoints (`database.rs`). `exports.rs` captures such a state for followers and backups.
+//! `disk_use.rs` estimates the space of the snapshots, and `verify.rs` checks a stored one.
 
 use std::time::Duration;
 
@@ -64,9 +67,9 @@ pub(super) struct Snapshots {
     callers: Vec<(u64, Responder<SnapshotResult>)>,
     pub(super) schedule: SnapshotSchedule,
     transfers: SnapshotTransfers,
-    backoff: Backoff,
+    pub(super) backoff: Backoff,
     exports: PendingExports,
-    live: LiveTransfers,
+    pub(super) live: LiveTransfers,
     pub(super) source: Source,
     pub(super) disk: DiskHistory,
     /// Whether the next snapshot should be taken at once, because it frees or replaces files.
@@ -410,6 +413,10 @@ impl Snapshots {
         self.schedule.store_failed(node.now);
         node.shared.count_snapshot_failure();
         node.shared.record(EventKind::SnapshotFailed { reason: Chain(error).to_string() });
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        !self.callers.is_empty()
     }
 
     /// Returns whether the store has failed and may not be used again yet.

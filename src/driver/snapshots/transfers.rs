@@ -34,7 +34,7 @@ impl Snapshots {
             if has_state && node.core.snapshot() == Some(&meta) && !self.stays_corrupt() {
                 self.send_file(node, to, meta);
             } else {
-                self.send_database(node, to);
+                self.stream_state(node, to);
                 self.export_file(node);
             }
         }
@@ -45,8 +45,8 @@ impl Snapshots {
         self.live.expire(node);
     }
 
-    /// Ends all transfers, because a quorum has outvoted the state of this server.
-    pub(in crate::driver) fn withhold_state(&mut self, node: &mut NodeContext) {
+    /// Ends all transfers, and reports them to the core as failed.
+    pub(in crate::driver) fn fail_transfers(&mut self, node: &mut NodeContext) {
         let waiting = self.exports.followers();
         let receivers: Vec<RaftId> = self.transfers.receivers().chain(waiting).collect();
         self.cancel_transfers();
@@ -82,11 +82,11 @@ impl Snapshots {
         state: ByteReader,
     ) {
         self.live.add(node, to, meta, state);
-        self.send_database(node, to);
+        self.stream_state(node, to);
     }
 
     /// Continues the transfer of a captured state to `to`, or requests a state for a new transfer.
-    pub(super) fn send_database(&mut self, node: &mut NodeContext, to: RaftId) {
+    pub(crate) fn stream_state(&mut self, node: &mut NodeContext, to: RaftId) {
         match self.live.resume(node, to) {
             Some((meta, body)) => self.start_transfer(node, to, meta, body),
             None => self.exports.add(Request::Transfer { to }),
@@ -94,14 +94,14 @@ impl Snapshots {
     }
 
     /// Spawns the job that streams a snapshot to the follower `to`.
-    pub(super) fn start_transfer(
+    fn start_transfer(
         &mut self,
         node: &mut NodeContext,
         to: RaftId,
         meta: SnapshotMeta,
         body: TransferBody,
     ) {
-        // If the follower's address is unknown, or this state is outvoted, drop any view of the
+        // If the follower's address is unknown, or the fence is closed, drop any view of the
         // live database kept for the follower, and report the transfer as failed.
         let peer = node.network.peers.find(node.core.membership(), to);
         let Some(peer) = peer.filter(|_| !node.shared.fence.is_closed()) else {

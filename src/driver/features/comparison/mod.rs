@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 pub(super) mod fingerprints;
 mod healing;
-mod offers;
+pub(super) mod offers;
 mod outvoted_state;
 mod publish;
 mod schedule;

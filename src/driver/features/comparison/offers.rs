@@ -1,10 +1,13 @@
-//! Limits how often a leader sends its state to a member that a quorum has outvoted.
+//! Sends the state of the leader to a member that a quorum has outvoted, and limits how often.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::common::id::RaftId;
 use crate::driver::context::NodeContext;
+use crate::driver::internal_entry::InternalEntry;
+use crate::driver::responder::Responder;
+use crate::driver::snapshots::Snapshots;
 
 /// The last transfer to each such member.
 #[derive(Default)]
@@ -45,6 +48,38 @@ impl Offers {
 
     pub(super) fn may_send(&self, to: RaftId, now: Instant) -> bool {
         self.0.get(&to).is_none_or(|last| last.send_at <= now)
+    }
+}
+
+/// Sends a state after the position `paused_at` to the member `to`, or prepares that for its next
+/// request.
+pub(crate) fn send_for_healing(
+    node: &mut NodeContext,
+    snapshots: &mut Snapshots,
+    to: RaftId,
+    paused_at: u64,
+) {
+    snapshots.live.keep_despite_log(to);
+    if snapshots.receivers().any(|receiver| receiver == to) {
+        return;
+    }
+    if node.core.applied().index <= paused_at {
+        // In an idle cluster, only an entry without an effect leads to a later position.
+        if node.core.last().index <= paused_at {
+            node.append_internal(&InternalEntry::AdvanceTime { step: Duration::ZERO });
+        }
+        return;
+    }
+
+    if !snapshots.source.has_state_in_file(node) || snapshots.disk.lacks_space() {
+        return snapshots.stream_state(node, to);
+    }
+    match node.core.snapshot().cloned() {
+        Some(meta) if meta.log_id.index > paused_at && !snapshots.schedule.must_replace() => {
+            snapshots.send_file(node, to, meta);
+        }
+        _ if !snapshots.is_requested() => snapshots.request(node, Responder::None),
+        _ => {}
     }
 }
 

@@ -82,6 +82,26 @@ impl Relief {
     }
 }
 
+/// Streams the state to the new members, if the snapshot file that would list them does not fit on
+/// the disk of this leader. Call this once per tick.
+pub(crate) fn stream_to_new_members(node: &mut NodeContext, snapshots: &mut Snapshots) {
+    if !snapshots.disk.lacks_space() || node.shared.fence.is_closed() {
+        return;
+    }
+    let Some(newest) = node.core.snapshot().cloned() else { return };
+
+    let members = node.core.membership().members().map(|member| member.id.to_raft());
+    let is_waiting = |id: &RaftId| node.core.awaits_snapshot(*id) && !has_member(&newest, *id);
+    let waiting: Vec<RaftId> = members.filter(is_waiting).collect();
+    for to in waiting {
+        if snapshots.backoff.must_wait(node, to) {
+            continue;
+        }
+        node.core.pause_for_snapshot(to, newest.log_id.index);
+        snapshots.stream_state(node, to);
+    }
+}
+
 /// Returns whether a new snapshot file may show that the state fits on a follower again.
 pub(crate) fn is_awaited_by_full_follower(node: &NodeContext, snapshots: &Snapshots) -> bool {
     // This leader has space, and must not spend most of its time on a state that stays large.

@@ -80,7 +80,13 @@ enum ResponseCause {
 impl HealthExchange {
     /// Updates this server's health report and sends it to the leader. Also starts the active tests
     /// that are due: an fsync tests a disk, and a round trip tests a link between two members.
-    pub(crate) fn tick(&mut self, node: &mut NodeContext, disk: DiskState, is_full: bool) {
+    pub(crate) fn tick(
+        &mut self,
+        node: &mut NodeContext,
+        disk: DiskState,
+        is_full: bool,
+        is_corrupt: bool,
+    ) {
         let now = node.core.now();
         self.readiness.tick(node, disk);
         self.commit_stall.tick(node);
@@ -94,7 +100,7 @@ impl HealthExchange {
         }
         self.report.is_full = is_full;
         self.report.lags = lags;
-        self.has_corrupt_files = node.shared.with_state(|state| state.has_corrupt_files);
+        self.has_corrupt_files = is_corrupt;
         self.update_report(node, disk);
         self.send_report(node);
         self.keep_voters_connected(node);

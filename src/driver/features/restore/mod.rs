@@ -152,10 +152,10 @@ impl Restore {
 
     /// Handles what the task reports about an upload. Returns whether the task has kept the state
     /// from before the upload, which must be written to a file.
-    pub(crate) fn handle_upload(&mut self, node: &NodeContext, event: &UploadEvent) -> bool {
+    pub(crate) fn handle_upload(&mut self, node: &mut NodeContext, event: &UploadEvent) -> bool {
         match *event {
-            UploadEvent::ChangeDeferred(position) => node.shared.defer_reads_from(Some(position)),
-            UploadEvent::ChangesReported => node.shared.defer_reads_from(None),
+            UploadEvent::ChangeDeferred(position) => node.unreadable_from = Some(position),
+            UploadEvent::ChangesReported => node.unreadable_from = None,
             UploadEvent::CheckEnded => self.has_check_ended = true,
             UploadEvent::OldStateKept(upload) => self.old_state_upload = Some(upload),
         }

@@ -107,9 +107,9 @@ impl Features {
         self.comparisons.healing.handle_snapshot(node, meta, permit);
     }
 
-    pub(crate) fn snapshot_loaded(&mut self, node: &NodeContext) {
+    pub(crate) fn snapshot_loaded(&mut self, node: &mut NodeContext) {
         // The snapshot contains the membership changes that a restore has deferred.
-        node.shared.defer_reads_from(None);
+        node.unreadable_from = None;
         self.comparisons.restored(node);
     }
 }

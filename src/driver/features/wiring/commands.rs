@@ -50,7 +50,7 @@ impl Features {
     ) -> Result<Option<Bytes>, Refusal> {
         let node = &plain.node;
         if proposal.kind.is_command() {
-            self.check_commands(plain, permit)?;
+            self.check_commands(plain, Some(permit))?;
             self.backpressure.appended(node, proposal.commands.len());
         }
 
@@ -79,7 +79,7 @@ impl Features {
     pub(crate) fn proposals_ended(&mut self, plain: &mut Plain, permit: &ProposalPermit) {
         // A command that would be rejected need not wait for its admission first.
         if self.holds_commands()
-            && let Err((error, _)) = self.check_commands(plain, permit)
+            && let Err((error, _)) = self.check_commands(plain, Some(permit))
         {
             plain.commands.own.queue.reject_commands(&error);
         }
@@ -137,19 +137,18 @@ impl Features {
         self.backpressure.margin(node)
     }
 
-    /// Returns whether a backup is replacing the state.
-    pub(crate) fn pauses_commands(&self, node: &NodeContext) -> bool {
-        self.restore.rejects_commands(node.now)
-    }
-
     /// Returns why this leader accepts no commands now. It still accepts internal entries.
-    fn check_commands(&self, plain: &Plain, permit: &ProposalPermit) -> Result<(), Refusal> {
-        if self.pauses_commands(&plain.node) {
+    pub(crate) fn check_commands(
+        &self,
+        plain: &Plain,
+        permit: Option<&ProposalPermit>,
+    ) -> Result<(), Refusal> {
+        if self.restore.rejects_commands(plain.node.now) {
             return Err((ProposeError::StateReplaced, Rejection::StateReplaced));
         }
 
         // The log is full because snapshots fail. A cleanup may be the only way to end that.
-        let is_cleanup = permit.allowance.cleanup_bytes.is_some();
+        let is_cleanup = permit.is_some_and(|permit| permit.allowance.cleanup_bytes.is_some());
         match plain.snapshots.full_log(&plain.node) {
             Some(reason) if !is_cleanup => {
                 let rejection = log_full(&reason);

@@ -6,6 +6,7 @@ use super::joining::start_first_write;
 use crate::common::id::NodeId;
 use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
+use crate::driver::features::comparison::offers::send_for_healing;
 use crate::driver::features::events::FeatureCall;
 use crate::driver::features::health::HealthExchange;
 use crate::driver::plain::Plain;
@@ -86,7 +87,7 @@ impl Features {
 
         let must_apply = self.must_apply();
         if let Some(paused_at) = self.comparisons.handle_message(node, from, message, must_apply) {
-            snapshots.send_for_healing(node, from.to_raft(), paused_at);
+            send_for_healing(node, snapshots, from.to_raft(), paused_at);
         }
     }
 

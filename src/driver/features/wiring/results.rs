@@ -15,7 +15,7 @@ impl Features {
             FeatureResult::Comparison(event) => {
                 self.comparisons.handle_event(node, event);
                 if node.shared.fence.is_closed() {
-                    snapshots.withhold_state(node);
+                    snapshots.fail_transfers(node);
                 }
                 // A new report is proposed in the same turn.
                 self.propose_for_comparison(plain);

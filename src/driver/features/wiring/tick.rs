@@ -4,6 +4,7 @@ use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
 use crate::driver::features::disk_space::Space;
 use crate::driver::features::disk_space::reclaim::Corruption;
+use crate::driver::features::disk_space::relief::stream_to_new_members;
 use crate::driver::features::versions::can_raise_version;
 use crate::driver::leadership::step_down_if_replaceable;
 use crate::driver::log::disk_state::DiskState;
@@ -32,11 +33,11 @@ impl Features {
         if !is_restoring {
             self.relief.relieve_full_followers(node, snapshots);
         }
-        snapshots.stream_to_new_members(node);
+        stream_to_new_members(node, snapshots);
     }
 
     pub(crate) fn report_health(&mut self, node: &mut NodeContext, disk: DiskState) {
-        self.health.tick(node, disk, self.space.is_full());
+        self.health.tick(node, disk, self.space.is_full(), self.scrubber.reports_corruption());
     }
 
     pub(crate) fn check_directory(&mut self, node: &mut NodeContext) {
