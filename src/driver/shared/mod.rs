@@ -362,14 +362,12 @@ impl SharedNode {
         }
     }
 
-    /// Marks a call of the snapshot store as pending, so that a hanging store is detected.
-    pub(super) fn store_call_started(&self) {
+    /// Marks a call of the snapshot store as pending while it runs, so that a hang is detected.
+    pub(super) async fn watch_store<T>(&self, call: impl Future<Output = T>) -> T {
         self.note_store_call(true);
-    }
-
-    /// Marks the pending call of the snapshot store as finished.
-    pub(super) fn store_call_finished(&self) {
+        let result = call.await;
         self.note_store_call(false);
+        result
     }
 
     /// Returns since when the snapshot store has not responded while this server writes a snapshot.

@@ -6,7 +6,6 @@
 //! database could not be streamed.
 
 use super::need::SnapshotNeed;
-use super::results::TakenSnapshot;
 use crate::common::id::LogId;
 use crate::common::version::Version;
 use crate::driver::context::NodeContext;
@@ -34,13 +33,6 @@ impl Database {
     pub(super) fn at_copy(copy_bytes: u64) -> Self {
         // The store keeps two files.
         Self { newest_checkpoint: None, checkpoints_due: 2, copy_bytes }
-    }
-
-    /// Lets the core remove old entries. The log stays much longer than with snapshot files,
-    /// because a follower that needs a removed entry must receive the whole database.
-    pub(super) fn compact_log(node: &mut NodeContext, taken: TakenSnapshot) {
-        let TakenSnapshot { meta, oldest, .. } = taken;
-        node.core.handle_checkpoint_taken(meta, oldest.index, node.env.config.max_log_bytes);
     }
 
     /// Returns the source after another checkpoint was stored.

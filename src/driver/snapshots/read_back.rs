@@ -53,12 +53,8 @@ async fn copy(
             return Err(io::Error::other("the node is shutting down"));
         }
 
-        // Mark the read as pending while it runs, so that a hanging store is detected.
         let mut chunk = vec![0; CHUNK_BYTES];
-        shared.store_call_started();
-        let read = snapshot.read(&mut chunk).await;
-        shared.store_call_finished();
-        let len = read?;
+        let len = shared.watch_store(snapshot.read(&mut chunk)).await?;
         if len == 0 {
             break;
         }

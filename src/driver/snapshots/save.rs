@@ -143,11 +143,8 @@ async fn write_file(
     state: Option<Box<dyn Snapshot>>,
     kind: SnapshotKind,
 ) -> Result<TakenSnapshot, SaveError> {
-    // Each call of the store is marked as pending while it runs, so that a hanging one is detected.
-    shared.store_call_started();
-    let created = store.create(meta).await;
-    shared.store_call_finished();
-    let mut sink = WatchedSink { inner: created?, shared, failure: None };
+    let inner = shared.watch_store(store.create(meta)).await?;
+    let mut sink = WatchedSink { inner, shared, failure: None };
 
     // Write the content. The sink records its first I/O error, which is checked at the end.
     let head_bytes = head.iter().map(|part| part.len() as u64).sum();
@@ -166,10 +163,7 @@ async fn write_file(
     }
 
     // Make the snapshot durable before any older one is removed.
-    shared.store_call_started();
-    let committed = sink.inner.commit().await;
-    shared.store_call_finished();
-    let meta = committed?;
+    let meta = shared.watch_store(sink.inner.commit()).await?;
 
     let files_to_keep = shared.with_config(|config| kind.files_to_keep(config.snapshots_to_keep));
     let oldest_kept = prune(store, shared, meta.log_id, files_to_keep).await;
@@ -292,7 +286,8 @@ impl WatchedSink<'_> {
         let mut concurrent_decoder = None;
         let mut later_decoder = None;
         if let Some(decoder) = self.shared.snapshot_decoder() {
-            let can_read_back = self.read_back(from).await?.is_some();
+            let can_read_back =
+                self.shared.watch_store(self.inner.read_back(from)).await?.is_some();
             if can_read_back {
                 later_decoder = Some(decoder);
             } else {
@@ -308,18 +303,11 @@ impl WatchedSink<'_> {
         written.map_err(SaveError::State)?;
 
         let Some(decoder) = later_decoder else { return Ok(()) };
-        let Some(state) = self.read_back(from).await? else {
+        let Some(state) = self.shared.watch_store(self.inner.read_back(from)).await? else {
             let error = io::ErrorKind::Unsupported.into();
             return Err(StorageError::io("checking a snapshot")(error).into());
         };
         check_written(state, &*decoder, self.shared).await
-    }
-
-    async fn read_back(&mut self, from: u64) -> Result<Option<ByteReader>, StorageError> {
-        self.shared.store_call_started();
-        let reader = self.inner.read_back(from).await;
-        self.shared.store_call_finished();
-        reader
     }
 
     /// Records the result of a call of the sink. Keeps the first error, and returns a copy of it.

@@ -254,53 +254,15 @@ pub(super) enum TransferBody {
     Stored(Arc<dyn SnapshotStore>),
 }
 
-/// Streams a snapshot to `peer`, preceded by the message `head` that describes it. Returns whether
-/// the peer has the snapshot or does not need it.
-pub(super) async fn send_snapshot(
-    shared: &SharedNode,
-    source: TransferBody,
-    transport: Arc<dyn Transport>,
-    transfer: SnapshotTransfer,
-    meta: SnapshotMeta,
-    peer: Peer,
-    head: Message,
-) -> bool {
-    let sender = Sender {
-        source: &source,
-        transport: &*transport,
-        transfer: &transfer,
-        meta: &meta,
-        peer: &peer,
-        head: &head,
-    };
-
-    match sender.send().await {
-        Ok(()) => {
-            tracing::info!(to = peer.address, at = %meta.log_id, "a snapshot was sent");
-            true
-        }
-        Err(SendError::Transport(TransportError::Rejected(StreamRejected::NotNeeded))) => true,
-        Err(SendError::Transport(error)) => {
-            let error = Chain(&error);
-            tracing::info!(peer = peer.address, %error, "a snapshot could not be sent");
-            false
-        }
-        Err(SendError::Open(error)) => {
-            shared.note_snapshot_error(&error);
-            tracing::warn!(error = %Chain(&error), "a snapshot could not be read for sending");
-            false
-        }
-    }
-}
-
 /// Sends one snapshot to one peer.
-struct Sender<'a> {
-    source: &'a TransferBody,
-    transport: &'a dyn Transport,
-    transfer: &'a SnapshotTransfer,
-    meta: &'a SnapshotMeta,
-    peer: &'a Peer,
-    head: &'a Message,
+pub(super) struct Sender {
+    pub(super) source: TransferBody,
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) transfer: SnapshotTransfer,
+    pub(super) meta: SnapshotMeta,
+    pub(super) peer: Peer,
+    /// The message that precedes the stream, and describes it.
+    pub(super) head: Message,
 }
 
 enum SendError {
@@ -308,7 +270,28 @@ enum SendError {
     Transport(TransportError),
 }
 
-impl Sender<'_> {
+impl Sender {
+    /// Streams the snapshot. Returns whether the peer has it or does not need it.
+    pub(super) async fn run(self, shared: &SharedNode) -> bool {
+        match self.send().await {
+            Ok(()) => {
+                tracing::info!(to = self.peer.address, at = %self.meta.log_id, "a snapshot was sent");
+                true
+            }
+            Err(SendError::Transport(TransportError::Rejected(StreamRejected::NotNeeded))) => true,
+            Err(SendError::Transport(error)) => {
+                let error = Chain(&error);
+                tracing::info!(peer = self.peer.address, %error, "a snapshot could not be sent");
+                false
+            }
+            Err(SendError::Open(error)) => {
+                shared.note_snapshot_error(&error);
+                tracing::warn!(error = %Chain(&error), "a snapshot could not be read for sending");
+                false
+            }
+        }
+    }
+
     /// Sends the snapshot, or only its rest if the receiver has a part from an earlier transfer.
     async fn send(&self) -> Result<(), SendError> {
         let part = match self.send_from(None).await {
@@ -319,10 +302,10 @@ impl Sender<'_> {
         };
 
         // Resume only after identical bytes. The same state can have several encodings.
-        let can_resume = match self.source {
+        let can_resume = match &self.source {
             TransferBody::Live(state) => state.begins_with(part),
             TransferBody::Stored(store) => {
-                begins_with(&**store, self.meta, part, self.transfer).await
+                begins_with(&**store, &self.meta, part, &self.transfer).await
             }
         };
         let offset = if can_resume { part.bytes } else { 0 };
@@ -333,7 +316,7 @@ impl Sender<'_> {
     /// receiver to offer a part that it already has.
     async fn send_from(&self, from: Option<u64>) -> Result<(), SendError> {
         let offset = from.unwrap_or(0);
-        let sent = match self.source {
+        let sent = match &self.source {
             TransferBody::Live(state) => match state.open(offset) {
                 Some(body) => self.stream(from, body).await,
                 None => self.stream_empty(from, state).await,
@@ -353,7 +336,7 @@ impl Sender<'_> {
         store: &dyn SnapshotStore,
         offset: u64,
     ) -> Result<ByteReader, StorageError> {
-        let opened = store.open(self.meta, offset).await;
+        let opened = store.open(&self.meta, offset).await;
         if let Err(error) = &opened
             && !error.is_out_of_files()
         {
@@ -386,7 +369,7 @@ impl Sender<'_> {
         if let MessageBody::Raft(message) = &mut head.body {
             message.snapshot_from = from;
         }
-        self.transport.send_stream(self.peer, head, Box::pin(body)).await
+        self.transport.send_stream(&self.peer, head, Box::pin(body)).await
     }
 }
 

@@ -1,7 +1,6 @@
 //! Selects where the durable state of this server is: in snapshot files, or in a database.
 
 use super::database::Database;
-use super::files::Files;
 use super::need::SnapshotNeed;
 use super::results::{Cost, SnapshotKind, TakenSnapshot};
 use crate::common::id::LogId;
@@ -13,7 +12,8 @@ use crate::driver::context::NodeContext;
 /// machine with a database writes ordinary snapshots until the active version permits checkpoints.
 pub(crate) enum Source {
     Database(Database),
-    Files(Files),
+    /// Each file contains the state. This is its size, and the time to write or to restore it.
+    Files(Cost),
 }
 
 impl Source {
@@ -22,16 +22,25 @@ impl Source {
         match kind {
             SnapshotKind::Checkpoint => Self::Database(Database::at_checkpoint(at)),
             SnapshotKind::Copy => Self::Database(Database::at_copy(cost.bytes)),
-            SnapshotKind::State => Self::Files(Files { cost }),
+            SnapshotKind::State => Self::Files(cost),
         }
     }
 
     /// Reports a new file to the core, which compacts the log.
     pub(super) fn compact_log(node: &mut NodeContext, taken: TakenSnapshot) {
-        match taken.kind {
-            SnapshotKind::Checkpoint | SnapshotKind::Copy => Database::compact_log(node, taken),
-            SnapshotKind::State => Files::compact_log(node, taken),
+        let TakenSnapshot { meta, oldest, kind, .. } = taken;
+        if kind != SnapshotKind::State {
+            // The log stays much longer than with snapshot files, because a follower that needs a
+            // removed entry must receive the whole database.
+            node.core.handle_checkpoint_taken(meta, oldest.index, node.env.config.max_log_bytes);
+            return;
         }
+
+        // If the newer files are corrupt, the node starts from the oldest one, and then needs all
+        // entries after it.
+        let since_oldest = node.core.commands_between(oldest.index, meta.log_id.index);
+        let keep = node.env.config.trailing_entries.max(since_oldest);
+        node.core.handle_snapshot_taken(meta, keep);
     }
 
     /// Records the newest file, which this server has written or has restored.
@@ -43,7 +52,7 @@ impl Source {
         *self = match kind {
             SnapshotKind::Checkpoint => Self::Database(database.with_checkpoint(at)),
             SnapshotKind::Copy => Self::Database(Database::at_copy(cost.bytes)),
-            SnapshotKind::State => Self::Files(Files { cost }),
+            SnapshotKind::State => Self::Files(cost),
         };
     }
 
@@ -77,7 +86,7 @@ impl Source {
     pub(crate) fn snapshot_cost(&self) -> Cost {
         match self {
             Self::Database(_) => Cost::default(),
-            Self::Files(files) => files.cost,
+            Self::Files(cost) => *cost,
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Snapshots;
 use super::pending_exports::Request;
-use super::send::{TransferBody, send_snapshot};
+use super::send::{Sender, TransferBody};
 use crate::common::id::{LogId, RaftId};
 use crate::driver::context::NodeContext;
 use crate::driver::job_done::JobDone;
@@ -129,9 +129,10 @@ impl Snapshots {
         let runtime = Arc::clone(&node.env.runtime);
         let transfer = self.transfers.start(to, &meta, runtime, node.now);
         let number = transfer.number;
+        let sender = Sender { source: body, transport, transfer, meta, peer, head };
         let shared = Arc::clone(&node.shared);
         spawn_job(&*node.env.runtime, &node.shared, async move {
-            let arrived = send_snapshot(&shared, body, transport, transfer, meta, peer, head).await;
+            let arrived = sender.run(&shared).await;
             JobDone::SnapshotSent { peer: to, number, arrived }
         });
     }

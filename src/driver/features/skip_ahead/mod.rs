@@ -9,13 +9,17 @@
 //!
 //! Until that write, the old log and its snapshots stay, so a start after a crash begins again.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::common::id::LogId;
 use crate::common::skip_ahead::POSITIONS;
 use crate::core::{Core, HeadStart, Start};
 use crate::driver::context::NodeContext;
+use crate::driver::job_done::JobDone;
+use crate::driver::jobs::spawn_job;
 use crate::driver::snapshots::results::TakenSnapshot;
+use crate::driver::snapshots::save::prune;
 use crate::error::StopReason;
 use crate::storage::{Base, Entry, HardState, Recovered, WriteBatch};
 
@@ -109,4 +113,14 @@ impl SkipAhead {
             ..Recovered::default()
         }
     }
+}
+
+/// Removes all snapshots before `newest` in the background.
+pub(crate) fn remove_snapshots_before(node: &NodeContext, newest: LogId) {
+    let store = Arc::clone(&node.env.snapshots);
+    let shared = Arc::clone(&node.shared);
+    spawn_job(&*node.env.runtime, &node.shared, async move {
+        prune(&*store, &shared, newest, 1).await;
+        JobDone::Ended
+    });
 }
