@@ -122,15 +122,4 @@ impl Core {
             None => Ok(()),
         }
     }
-
-    /// Returns whether this node will know after a restart that the current membership is
-    /// committed. Only then may it report the membership to others.
-    pub(crate) fn is_membership_durable(&self) -> bool {
-        self.engine.is_membership_durable()
-    }
-
-    /// Returns whether the log of this leader may have a change that is not in force yet.
-    pub(crate) fn is_changing(&self) -> bool {
-        self.engine.is_changing()
-    }
 }

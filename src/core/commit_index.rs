@@ -6,12 +6,6 @@
 use super::{Core, Engine};
 
 impl Core {
-    /// Lets the caller decide when the followers learn a new commit index. The commit of a
-    /// membership change is still sent at once.
-    pub(crate) fn defer_commit_index(&mut self) {
-        self.engine.defer_commit_index();
-    }
-
     /// Records that other servers wait until they can apply all entries that the log has now.
     pub(crate) fn note_awaited_commit(&mut self) {
         // A snapshot that is being installed is committed, but not in the log yet.

@@ -5,12 +5,14 @@
 //!
 //! Inputs are `handle_*` methods. They never fail: after an invariant violation,
 //! [`stop_reason`](Core::stop_reason) returns the reason and the core ignores all further inputs.
-//! Their effects collect in one [`Output`], which the driver empties after any number of inputs.
+//! Their effects collect in one [`Output`](output::Output), which the driver empties after any number of inputs.
 //!
 //! Inside this module, numbers and `LogId`s are entries of the log. The methods for the driver take
-//! and return positions, except for [`EntryIndex`] (`src/common/position.rs`).
+//! and return positions, except for [`EntryIndex`] (`src/common/position.rs`). [`Core`]
+//! dereferences to its engine for the methods that need no conversion.
 
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -46,21 +48,19 @@ pub(crate) use self::engine::{
 };
 use self::engine::{Engine, Proposal};
 use self::guard::Attempts;
-pub(crate) use self::health::{DiskDetails, FullDisk, HealthModel};
+pub(crate) use self::health::{DiskDetails, FullDisk};
 pub(crate) use self::history::{committed_membership, membership_at};
-pub(crate) use self::output::{ChangeOutcome, ConfirmedRound, Outgoing, Output};
+pub(crate) use self::output::{ChangeOutcome, ConfirmedRound, Outgoing};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
 use self::snapshots::{SnapshotsReceived, Transfer};
 pub(crate) use self::space::disk_bytes;
 pub(crate) use self::state::MemberProgress;
-use self::witness::WitnessVote;
 use crate::common::id::{LogId, NodeId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::version::Version;
 use crate::config::{Config, Ticks};
-use crate::results::event::EventKind;
 use crate::storage::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::transport::RaftMessage;
 use crate::transport::health::{Survey, SurveyRequest};
@@ -149,17 +149,6 @@ impl Core {
         self.step(|engine| engine.give_head_start(head_start));
     }
 
-    /// Forbids or permits that this node campaigns while it is the only voter.
-    pub(crate) fn hold_campaign(&mut self, is_held: bool) {
-        self.engine.hold_campaign(is_held);
-    }
-
-    /// Returns whether a disaster recovery has left the skip of positions to this node. It does not
-    /// campaign until then.
-    pub(crate) fn must_skip_ahead(&self) -> bool {
-        self.engine.must_skip_ahead()
-    }
-
     /// Advances the time by one tick.
     pub(crate) fn handle_tick(&mut self) {
         self.step(Engine::tick);
@@ -227,26 +216,6 @@ impl Core {
         self.step(|engine| engine.handle_vanished(peer));
     }
 
-    /// Drops the evidence of [`handle_vanished`](Self::handle_vanished).
-    pub(crate) fn withdraw_vanished(&mut self) {
-        self.engine.withdraw_vanished();
-    }
-
-    /// Gives the leader another election timeout, unless there is evidence against it.
-    pub(crate) fn restart_election_timer(&mut self) {
-        self.engine.restart_election_timer();
-    }
-
-    /// Lets the current silence of the leader last for the whole random timeout.
-    pub(crate) fn skip_turns(&mut self) {
-        self.engine.skip_turns();
-    }
-
-    /// Returns whether evidence can shorten the wait for an election.
-    pub(crate) fn may_elect_early(&self) -> bool {
-        self.engine.may_elect_early()
-    }
-
     /// Lets this restarted server campaign as soon as all voters lack a leader.
     pub(crate) fn handle_restart(&mut self) {
         self.step(Engine::handle_restart);
@@ -274,45 +243,11 @@ impl Core {
         self.step(Engine::hand_over);
     }
 
-    /// Returns the model of health, to pass it an observation.
-    pub(crate) fn observe(&mut self) -> &mut HealthModel {
-        self.engine.health_mut()
-    }
-
     /// Returns the evidence that exists, and lets the members run the missing tests.
     pub(crate) fn handle_survey(&mut self, request: SurveyRequest) -> Survey {
         let survey = Survey { commit: self.commit(), ..self.health().survey(request.since) };
         self.observe().want(SurveyRequest { since: survey.since, ..request });
         survey
-    }
-
-    /// Returns which members have become silent or respond again. Call this once per tick.
-    pub(crate) fn take_health_events(
-        &mut self,
-        is_removed: bool,
-        witness: WitnessVote,
-    ) -> Vec<EventKind> {
-        self.engine.take_health_events(is_removed, witness)
-    }
-
-    /// Causes a write with an fsync that changes nothing.
-    pub(crate) fn test_disk(&mut self) {
-        self.engine.test_disk();
-    }
-
-    /// Includes the last known commit index in the next write, for a clean shutdown.
-    pub(crate) fn flush(&mut self) {
-        self.engine.flush();
-    }
-
-    /// Returns the effects of the inputs. The caller removes those that it executes.
-    pub(crate) fn output(&mut self) -> &mut Output {
-        self.engine.output()
-    }
-
-    /// Returns the next write. The previous one must be complete.
-    pub(crate) fn take_write(&mut self) -> Option<WriteJob> {
-        self.engine.take_write()
     }
 
     /// Returns whether the engine requested a snapshot that does not exist yet.
@@ -341,6 +276,20 @@ impl Core {
             self.catching_up.insert(*peer, Transfer { snapshot, began: self.applied.index });
         }
         result
+    }
+}
+
+impl Deref for Core {
+    type Target = Engine;
+
+    fn deref(&self) -> &Engine {
+        &self.engine
+    }
+}
+
+impl DerefMut for Core {
+    fn deref_mut(&mut self) -> &mut Engine {
+        &mut self.engine
     }
 }
 

@@ -120,7 +120,7 @@ impl Core {
             return;
         }
 
-        let health = self.engine.status().health;
+        let health = self.engine.health();
         self.catching_up.retain(|peer, _| health.responds(*peer));
         let needed = self.engine.replicated_to(|peer| health.responds(peer));
         let to = self.compaction_index(snapshot, 0).min(needed);
@@ -163,7 +163,7 @@ impl Core {
             .and_modify(|received| *received = SnapshotsReceived::Several)
             .or_insert(SnapshotsReceived::One);
 
-        let membership = self.engine.status().history.current();
+        let membership = self.engine.membership();
         self.snapshot_receivers.retain(|id, _| membership.by_raft_id(*id).is_some());
     }
 

@@ -102,12 +102,6 @@ impl Core {
     pub(crate) fn awaits_snapshot(&self, peer: RaftId) -> bool {
         self.is_leader() && self.responds(peer) && self.engine.awaits_snapshot(peer)
     }
-
-    /// Lets the next heartbeat response of a follower cause an append, without the pause that its
-    /// refusals have caused.
-    pub(crate) fn resume_appends(&mut self, peer: RaftId) {
-        self.engine.resume_probes(peer);
-    }
 }
 
 /// Returns about the space that a command or an entry needs in the log.

@@ -1,13 +1,11 @@
 //! Read access to the state of the core.
 
+use super::Core;
 use super::witness::{State, WitnessVote};
-use super::{Core, HealthModel};
 use crate::common::id::{LogId, NodeId, RaftId};
 use crate::common::position::{EntryIndex, Positions};
 use crate::common::tick::Tick;
-use crate::error::StopReason;
 use crate::membership::{Member, Membership};
-use crate::results::status::RaftRole;
 use crate::storage::SnapshotMeta;
 use crate::transport::health::{MemberHealth, Storing};
 
@@ -22,65 +20,11 @@ pub(crate) struct MemberProgress {
 }
 
 impl Core {
-    pub(crate) fn stop_reason(&self) -> Option<&StopReason> {
-        self.engine.status().stop_reason
-    }
-
-    pub(crate) fn is_only_voter(&self) -> bool {
-        self.engine.is_only_voter()
-    }
-
     /// Returns whether the log reaches a membership, even if it is not known to be committed.
     pub(crate) fn has_reached(&self, membership: &Membership) -> bool {
         let in_force = self.membership().index;
         let newest = self.engine.log().changes_after(in_force).last();
         newest.map_or(in_force, |change| change.index) >= membership.index
-    }
-
-    /// Returns the number of elections that this node has started because it had no leader.
-    pub(crate) fn elections(&self) -> u64 {
-        self.engine.status().elections
-    }
-
-    pub(crate) fn is_leader(&self) -> bool {
-        self.engine.is_leader()
-    }
-
-    /// Returns whether this node leads and has committed an entry of its own term. Only then does
-    /// its commit index cover everything that earlier leaders committed.
-    pub(crate) fn can_serve(&self) -> bool {
-        self.engine.can_serve()
-    }
-
-    pub(crate) fn can_propose(&self) -> bool {
-        self.engine.can_propose()
-    }
-
-    /// Returns the transfer target while a leadership transfer is in progress.
-    pub(crate) fn transfer_target(&self) -> Option<RaftId> {
-        self.engine.status().transfer_target
-    }
-
-    pub(crate) fn role(&self) -> RaftRole {
-        self.engine.status().role
-    }
-
-    pub(crate) fn raft_id(&self) -> RaftId {
-        self.engine.status().id
-    }
-
-    /// Returns the leader, if it is known.
-    pub(crate) fn leader(&self) -> Option<RaftId> {
-        self.engine.status().leader
-    }
-
-    /// Returns whether there is evidence that the [leader](Self::leader), if any, is gone.
-    pub(crate) fn has_vacancy(&self) -> bool {
-        self.engine.has_vacancy()
-    }
-
-    pub(crate) fn term(&self) -> u64 {
-        self.engine.status().term
     }
 
     /// Returns the last committed position.
@@ -162,16 +106,8 @@ impl Core {
         self.engine.log().snapshot_meta()
     }
 
-    pub(crate) fn membership(&self) -> &Membership {
-        self.engine.status().history.current()
-    }
-
     pub(crate) fn membership_at(&self, position: u64) -> &Membership {
         self.engine.status().history.at(self.positions.entry(position).0)
-    }
-
-    pub(crate) fn is_installing(&self) -> bool {
-        self.engine.status().is_installing
     }
 
     /// Returns whether the other servers should elect a new leader if the disk of this one does not
@@ -221,10 +157,6 @@ impl Core {
             responds: self.responds(peer),
             receives_snapshot: progress.receives_snapshot,
         })
-    }
-
-    pub(crate) fn health(&self) -> &HealthModel {
-        self.engine.status().health
     }
 
     /// Returns whether a round trip to a member has ended within an election timeout.

@@ -33,13 +33,13 @@ impl ApplyProgress {
 
 impl Engine {
     /// Records that the entries up to `index` are applied, so that the cache can evict them.
-    pub(crate) fn handle_applied(&mut self, index: u64) {
+    pub(in crate::core) fn handle_applied(&mut self, index: u64) {
         self.apply.applied_index = index;
         self.collect_output();
     }
 
     /// Returns the last entry that the state machine may apply.
-    pub(crate) fn applicable(&self) -> u64 {
+    pub(in crate::core) fn applicable(&self) -> u64 {
         if !self.barriers.is_batches_start_durable()
             && let Some(last_before_batches) = self.history.current().batches_after
         {

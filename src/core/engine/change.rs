@@ -60,7 +60,7 @@ struct DecidedChange {
 
 impl Engine {
     /// Appends a change as the leader. Returns `None` if another one is in progress.
-    pub(crate) fn propose_change(&mut self, record: &ChangeRecord) -> Option<LogId> {
+    pub(in crate::core) fn propose_change(&mut self, record: &ChangeRecord) -> Option<LogId> {
         let mut accepted = None;
         self.guarded(|engine| {
             let appended = engine.append(Proposal::of(EntryKind::Change, [record.encode()]));
@@ -73,11 +73,13 @@ impl Engine {
         accepted
     }
 
-    /// Returns whether a change is in progress, or may be: a new leader does not know its log yet.
+    /// Returns whether the log of this leader may have a change that is not in force yet.
     pub(crate) fn is_changing(&self) -> bool {
         self.changes.pending.is_some() || self.raw.raft.has_pending_conf()
     }
 
+    /// Returns whether this node will know after a restart that the current membership is
+    /// committed. Only then may it report the membership to others.
     pub(crate) fn is_membership_durable(&self) -> bool {
         self.barriers.is_membership_durable()
     }
@@ -183,7 +185,7 @@ impl Engine {
     /// later, and a leader that has removed itself sends none.
     pub(super) fn confirm_change(&mut self, index: u64) {
         if let Some(leader) = self.leader()
-            && leader != self.id()
+            && leader != self.raft_id()
         {
             let message = RaftMessage {
                 kind: RaftKind::HeartbeatResponse,

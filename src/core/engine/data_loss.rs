@@ -104,7 +104,8 @@ impl Engine {
         }
     }
 
-    /// Returns whether a disaster recovery has left the skip of positions to this node.
+    /// Returns whether a disaster recovery has left the skip of positions to this node. It does not
+    /// campaign until then.
     pub(crate) fn must_skip_ahead(&self) -> bool {
         self.raw.raft.vote == MUST_SKIP_AHEAD
     }
@@ -117,7 +118,7 @@ impl Engine {
         self.writes.add(self.writes.last_taken(), Vec::new(), Some(state));
         self.writes.must_sync();
 
-        let description = loss.describe(raft.term, self.id(), self.history.current());
+        let description = loss.describe(raft.term, self.raft_id(), self.history.current());
         let text = match evidence {
             Some(evidence) => format!("{evidence}: {description}"),
             None => description,

@@ -69,16 +69,17 @@ impl ElectionClock {
 }
 
 impl Engine {
-    pub(crate) fn give_head_start(&mut self, head_start: HeadStart) {
+    pub(in crate::core) fn give_head_start(&mut self, head_start: HeadStart) {
         self.clock.head_start = Some(head_start);
         self.guarded(Self::campaign_early);
     }
 
+    /// Forbids or permits that this node campaigns while it is the only voter.
     pub(crate) fn hold_campaign(&mut self, is_held: bool) {
         self.clock.is_campaign_held = is_held;
     }
 
-    pub(crate) fn tick(&mut self) {
+    pub(in crate::core) fn tick(&mut self) {
         self.promises.tick();
         self.tick_health();
         self.expire_evidence();
@@ -87,10 +88,15 @@ impl Engine {
         self.guarded(Self::tick_raft);
     }
 
+    /// Stops the clock of the engine for a number of ticks: a leader sends no heartbeats, and
+    /// another server does not campaign. Zero ends the pause.
     pub(crate) fn pause(&mut self, ticks: usize) {
         self.clock.paused_ticks = ticks;
     }
 
+    /// Continues after a number of missed ticks. They count as time without a leader, so that a
+    /// follower votes for a new one at once. Before it campaigns itself, it still waits for the
+    /// random part of its timeout.
     pub(crate) fn wake(&mut self, missed_ticks: usize) {
         if !self.is_leader() {
             // No heartbeat was due during the sleep.
@@ -100,16 +106,17 @@ impl Engine {
         }
     }
 
+    /// Lets this follower campaign at the next tick.
     pub(crate) fn campaign_soon(&mut self) {
         // The randomized timeout is always less than twice the configured one.
         self.raw.raft.election_elapsed = 2 * self.clock.election_ticks;
     }
 
-    pub(crate) fn transfer(&mut self, to: RaftId) {
+    pub(in crate::core) fn transfer(&mut self, to: RaftId) {
         self.guarded(|engine| engine.raw.transfer_leader(to.0));
     }
 
-    pub(crate) fn hand_over(&mut self) {
+    pub(in crate::core) fn hand_over(&mut self) {
         self.guarded(Self::step_down);
     }
 
@@ -253,7 +260,7 @@ impl Engine {
     /// Replaces the election timeout that the engine has drawn with the randomness of the operating
     /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
     fn set_seeded_election_timeout(&mut self) {
-        let mut ticks = self.clock.randomized_timeout(self.id(), self.raw.raft.term);
+        let mut ticks = self.clock.randomized_timeout(self.raft_id(), self.raw.raft.term);
         if self.awaits_turns() {
             // Use only the second half of the range.
             ticks = self.clock.election_ticks + ticks / 2;

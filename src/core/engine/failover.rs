@@ -91,39 +91,42 @@ impl Failover {
 }
 
 impl Engine {
-    pub(crate) fn handle_gone(&mut self, peer: RaftId) {
+    pub(in crate::core) fn handle_gone(&mut self, peer: RaftId) {
         if self.leader() == Some(peer) && !self.is_leader() {
             self.guarded(|engine| engine.add_evidence(Some(peer), None));
         }
     }
 
-    pub(crate) fn handle_vanished(&mut self, peer: RaftId) {
+    pub(in crate::core) fn handle_vanished(&mut self, peer: RaftId) {
         if self.leader() == Some(peer) && !self.is_leader() {
             let expires_at = self.health.now() + self.clock.election_ticks().div_ceil(2);
             self.guarded(|engine| engine.add_evidence(Some(peer), Some(expires_at)));
         }
     }
 
+    /// Drops the evidence of [`handle_vanished`](Self::handle_vanished).
     pub(crate) fn withdraw_vanished(&mut self) {
         self.failover.vacancy.take_if(|vacancy| vacancy.expires_at.is_some());
     }
 
+    /// Gives the leader another election timeout, unless there is evidence against it.
     pub(crate) fn restart_election_timer(&mut self) {
         if !self.is_leader() && !self.has_vacancy() {
             self.raw.raft.election_elapsed = 0;
         }
     }
 
+    /// Lets the current silence of the leader last for the whole random timeout.
     pub(crate) fn skip_turns(&mut self) {
         self.failover.skips_turns = true;
     }
 
-    pub(crate) fn handle_restart(&mut self) {
+    pub(in crate::core) fn handle_restart(&mut self) {
         self.guarded(|engine| engine.add_evidence(None, None));
     }
 
     /// Handles the announcement of another voter that it has no leader.
-    pub(crate) fn handle_vacancy(&mut self, from: RaftId, announcement: Announcement) {
+    pub(in crate::core) fn handle_vacancy(&mut self, from: RaftId, announcement: Announcement) {
         let is_voter = self.raw.raft.prs().conf().voters().contains(from.0);
         if !is_voter || self.is_leader() || !self.may_take_turns() {
             return;
@@ -142,7 +145,7 @@ impl Engine {
     }
 
     /// Drops all evidence if `from` is the leader, which has just sent a message.
-    pub(crate) fn refute_vacancy(&mut self, from: RaftId) {
+    pub(in crate::core) fn refute_vacancy(&mut self, from: RaftId) {
         if self.leader() != Some(from) {
             return;
         }
@@ -161,6 +164,7 @@ impl Engine {
         }
     }
 
+    /// Returns whether there is evidence that the [leader](Self::leader), if any, is gone.
     pub(crate) fn has_vacancy(&self) -> bool {
         self.failover.vacancy.is_some()
     }
@@ -408,7 +412,7 @@ impl Engine {
         // A start says nothing about a missing voter. That voter may be a healthy leader, or the
         // only one with the newest entries, if the started server has an old image of its disk.
         self.history.current().has_majority(|id| {
-            if id == self.id() && vacancy.leader.is_some() {
+            if id == self.raft_id() && vacancy.leader.is_some() {
                 return true;
             }
             let Some(announcement) = self.failover.announcement_of(id) else { return false };
@@ -433,7 +437,7 @@ impl Engine {
         voters
             .iter()
             .map(RaftId)
-            .filter(|&id| id != self.id() && Some(id) != exception)
+            .filter(|&id| id != self.raft_id() && Some(id) != exception)
             .all(|id| self.failover.announcement_of(id).is_some())
     }
 
@@ -443,10 +447,10 @@ impl Engine {
     }
 
     fn own_rank(&self) -> Rank {
-        self.rank(self.id(), self.raw.raft.term, self.log().last_id())
+        self.rank(self.raft_id(), self.raw.raft.term, self.log().last_id())
     }
 
-    /// Returns whether elections before the timeout are permitted.
+    /// Returns whether evidence can shorten the wait for an election.
     pub(crate) fn may_elect_early(&self) -> bool {
         self.failover.is_enabled && self.may_take_turns()
     }

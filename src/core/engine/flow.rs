@@ -29,16 +29,20 @@ impl FlowControl {
 }
 
 impl Engine {
+    /// Lets the caller decide when the followers learn a new commit index. The commit of a
+    /// membership change is still sent at once.
     pub(crate) fn defer_commit_index(&mut self) {
         self.raw.skip_bcast_commit(true);
     }
 
-    pub(crate) fn announce_commit(&mut self) {
+    pub(in crate::core) fn announce_commit(&mut self) {
         self.flow.announced_commit = self.raw.raft.raft_log.committed;
         self.guarded(|engine| engine.raw.raft.bcast_append());
     }
 
-    pub(crate) fn resume_probes(&mut self, peer: RaftId) {
+    /// Lets the next heartbeat response of a follower cause an append, without the pause that its
+    /// refusals have caused.
+    pub(crate) fn resume_appends(&mut self, peer: RaftId) {
         self.flow.probes.end(peer);
     }
 

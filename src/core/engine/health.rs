@@ -7,7 +7,8 @@ use crate::membership::{Member, Membership};
 use crate::results::event::EventKind;
 
 impl Engine {
-    pub(crate) fn health_mut(&mut self) -> &mut HealthModel {
+    /// Returns the model of health, to pass it an observation.
+    pub(crate) fn observe(&mut self) -> &mut HealthModel {
         &mut self.health
     }
 
@@ -23,7 +24,7 @@ impl Engine {
     }
 
     /// Shows the model of health how far each member has acknowledged this leader's log.
-    pub(crate) fn observe_progress(&mut self) {
+    pub(in crate::core) fn observe_progress(&mut self) {
         let log = &self.raw.raft.raft_log;
         let members = self.raw.raft.prs();
         self.health.handle_progress(&LeaderLog {
@@ -33,6 +34,7 @@ impl Engine {
         });
     }
 
+    /// Returns which members have become silent or respond again. Call this once per tick.
     pub(crate) fn take_health_events(
         &mut self,
         is_removed: bool,
@@ -41,7 +43,7 @@ impl Engine {
         self.health.take_events(self.history.current(), is_removed, witness)
     }
 
-    /// Writes the hard state again, with an fsync.
+    /// Causes a write with an fsync that changes nothing.
     pub(crate) fn test_disk(&mut self) {
         // A joining server has no hard state yet.
         if self.raw.raft.term > 0 {
@@ -57,7 +59,7 @@ impl Engine {
     /// Returns the result of a change that is committed, but waits for the disk of this server. The
     /// other servers already use that membership, and an operator may have stopped a removed
     /// server.
-    pub(crate) fn unapplied_membership(&self) -> Option<Membership> {
+    pub(in crate::core) fn unapplied_membership(&self) -> Option<Membership> {
         let change = self.raw.store().changes_after(self.apply.ready_index()).next()?;
         if change.index > self.raw.raft.raft_log.committed {
             return None;
@@ -68,11 +70,14 @@ impl Engine {
     }
 
     /// Returns the best other voter to replace this leader, of those that are eligible.
-    pub(crate) fn successor(&self, is_eligible: &dyn Fn(&Member) -> bool) -> Option<&Member> {
+    pub(in crate::core) fn successor(
+        &self,
+        is_eligible: &dyn Fn(&Member) -> bool,
+    ) -> Option<&Member> {
         let raft = &self.raw.raft;
         let voters = self.history.current().voters();
         let candidates =
-            voters.filter(|voter| voter.id.to_raft() != self.id() && is_eligible(voter));
+            voters.filter(|voter| voter.id.to_raft() != self.raft_id() && is_eligible(voter));
         candidates.max_by_key(|voter| {
             let matched = raft.prs().get(voter.id.raft_id()).map_or(0, |progress| progress.matched);
             self.health.rank_as_successor(voter, matched)

@@ -55,7 +55,7 @@ impl Engine {
     /// Passes a message that has passed all checks to the engine.
     fn step_valid(&mut self, from: RaftId, message: RaftMessage) {
         let kind = message.kind;
-        let message = convert::message_to_engine(from, self.id(), message);
+        let message = convert::message_to_engine(from, self.raft_id(), message);
         let result = match kind {
             RaftKind::PreVote | RaftKind::Vote => self.step_vote_request(message),
             _ => self.step_with_limit(message),
@@ -73,7 +73,7 @@ impl Engine {
     /// The message is mutable because an outdated hint in the rejection of an append is corrected.
     pub(super) fn inspect(&self, from: RaftId, message: &mut RaftMessage) -> Inspection {
         // A witness (tiebreaker) is only an object in shared storage, so it sends no messages.
-        let is_from_peer = from.is_valid() && from != self.id() && !self.is_witness(from);
+        let is_from_peer = from.is_valid() && from != self.raft_id() && !self.is_witness(from);
         if !is_from_peer || !has_valid_fields(message) {
             return Inspection::Malformed;
         }

@@ -5,6 +5,9 @@
 //! their effects to one [`Output`]. `status.rs` has everything that can be read from outside. An
 //! input without a comment is described at the method of `Core` that calls it.
 //!
+//! The driver can call the `pub(crate)` methods. Those that take or return the number of an entry,
+//! or add one to the output, must be `pub(in crate::core)`, because `Core` converts the numbers.
+//!
 //! raft-rs relies on these rules. Comments refer to their numbers. Each rule has a test with its
 //! number in `src/core/tests` or `src/driver/tests`.
 //!
@@ -77,7 +80,7 @@ use crate::storage::Entry;
 use crate::transport::{RaftKind, RaftMessage};
 
 /// raft-rs with its rules and guards.
-pub(super) struct Engine {
+pub(crate) struct Engine {
     /// The state machine of raft-rs, which owns the cache of the log.
     raw: RawNode<LogCache>,
     /// The effects that the driver has not executed yet.
@@ -119,7 +122,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(crate) fn handle_message(&mut self, from: RaftId, message: RaftMessage) {
+    pub(in crate::core) fn handle_message(&mut self, from: RaftId, message: RaftMessage) {
         if message.kind == RaftKind::Snapshot {
             // Snapshots arrive as streams. The engine sees this message only after the snapshot
             // is stored, because it would assume that the snapshot is available.
@@ -130,7 +133,7 @@ impl Engine {
     }
 
     /// Appends entries as the leader. Returns the id of the first one, unless they are rejected.
-    pub(crate) fn propose(&mut self, proposal: Proposal) -> Option<LogId> {
+    pub(in crate::core) fn propose(&mut self, proposal: Proposal) -> Option<LogId> {
         if !self.can_propose() || proposal.0.is_empty() {
             return None;
         }
@@ -141,7 +144,7 @@ impl Engine {
     }
 
     /// Starts a read-index round. Returns whether it has started.
-    pub(crate) fn read_index(&mut self, context: Vec<u8>) -> bool {
+    pub(in crate::core) fn read_index(&mut self, context: Vec<u8>) -> bool {
         let mut started = false;
         self.guarded(|engine| {
             let before = engine.pending_reads();
@@ -152,7 +155,7 @@ impl Engine {
         started
     }
 
-    pub(crate) fn handle_persisted(&mut self, number: u64) {
+    pub(in crate::core) fn handle_persisted(&mut self, number: u64) {
         self.barriers.mark_durable(number);
         self.guarded(|engine| {
             // W3: a replaced entry must not count as durable before its replacement is.
@@ -164,7 +167,7 @@ impl Engine {
     }
 
     /// Completes a [`Fetch`] with its entries, or with `None` if it has failed.
-    pub(crate) fn handle_fetched(&mut self, fetch: Fetch, entries: Option<Vec<Entry>>) {
+    pub(in crate::core) fn handle_fetched(&mut self, fetch: Fetch, entries: Option<Vec<Entry>>) {
         self.raw.mut_store().end_fetch(&fetch);
         let Some(entries) = entries else { return };
 
@@ -180,22 +183,25 @@ impl Engine {
         });
     }
 
-    pub(crate) fn handle_unreachable(&mut self, peer: RaftId) {
+    pub(in crate::core) fn handle_unreachable(&mut self, peer: RaftId) {
         self.guarded(|engine| engine.raw.report_unreachable(peer.0));
     }
 
-    pub(crate) fn send_heartbeats(&mut self) {
+    pub(in crate::core) fn send_heartbeats(&mut self) {
         self.guarded(|engine| engine.raw.ping());
     }
 
-    pub(crate) fn count_commands(&mut self, from: u64, to: u64, commands: u64) {
+    pub(in crate::core) fn count_commands(&mut self, from: u64, to: u64, commands: u64) {
         self.raw.mut_store().commands.correct(from, to, commands);
     }
 
+    /// Includes the last known commit index in the next write, for a clean shutdown.
     pub(crate) fn flush(&mut self) {
         self.writes.flush();
     }
 
+    /// Frees the memory that only a node with traffic needs. The core must be
+    /// [settled](Self::is_settled).
     pub(crate) fn free_memory(&mut self) {
         self.raw.mut_store().free_memory();
         let raft = &mut self.raw.raft;
@@ -204,10 +210,12 @@ impl Engine {
         self.output.messages.shrink_to_fit();
     }
 
+    /// Returns the effects of the inputs. The caller removes those that it executes.
     pub(crate) fn output(&mut self) -> &mut Output {
         &mut self.output
     }
 
+    /// Returns the next write. The previous one must be complete.
     pub(crate) fn take_write(&mut self) -> Option<WriteJob> {
         let mut job = self.writes.take()?;
         if let Some(state) = &mut job.batch.hard_state {

@@ -43,7 +43,7 @@ impl Engine {
             self.fail_outdated_snapshots();
         }
 
-        debug_assert!(!self.is_leader() || self.leader() == Some(self.id()));
+        debug_assert!(!self.is_leader() || self.leader() == Some(self.raft_id()));
         self.evict_entries();
     }
 

@@ -36,7 +36,7 @@ struct Installation {
 
 impl Engine {
     /// Passes the header of a stored snapshot to the engine, which may begin to install it.
-    pub(crate) fn handle_snapshot(&mut self, from: RaftId, message: RaftMessage) {
+    pub(in crate::core) fn handle_snapshot(&mut self, from: RaftId, message: RaftMessage) {
         self.snapshots.staged.clone_from(&message.snapshot);
         self.step_checked(from, message);
         if !self.snapshots.is_installing() {
@@ -69,7 +69,7 @@ impl Engine {
     ///
     /// Returns the index of the snapshot's last entry, or `None` if no installation was in progress
     /// or the engine has stopped.
-    pub(crate) fn handle_installed(&mut self, ready_number: u64) -> Option<u64> {
+    pub(in crate::core) fn handle_installed(&mut self, ready_number: u64) -> Option<u64> {
         let Installation { ready, meta } = self.snapshots.installation.take()?;
         self.barriers.mark_durable(ready_number);
 
@@ -105,7 +105,7 @@ impl Engine {
     }
 
     /// Offers a snapshot that ends with the entry `last_index` to followers, and compacts the log.
-    pub(crate) fn handle_snapshot_taken(
+    pub(in crate::core) fn handle_snapshot_taken(
         &mut self,
         meta: SnapshotMeta,
         last_index: u64,
@@ -122,23 +122,23 @@ impl Engine {
     }
 
     /// Removes the entries up to `to` from the log. A snapshot must contain them.
-    pub(crate) fn compact(&mut self, to: u64) {
+    pub(in crate::core) fn compact(&mut self, to: u64) {
         self.guarded(|engine| engine.remove_entries(to));
     }
 
-    pub(crate) fn pause_for_snapshot(&mut self, peer: RaftId, last_index: u64) {
+    pub(in crate::core) fn pause_for_snapshot(&mut self, peer: RaftId, last_index: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer.0) {
             progress.become_snapshot(last_index);
         }
     }
 
-    pub(crate) fn awaits_snapshot(&self, peer: RaftId) -> bool {
+    pub(in crate::core) fn awaits_snapshot(&self, peer: RaftId) -> bool {
         let Some(progress) = self.raw.raft.prs().get(peer.0) else { return false };
         // A pause lasts during a transfer, and after it until the follower responds.
         !progress.is_paused() && progress.next_idx <= self.raw.store().base().index
     }
 
-    pub(crate) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
+    pub(in crate::core) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.guarded(|engine| engine.raw.report_snapshot(peer.0, status));
     }

@@ -21,7 +21,7 @@ impl Engine {
     /// An entry can contain several commands, so the state machine may have stopped within one.
     /// `start.applied` is its last command, `last_begun` is the entry with that command, and
     /// `applied_index` is the last entry that it has applied completely.
-    pub(crate) fn start(
+    pub(in crate::core) fn start(
         start: Start<'_>,
         last_begun: LogId,
         applied_index: u64,

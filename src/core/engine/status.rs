@@ -1,31 +1,22 @@
-//! What the rest of the core can read from the engine.
+//! What the core and the driver can read from the engine.
 
 use raft::{ProgressState, StateRole};
 
 use super::{Engine, HealthModel, History, LogCache, Promises};
 use crate::common::id::RaftId;
 use crate::error::StopReason;
+use crate::membership::Membership;
 use crate::results::status::RaftRole;
 
-/// The state of this server in the Raft algorithm.
+/// What the rest of the core needs besides. The numbers are entries, and not positions.
 pub(crate) struct Status<'a> {
-    pub(crate) id: RaftId,
-    pub(crate) term: u64,
-    pub(crate) role: RaftRole,
-    pub(crate) leader: Option<RaftId>,
-    pub(crate) transfer_target: Option<RaftId>,
-    /// The number of elections that this node has started because it had no leader.
-    pub(crate) elections: u64,
     /// The last durable entry.
     pub(crate) stored: u64,
     /// The commit index. While a snapshot is being installed, it is ahead of the log.
     pub(crate) committed: u64,
     /// The last commit index that this leader has sent to all followers.
     pub(crate) announced: u64,
-    pub(crate) is_installing: bool,
-    pub(crate) stop_reason: Option<&'a StopReason>,
     pub(crate) history: &'a History,
-    pub(crate) health: &'a HealthModel,
     pub(crate) promises: &'a Promises,
 }
 
@@ -38,44 +29,70 @@ pub(crate) struct PeerProgress {
 
 impl Engine {
     #[inline(always)]
-    pub(crate) fn status(&self) -> Status<'_> {
+    pub(in crate::core) fn status(&self) -> Status<'_> {
         let raft = &self.raw.raft;
         Status {
-            id: self.id(),
-            term: raft.term,
-            role: match raft.state {
-                StateRole::Follower => RaftRole::Follower,
-                StateRole::Leader => RaftRole::Leader,
-                StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
-            },
-            leader: self.leader(),
-            transfer_target: raft.lead_transferee.map(RaftId),
-            elections: self.clock.campaigns(),
             stored: raft.raft_log.persisted,
             committed: raft.raft_log.committed,
             announced: self.flow.announced_commit(),
-            is_installing: self.snapshots.is_installing(),
-            stop_reason: self.stop_reason.as_ref(),
             history: &self.history,
-            health: &self.health,
             promises: &self.promises,
         }
     }
 
-    pub(super) fn id(&self) -> RaftId {
+    pub(crate) fn raft_id(&self) -> RaftId {
         RaftId(self.raw.raft.id)
     }
 
-    pub(super) fn leader(&self) -> Option<RaftId> {
+    pub(crate) fn term(&self) -> u64 {
+        self.raw.raft.term
+    }
+
+    pub(crate) fn role(&self) -> RaftRole {
+        match self.raw.raft.state {
+            StateRole::Follower => RaftRole::Follower,
+            StateRole::Leader => RaftRole::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
+        }
+    }
+
+    /// Returns the leader, if it is known.
+    pub(crate) fn leader(&self) -> Option<RaftId> {
         RaftId::new(self.raw.raft.leader_id)
     }
 
-    pub(crate) fn log(&self) -> &LogCache {
+    /// Returns the transfer target while a leadership transfer is in progress.
+    pub(crate) fn transfer_target(&self) -> Option<RaftId> {
+        self.raw.raft.lead_transferee.map(RaftId)
+    }
+
+    /// Returns the number of elections that this node has started because it had no leader.
+    pub(crate) fn elections(&self) -> u64 {
+        self.clock.campaigns()
+    }
+
+    pub(crate) fn is_installing(&self) -> bool {
+        self.snapshots.is_installing()
+    }
+
+    pub(crate) fn stop_reason(&self) -> Option<&StopReason> {
+        self.stop_reason.as_ref()
+    }
+
+    pub(crate) fn membership(&self) -> &Membership {
+        self.history.current()
+    }
+
+    pub(crate) fn health(&self) -> &HealthModel {
+        &self.health
+    }
+
+    pub(in crate::core) fn log(&self) -> &LogCache {
         self.raw.store()
     }
 
     /// Returns the progress of a member, or `None` for other servers.
-    pub(crate) fn progress(&self, id: RaftId) -> Option<PeerProgress> {
+    pub(in crate::core) fn progress(&self, id: RaftId) -> Option<PeerProgress> {
         let progress = self.raw.raft.prs().get(id.0)?;
         let receives_snapshot = progress.state == ProgressState::Snapshot;
         Some(PeerProgress { matched: progress.matched, receives_snapshot })
@@ -83,7 +100,7 @@ impl Engine {
 
     /// Returns the last entry that all selected members have acknowledged. Returns `u64::MAX` if
     /// this server does not lead, because no member then needs entries from it.
-    pub(crate) fn replicated_to(&self, is_selected: impl Fn(RaftId) -> bool) -> u64 {
+    pub(in crate::core) fn replicated_to(&self, is_selected: impl Fn(RaftId) -> bool) -> u64 {
         if !self.is_leader() {
             return u64::MAX;
         }
@@ -106,12 +123,14 @@ impl Engine {
             && !self.snapshots.is_installing()
     }
 
+    /// Returns whether this node leads and has committed an entry of its own term. Only then does
+    /// its commit index cover everything that earlier leaders committed.
     pub(crate) fn can_serve(&self) -> bool {
         self.is_leader() && self.raw.raft.commit_to_current_term()
     }
 
     /// Returns whether no write, installation, change, transfer or read is in progress.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(in crate::core) fn is_idle(&self) -> bool {
         !self.is_writing()
             && !self.snapshots.is_installing()
             && self.changes.is_empty()

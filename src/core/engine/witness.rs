@@ -15,12 +15,12 @@ pub(super) struct Witness {
 
 impl Engine {
     /// Returns the proxy of the witness, if there is one, and its view of the engine.
-    pub(crate) fn proxy(&self) -> Option<(&WitnessProxy, View)> {
+    pub(in crate::core) fn proxy(&self) -> Option<(&WitnessProxy, View)> {
         let witness = self.witness.as_ref()?;
         Some((&witness.proxy, self.view()))
     }
 
-    pub(crate) fn next_witness_operation(
+    pub(in crate::core) fn next_witness_operation(
         &mut self,
         nonce: u64,
         check_ticks: u64,
@@ -39,7 +39,7 @@ impl Engine {
         operation
     }
 
-    pub(crate) fn handle_witness_outcome(&mut self, id: RaftId, outcome: Outcome) {
+    pub(in crate::core) fn handle_witness_outcome(&mut self, id: RaftId, outcome: Outcome) {
         self.guarded(|engine| {
             let view = engine.view();
             let Some(witness) = &mut engine.witness else { return };
@@ -86,7 +86,7 @@ impl Engine {
             && matches!(message.kind, RaftKind::PreVoteResponse | RaftKind::VoteResponse);
         // A rejection counts only if the sender and this server form a quorum, so that the sender
         // can be elected instead. In a joint configuration, they may not.
-        let is_pair = |id| id == from || id == self.id();
+        let is_pair = |id| id == from || id == self.raft_id();
         if is_rejection
             && self.history.current().has_majority(is_pair)
             && let Some(witness) = &mut self.witness
@@ -133,7 +133,7 @@ impl Engine {
 
     /// Creates a proxy for a new witness, which replaces the proxy of any earlier one.
     fn ensure_proxy_for(&mut self, witness_id: RaftId) {
-        let own_id = self.id();
+        let own_id = self.raft_id();
         if !self.is_witness(witness_id) {
             let proxy = WitnessProxy::new(witness_id, own_id, self.clock.election_ticks());
             self.witness = Some(Box::new(Witness { proxy, partner: None }));
@@ -144,7 +144,7 @@ impl Engine {
     /// witness does not promise to withhold its vote, so a lease read could return stale data.
     fn deliver_witness_responses(&mut self, witness_id: RaftId, responses: Vec<RaftMessage>) {
         for response in responses {
-            let message = convert::message_to_engine(witness_id, self.id(), response);
+            let message = convert::message_to_engine(witness_id, self.raft_id(), response);
             // A message that the engine rejects is dropped. Raft tolerates lost messages.
             let _ = self.raw.step(message);
         }

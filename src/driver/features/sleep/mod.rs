@@ -254,7 +254,8 @@ fn contact_others(node: &mut NodeContext) {
         replace_leader(node);
     } else if let Some(leader) = node.network.leader(&node.core) {
         // Gives the leader time to respond before this server campaigns.
-        node.core.pause(response_ticks(node));
+        let ticks = response_ticks(node);
+        node.core.pause(ticks);
         node.network.send(&leader, MessageBody::Probe(Bytes::new()));
     }
 }
@@ -275,7 +276,8 @@ fn replace_leader(node: &mut NodeContext) {
     if earlier_voters == 0 {
         node.core.campaign_soon();
     } else {
-        node.core.pause(earlier_voters * response_ticks(node));
+        let ticks = earlier_voters * response_ticks(node);
+        node.core.pause(ticks);
     }
 }
 
