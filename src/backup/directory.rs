@@ -91,14 +91,12 @@ impl GroupBackups {
     }
 
     async fn create_file(&self, name: String) -> io::Result<NewFile> {
-        let id = self.files.open(&unfinished(&name), OpenMode::Create).await?;
-        let file = OpenFile { files: Arc::clone(&self.files), id };
+        let file = OpenFile::new(&self.files, &unfinished(&name), OpenMode::Create).await?;
         Ok(NewFile { file: Arc::new(file), name, at: 0, writing: None })
     }
 
     async fn read_file(&self, name: &str) -> io::Result<ByteReader> {
-        let id = self.files.open(name, OpenMode::Read).await?;
-        let file = OpenFile { files: Arc::clone(&self.files), id };
+        let file = OpenFile::new(&self.files, name, OpenMode::Read).await?;
 
         let parts = stream::try_unfold((file, 0), |(file, at)| async move {
             let bytes = file.files.read(file.id, at, READ_BYTES).await?;

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::runtime::{FileId, FileOp, Files};
+use crate::runtime::{FileId, FileOp, Files, OpenMode};
 use crate::storage::StorageError;
 
 /// Locks the directory of a store for this process, and creates it if it does not exist.
@@ -29,6 +29,17 @@ pub(crate) async fn remove_file(files: &dyn Files, name: String) -> io::Result<(
 pub(crate) struct OpenFile {
     pub(crate) files: Arc<dyn Files>,
     pub(crate) id: FileId,
+}
+
+impl OpenFile {
+    pub(crate) async fn new(
+        files: &Arc<dyn Files>,
+        name: &str,
+        mode: OpenMode,
+    ) -> io::Result<Self> {
+        let id = files.open(name, mode).await?;
+        Ok(Self { files: Arc::clone(files), id })
+    }
 }
 
 impl Drop for OpenFile {

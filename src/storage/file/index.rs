@@ -1,13 +1,12 @@
 //! The locations of the entries of one log.
 
 use std::collections::VecDeque;
-use std::io;
 use std::ops::Range;
 
 use super::metadata::Metadata;
 use super::record;
 use crate::common::id::LogId;
-use crate::storage::{Entry, Recovered, StorageError, WriteBatch, take_bytes};
+use crate::storage::{Entry, Recovered, StorageError, WriteBatch, invalid_batch, take_bytes};
 
 /// The location of each entry.
 #[derive(Debug)]
@@ -111,8 +110,7 @@ impl Index {
     pub(crate) fn check(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         batch.check(self.base(), self.last())?;
         if !record::fits(batch) {
-            let error = io::Error::new(io::ErrorKind::InvalidInput, "it is longer than 4 GiB");
-            return Err(StorageError::io("checking a batch")(error));
+            return Err(invalid_batch("it is longer than 4 GiB"));
         }
         Ok(())
     }
@@ -155,7 +153,7 @@ impl Index {
             return Err(StorageError::Compacted { first: self.start });
         }
 
-        let skip = usize::try_from(indexes.start - self.start).unwrap_or(usize::MAX);
+        let skip = self.position(indexes.start);
         let locations = indexes.zip(self.locations.iter().skip(skip).copied());
         Ok(take_bytes(locations, max_bytes, |(_, location)| location.entry_bytes()).collect())
     }

@@ -26,10 +26,10 @@ use crate::storage::{Claim, Maintain, Maintenance, Pace, Room, StorageError};
 pub(crate) struct LogMaintenance {
     files: Arc<dyn Files>,
     pub(super) watermark: Watermark,
-    pub(super) scrubber: Scrubber,
+    pub(crate) scrubber: Scrubber,
     pub(super) recycled: Arc<RecycledSegments>,
-    /// Unfinished snapshots on the same disk.
-    pub(super) snapshots: UnfinishedSnapshots,
+    /// Unfinished snapshots on the same disk. The log uses their space if the disk is full.
+    pub(crate) snapshots: UnfinishedSnapshots,
     space: Mutex<Space>,
     /// Whether the writer has left work for its next call.
     has_backlog: AtomicBool,
@@ -84,15 +84,6 @@ impl LogMaintenance {
 
     pub(super) fn set_may_remove_files(&self, may_remove: bool) {
         self.may_remove_files.store(may_remove, Ordering::Relaxed);
-    }
-
-    /// Records a segment that is corrupt or unreadable.
-    pub(crate) fn note_corruption(&self, segment: u64, error: &StorageError) {
-        self.scrubber.note(segment, error.clone());
-    }
-
-    pub(crate) fn corrupt_segments(&self) -> Vec<u64> {
-        self.scrubber.corrupt()
     }
 
     pub(super) fn space(&self) -> MutexGuard<'_, Space> {
@@ -317,7 +308,7 @@ impl Maintain for NodeAccess {
 
     fn note_corruption(&self, error: &StorageError) -> bool {
         let Some(segment) = self.reader.bad_segment(error) else { return false };
-        self.log.note_corruption(segment, error);
+        self.log.scrubber.note_corruption(segment, error.clone());
         true
     }
 

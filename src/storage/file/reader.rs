@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::directory::OpenFile;
 use super::index::{EntryLocation, Index};
+use super::scan::corrupt;
 use super::{record, segment};
 use crate::common::id::LogId;
 use crate::common::lock::lock;
@@ -17,7 +18,7 @@ use crate::runtime::{Files, OpenMode};
 use crate::storage::{Entry, LogReader, StorageError};
 
 pub(crate) struct LogFileReader {
-    segments: Arc<OpenSegments>,
+    pub(crate) segments: Arc<OpenSegments>,
     index: Mutex<Index>,
     /// The segment of the last read that the disk has failed.
     unreadable: Mutex<Option<u64>>,
@@ -72,10 +73,6 @@ impl LogFileReader {
         Self { segments, index: Mutex::new(index), unreadable: Mutex::default() }
     }
 
-    pub(crate) fn segments(&self) -> &OpenSegments {
-        &self.segments
-    }
-
     /// Returns the number of the segment that has caused an error of a read, if any.
     pub(crate) fn bad_segment(&self, error: &StorageError) -> Option<u64> {
         match error {
@@ -118,11 +115,8 @@ impl LogFileReader {
         if let Some(compacted) = self.compacted_error(index, location) {
             return Err(compacted);
         }
-        Err(StorageError::Corrupt {
-            location: segment::name(location.segment),
-            offset: location.offset,
-            reason: format!("entry {expected} fails its checksum"),
-        })
+        let reason = format!("entry {expected} fails its checksum");
+        Err(corrupt(location.segment, location.offset, &reason))
     }
 
     /// Returns [`StorageError::Compacted`] if the entry was compacted or replaced during the read.
@@ -152,8 +146,8 @@ impl OpenSegments {
         let file = match self.take(number) {
             Some(file) => file,
             None => {
-                let id = self.files.open(&segment::name(number), OpenMode::Read).await?;
-                Arc::new(OpenFile { files: Arc::clone(&self.files), id })
+                let name = segment::name(number);
+                Arc::new(OpenFile::new(&self.files, &name, OpenMode::Read).await?)
             }
         };
         self.keep(number, Arc::clone(&file), released);

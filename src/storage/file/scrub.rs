@@ -14,7 +14,7 @@ use crate::common::lock::lock;
 use crate::runtime::{Files, OpenMode};
 use crate::storage::{Pace, StorageError};
 
-pub(super) struct Scrubber {
+pub(crate) struct Scrubber {
     files: Arc<dyn Files>,
     format: Format,
     segments: Mutex<Segments>,
@@ -52,7 +52,7 @@ impl Scrubber {
         lock(&self.segments).corrupt.contains(&number)
     }
 
-    pub(super) fn corrupt(&self) -> Vec<u64> {
+    pub(crate) fn corrupt_segments(&self) -> Vec<u64> {
         lock(&self.segments).corrupt.iter().copied().collect()
     }
 
@@ -66,8 +66,9 @@ impl Scrubber {
         corrupt.last().is_some_and(|newest| ends.keys().next_back() == Some(newest))
     }
 
-    /// Records a corrupt segment, unless it has left the log: its file may be reused already.
-    pub(super) fn note(&self, number: u64, error: StorageError) {
+    /// Records a corrupt or unreadable segment, unless it has left the log: its file may be reused
+    /// already.
+    pub(crate) fn note_corruption(&self, number: u64, error: StorageError) {
         let mut segments = lock(&self.segments);
         if segments.ends.contains_key(&number) && segments.corrupt.insert(number) {
             segments.findings.push(error);
@@ -95,7 +96,7 @@ impl Scrubber {
             if let Err(error) = self.verify(number, end, pace).await
                 && !error.is_out_of_files()
             {
-                self.note(number, error);
+                self.note_corruption(number, error);
             }
         }
     }
@@ -103,12 +104,11 @@ impl Scrubber {
     /// Reads the segment `number` from the disk, and verifies its records up to the offset `end`.
     /// `pace` throttles the reads and can cancel them, which also returns `Ok`.
     async fn verify(&self, number: u64, end: u64, pace: &Pace) -> Result<(), StorageError> {
-        let opened = self.files.open(&segment::name(number), OpenMode::Read).await;
-        let id = opened.map_err(StorageError::io("opening a segment"))?;
-        let file = OpenFile { files: Arc::clone(&self.files), id };
+        let opened = OpenFile::new(&self.files, &segment::name(number), OpenMode::Read).await;
+        let file = opened.map_err(StorageError::io("opening a segment"))?;
 
         // Cached pages would hide corruption on the disk.
-        self.files.drop_cache(id, u64::MAX).await;
+        self.files.drop_cache(file.id, u64::MAX).await;
         let mut window = Window { file, number, end, at: 0, bytes: Bytes::new(), pace };
 
         // The header of the segment has the sequence number of the first record.

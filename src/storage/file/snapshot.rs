@@ -101,13 +101,15 @@ impl FileSnapshotStore {
         opened.map_err(StorageError::io("creating a snapshot"))
     }
 
-    /// Lets the log that owns `list` discard the unfinished snapshots of this store.
-    pub(in crate::storage) fn add_unfinished_to(&self, list: &UnfinishedSnapshots) {
+    /// Records the `directory` of the log that owns `list`, and lets that log discard the
+    /// unfinished snapshots of this store.
+    pub(in crate::storage) fn attach_log(
+        &self,
+        directory: Weak<dyn Files>,
+        list: &UnfinishedSnapshots,
+    ) {
         list.add(&self.unfinished);
-    }
-
-    pub(in crate::storage) fn set_log_directory(&self, files: Weak<dyn Files>) {
-        *lock(&self.log_directory) = Some(files);
+        *lock(&self.log_directory) = Some(directory);
     }
 
     /// Creates the directory again if it was deleted, for example by a program that cleans up
@@ -194,12 +196,11 @@ impl FileSnapshotStore {
         name: &str,
     ) -> Result<Option<(OpenFile, SnapshotMeta)>, StorageError> {
         while let Some(len) = self.len(name).await? {
-            let id = match self.files.open(name, OpenMode::Read).await {
+            let file = match OpenFile::new(&self.files, name, OpenMode::Read).await {
                 // The file was removed after it was listed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 opened => opened.map_err(StorageError::io("opening a snapshot"))?,
             };
-            let file = OpenFile { files: Arc::clone(&self.files), id };
 
             let error = match read_meta(&file, name, len).await {
                 Ok(meta) => return Ok(Some((file, meta))),
@@ -341,9 +342,8 @@ impl SnapshotStore for FileSnapshotStore {
         let name = file_name(meta.log_id);
         // The read that follows reports errors.
         if let Ok(Some(len)) = self.len(&name).await
-            && let Ok(id) = self.files.open(&name, OpenMode::Read).await
+            && let Ok(file) = OpenFile::new(&self.files, &name, OpenMode::Read).await
         {
-            let file = OpenFile { files: Arc::clone(&self.files), id };
             self.files.drop_cache(file.id, len).await;
         }
     }

@@ -17,7 +17,7 @@ use crate::storage::{Claim, Room};
 #[derive(Default)]
 pub(super) struct Space {
     segment_bytes: u64,
-    reserve: u64,
+    pub(super) reserve: u64,
     /// The last measurement of the disk, or `None` if it cannot be measured.
     pub(super) free: Option<u64>,
     /// What the snapshots have in addition to `free`, because they are on another volume.
@@ -103,7 +103,7 @@ impl Space {
         let pending = self.with_first_records(self.pending_bytes);
         Some(Room {
             for_commands: self.slack()?.saturating_sub_unsigned(pending),
-            total: usable.saturating_sub(self.reserve() + pending),
+            total: usable.saturating_sub(self.reserve + pending),
             margin: self.margin(),
             log_bytes: self.log_bytes(),
             needs_new_segment: self.is_current_too_long(),
@@ -121,12 +121,12 @@ impl Space {
             Some(usable) => usable.max(self.log.allocated),
             None => u64::MAX,
         };
-        usable.saturating_sub(self.reserve() / 2 + self.pending_bytes)
+        usable.saturating_sub(self.reserve / 2 + self.pending_bytes)
     }
 
     /// Returns what fits beside the reserve even if the disk provides no further space.
     pub(super) fn allocated_bytes(&self) -> u64 {
-        self.log.allocated.saturating_sub(self.reserve() + self.pending_bytes)
+        self.log.allocated.saturating_sub(self.reserve + self.pending_bytes)
     }
 
     /// Returns whether commands have no space.
@@ -196,10 +196,6 @@ impl Space {
         self.log.current > self.slack_part(4).max(self.min_used_bytes())
     }
 
-    pub(super) fn reserve(&self) -> u64 {
-        self.reserve
-    }
-
     /// Returns the margin. Each group of a `Host` needs a part of it for its votes and checkpoints.
     fn margin(&self) -> u64 {
         (self.segment_bytes / 8).clamp(16 << 10, 8 << 20).max(4 * self.log.first_record)
@@ -240,7 +236,7 @@ impl Space {
     fn slack(&self) -> Option<i64> {
         let usable = i64::try_from(self.usable()?).unwrap_or(i64::MAX);
         let for_state = self.snapshot() + self.database();
-        Some(usable.saturating_sub_unsigned(self.reserve() + for_state + self.margin()))
+        Some(usable.saturating_sub_unsigned(self.reserve + for_state + self.margin()))
     }
 
     /// Returns a part of the slack, which has no limit if it is unknown.
@@ -255,16 +251,16 @@ impl Space {
 
     /// Returns the length of records below which another segment would cost more than it frees.
     fn min_used_bytes(&self) -> u64 {
-        self.reserve().max(4 * self.log.first_record)
+        self.reserve.max(4 * self.log.first_record)
     }
 
     /// Returns the length of a segment that holds only its first record and the reserve.
     fn last_resort_len(&self) -> u64 {
-        (self.reserve() + self.log.first_record).min(self.segment_bytes)
+        (self.reserve + self.log.first_record).min(self.segment_bytes)
     }
 
     fn min_segment_len(&self) -> u64 {
-        (2 * self.reserve() + self.log.first_record).max(4 << 10).min(self.segment_bytes)
+        (2 * self.reserve + self.log.first_record).max(4 << 10).min(self.segment_bytes)
     }
 }
 
@@ -320,7 +316,7 @@ mod tests {
         for free in (7_200..20_000).step_by(100) {
             space.free = Some(free);
             let len = space.fitting_len(true, false).unwrap();
-            assert!(len >= space.reserve() && free - len >= 2_500, "{len} of {free}");
+            assert!(len >= space.reserve && free - len >= 2_500, "{len} of {free}");
         }
     }
 }

@@ -77,9 +77,9 @@ impl FileLogStore {
     /// replacing it. It removes those that are still unused when the next snapshot begins.
     #[must_use]
     pub fn with_snapshots(mut self, snapshots: &FileSnapshotStore) -> Self {
-        snapshots.add_unfinished_to(self.writer.snapshots());
-        snapshots.set_log_directory(Arc::downgrade(&self.writer.files));
-        *lock(&snapshots.recycled_segments) = Arc::downgrade(&self.writer.maintenance.recycled);
+        let maintenance = &self.writer.maintenance;
+        snapshots.attach_log(Arc::downgrade(&self.writer.files), &maintenance.snapshots);
+        *lock(&snapshots.recycled_segments) = Arc::downgrade(&maintenance.recycled);
         self.writer.keeps_segments = true;
         self
     }
@@ -122,7 +122,7 @@ impl FileLogStore {
 
         let unused = self.segments.take_unused(self.metadata.base.log_id.index);
         for segment in &unused {
-            self.reader.segments().release(segment.number);
+            self.reader.segments.release(segment.number);
         }
         let compacts = batch.compact_to.is_some() || batch.reset_to.is_some();
         let has_backlog = self.writer.release(unused, compacts).await?;

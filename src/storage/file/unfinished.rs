@@ -143,8 +143,7 @@ impl Unfinished {
 
     /// Frees the space of a file, if possible.
     async fn empty(&self, name: &str) {
-        let Ok(id) = self.files.open(name, OpenMode::Write).await else { return };
-        let file = OpenFile { files: Arc::clone(&self.files), id };
+        let Ok(file) = OpenFile::new(&self.files, name, OpenMode::Write).await else { return };
 
         let truncated = self.files.run(vec![FileOp::SetLen { file: file.id, len: 0 }]).await;
         if truncated.is_ok()

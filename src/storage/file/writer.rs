@@ -12,7 +12,6 @@ mod release;
 use super::maintenance::LogMaintenance;
 use super::record::{self, Payload};
 use super::segment::{self, CurrentSegment, FillMode, Format, SegmentStart, SpareSegment};
-use super::unfinished::UnfinishedSnapshots;
 use super::watermark::Watermark;
 use crate::runtime::{FileId, FileOp, Files};
 use crate::storage::StorageError;
@@ -206,11 +205,6 @@ impl SegmentWriter {
         }
         spare.filled = len;
         Ok(())
-    }
-
-    /// Returns the snapshots whose space the log uses if the disk is full.
-    pub(crate) fn snapshots(&self) -> &UnfinishedSnapshots {
-        &self.maintenance.snapshots
     }
 
     pub(crate) fn fits(&self, payload: usize) -> bool {

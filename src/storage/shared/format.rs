@@ -14,7 +14,6 @@ use crate::storage::file::metadata::Metadata;
 use crate::storage::file::record::{self, Payload};
 
 /// The content of the first record of a segment.
-#[derive(Default)]
 pub(super) struct FirstRecord {
     /// The older segments with entries, and the number of the record after the last one of each.
     pub(super) ends: BTreeMap<u64, u64>,

@@ -172,10 +172,6 @@ impl GroupLog {
         }
     }
 
-    pub(super) fn check(&self, batch: &WriteBatch) -> Result<(), StorageError> {
-        self.reader.lock().check(batch)
-    }
-
     pub(super) async fn recover(&self) -> Result<Recovered, StorageError> {
         let (mut recovered, changes) = self.read_state(|metadata, index| index.recovered(metadata));
         recovered.changes = read_each(self, changes).await?;
@@ -205,7 +201,7 @@ impl GroupLog {
 #[async_trait]
 impl LogReader for GroupLog {
     async fn read(&self, indexes: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        let segments = self.reader.segments();
+        let segments = &self.reader.segments;
         loop {
             let released = segments.released();
             let read = self.reader.read(indexes.clone(), max_bytes).await;

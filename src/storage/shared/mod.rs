@@ -10,7 +10,6 @@
 //! task copies this part to the current one. So a group with little traffic does not keep the
 //! files of the others, not even if its node has failed.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
 use futures::channel::mpsc::{self, UnboundedSender};
@@ -79,7 +78,7 @@ impl SharedLog {
         // The handle gets only a weak reference, so that it does not keep the directory locked.
         let weak_files = Arc::downgrade(&files);
         let (segment_writer, logs, usage) = recovery::open(files, config, first_sequence).await?;
-        let snapshots = segment_writer.snapshots().clone();
+        let snapshots = segment_writer.maintenance.snapshots.clone();
         let logs = Arc::new(logs);
 
         // The previous process may have left segments that no group needs.
@@ -161,8 +160,7 @@ impl SharedLog {
     /// Lets the log use the space of unfinished snapshots if the disk is full. Keeps only a weak
     /// reference.
     pub(crate) fn add_snapshots(&self, snapshots: &FileSnapshotStore) {
-        snapshots.add_unfinished_to(&self.snapshots);
-        snapshots.set_log_directory(Weak::clone(&self.files));
+        snapshots.attach_log(Weak::clone(&self.files), &self.snapshots);
     }
 
     /// Ends the task that writes, and unlocks the directory. All nodes must have stopped. Other
@@ -177,11 +175,5 @@ impl SharedLog {
     fn client(&self) -> Option<WriterHandle> {
         let logs = Arc::clone(&lock(&self.state).as_ref()?.logs);
         Some(WriterHandle { logs, requests: self.requests.clone() })
-    }
-}
-
-impl fmt::Debug for SharedLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SharedLog").finish_non_exhaustive()
     }
 }

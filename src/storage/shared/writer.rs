@@ -157,7 +157,7 @@ impl SharedWriter {
             return Err(StorageError::Poisoned);
         }
         match change {
-            LogChange::Batch(batch) => log.check(batch),
+            LogChange::Batch(batch) => log.reader.lock().check(batch),
             LogChange::Copy(_) | LogChange::Removal => Ok(()),
         }
     }
@@ -239,7 +239,7 @@ impl SharedWriter {
     /// Stops copying the entries of the log `key` out of `segment`, after reading them has failed.
     /// The entries of other logs may still be readable.
     fn give_up_copying(&mut self, segment: u64, key: LogKey, error: &StorageError) {
-        self.segments.maintenance.note_corruption(segment, error);
+        self.segments.maintenance.scrubber.note_corruption(segment, error.clone());
         let error = Chain(error);
         tracing::warn!(log = %key, %error, "a segment of the log cannot be removed");
         self.usage.set_unreadable(segment, key);
@@ -249,12 +249,9 @@ impl SharedWriter {
     fn segment_to_evacuate(&self) -> Option<u64> {
         // A corrupt segment comes first. A group that does not run takes no snapshot. Its entries
         // would keep that segment, and no group of the `Host` could start again.
-        let corrupt = self
-            .segments
-            .maintenance
-            .corrupt_segments()
-            .into_iter()
-            .find(|number| !self.usage.logs_in(*number).is_empty());
+        let all_corrupt = self.segments.maintenance.scrubber.corrupt_segments();
+        let corrupt =
+            all_corrupt.into_iter().find(|number| !self.usage.logs_in(*number).is_empty());
 
         // If space is tight, half of what remains is for new entries.
         if let Some(remaining) = self.segments.tight_space() {

@@ -156,10 +156,10 @@ fn removed_segment_does_not_stay_open() {
         }
         let number = store.segments.older[0].number;
         let id = files.open(&segment::name(number), OpenMode::Read).await.unwrap();
-        let released = store.reader.segments().released();
+        let released = store.reader.segments.released();
         store.write(WriteBatch { compact_to: base(1, 45), ..entries(vec![]) }).await.unwrap();
         let opened = OpenFile { files: files.clone(), id };
-        store.reader.segments().keep(number, Arc::new(opened), released);
+        store.reader.segments.keep(number, Arc::new(opened), released);
         let closed = files.read(id, 0, 1).await.unwrap_err().kind();
         assert_eq!(closed, std::io::ErrorKind::InvalidInput);
     });

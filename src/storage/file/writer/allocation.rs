@@ -130,7 +130,7 @@ impl SegmentWriter {
     /// The spare is due when the current segment is half full or has less room than is reserved for
     /// votes and compactions, or if the last attempt found the disk full.
     fn due_spare_request(&self, written_bytes: u64) -> Option<SpareRequest> {
-        let lacks_reserve = self.free_bytes() < self.space().reserve();
+        let lacks_reserve = self.free_bytes() < self.space().reserve;
         let is_half_full = self.current.offset > self.current.len / 2;
         let is_due = is_half_full || lacks_reserve || self.hit_disk_full;
         let is_ready = self.spare.as_ref().is_some_and(SpareSegment::is_ready);
@@ -296,7 +296,7 @@ impl SegmentWriter {
     /// Shortens a new segment to the reserve, or to `needed` bytes, if the previous one has grown
     /// until the disk was full. Only a snapshot or a checkpoint can free the previous segment.
     pub(super) async fn leave_space_for_checkpoint(&mut self, needed: u64) {
-        let reserve = self.space().reserve();
+        let reserve = self.space().reserve;
         let is_exhausted = self.space().free.is_some_and(|free| free < reserve / 4);
         if is_exhausted {
             self.shorten_current(reserve.max(needed)).await;
@@ -307,7 +307,7 @@ impl SegmentWriter {
     /// Frees the unused end of the current segment. Without a next segment, no compaction could
     /// ever free the current one.
     async fn free_space_for_next(&mut self) {
-        let reserve = self.space().reserve();
+        let reserve = self.space().reserve;
         let unused_before = self.free_bytes();
         self.shorten_current(reserve).await;
         self.measure().await;
