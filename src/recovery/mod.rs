@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use futures::io::AsyncReadExt as _;
+use futures::io::{BufReader, copy_buf, sink};
 
 #[cfg(feature = "backup")]
 mod backup_state;
@@ -294,15 +294,10 @@ impl StoppedServer {
     ///
     /// Returns an error if the snapshot is corrupt or cannot be read.
     pub async fn check_snapshot(&self, meta: &SnapshotMeta) -> Result<(), StorageError> {
-        let mut reader = self.snapshots.open(meta, 0).await?;
-        let mut buffer = vec![0; 64 << 10];
-        loop {
-            let len =
-                reader.read(&mut buffer).await.map_err(StorageError::io("reading a snapshot"))?;
-            if len == 0 {
-                return Ok(());
-            }
-        }
+        let snapshot = self.snapshots.open(meta, 0).await?;
+        let reader = BufReader::with_capacity(64 << 10, snapshot);
+        copy_buf(reader, &mut sink()).await.map_err(StorageError::io("reading a snapshot"))?;
+        Ok(())
     }
 
     /// Queries the other members, in the name of this stopped server, to learn whether the cluster
@@ -444,6 +439,14 @@ impl StoppedServer {
             sync: true,
             ..WriteBatch::default()
         })
+    }
+
+    /// Returns a reader for the log entries from `first` on, which skips no command.
+    fn entries_from(&mut self, EntryIndex(first): EntryIndex) -> LogSuffix {
+        let skip_nothing = Skipped::new(self.positions());
+        let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let rest = first..self.recovered.last.index + 1;
+        LogSuffix { reader: log.store().reader(), rest, skipped: skip_nothing }
     }
 
     fn positions(&self) -> Positions {

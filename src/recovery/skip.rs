@@ -11,7 +11,6 @@
 //! which all others then receive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 
 use bytes::Bytes;
 
@@ -129,19 +128,14 @@ impl StoppedServer {
 
         // `at` is the position of a single command, and one log entry can hold several commands.
         // Map the position to its entry, read that entry, and find the command in it.
-        let positions = self.positions();
-        let EntryIndex(entry_index) = positions.entry(at.index);
-        let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let reader = log.store().reader();
+        let EntryIndex(entry_index) = self.positions().entry(at.index);
+        let suffix = self.entries_from(EntryIndex(entry_index));
         let max_bytes = 0; // A read returns at least one entry.
-        let entries = reader.read(entry_index..entry_index + 1, max_bytes).await?;
+        let entries = suffix.reader.read(entry_index..entry_index + 1, max_bytes).await?;
         let (kind, data) = self.find_command(entries.first(), at)?;
 
         // Report later commands with the same content, because they may fail, too. The restore of a
         // backup has no content to compare.
-        let rest = entry_index..self.recovered.last.index + 1;
-        let skip_nothing = Skipped::new(positions);
-        let suffix = LogSuffix { reader, rest, skipped: skip_nothing };
         let repetitions = match kind {
             SkippedKind::Restoration => Vec::new(),
             _ => repetitions(suffix, at, kind, &data).await?,

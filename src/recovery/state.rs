@@ -1,13 +1,12 @@
 //! The state of a stopped server.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 
 use super::skip::{Content, SkippedKind, contents};
-use super::{LogSuffix, RecoveryError, Skipped, StoppedServer};
+use super::{RecoveryError, StoppedServer};
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
-use crate::common::position::{EntryIndex, Positions};
+use crate::common::position::Positions;
 use crate::core::committed_membership;
 use crate::driver::{SessionTable, read_sessions};
 use crate::membership::Membership;
@@ -30,8 +29,10 @@ impl StoppedServer {
             return Err(RecoveryError::Inconsistent(reason));
         }
 
+        // Positions number commands, of which one log entry can hold several.
         let positions = self.positions();
-        let mut suffix = self.entries_after(snapshot_end);
+        let last_in_snapshot = positions.entry(snapshot_end.index);
+        let mut suffix = self.entries_from(last_in_snapshot.next());
 
         let mut seen_ids = BTreeSet::new();
         while let Some(entries) = suffix.next().await? {
@@ -40,17 +41,6 @@ impl StoppedServer {
         }
 
         Ok(())
-    }
-
-    /// Returns a reader for the log entries after the entry that contains `position`. Positions
-    /// number commands, of which one entry can hold several.
-    fn entries_after(&mut self, position: LogId) -> LogSuffix {
-        let positions = self.positions();
-        let log = self.log.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let EntryIndex(first) = positions.entry(position.index).next();
-        let rest = first..self.recovered.last.index + 1;
-        let skip_nothing = Skipped::new(positions);
-        LogSuffix { reader: log.store().reader(), rest, skipped: skip_nothing }
     }
 
     /// Returns the newest membership that is known to be committed.
