@@ -408,12 +408,7 @@ impl Formation {
         }
 
         // All servers must have been started with the same list.
-        let disagreeing: Vec<String> = self
-            .responses
-            .iter()
-            .filter(|(_, response)| response.addresses != self.addresses)
-            .map(|(address, _)| address.clone())
-            .collect();
+        let disagreeing = self.responders(|response| response.addresses != self.addresses);
         if !disagreeing.is_empty() {
             return Some(FormationProblem::DifferentLists { addresses: disagreeing });
         }
@@ -424,13 +419,15 @@ impl Formation {
     /// Returns a problem if a server has another initial state than this one.
     fn different_states(&self) -> Option<FormationProblem> {
         let own = self.fingerprint?;
-        let addresses: Vec<String> = self
-            .responses
-            .iter()
-            .filter(|(_, response)| response.fingerprint.is_some_and(|other| other != own))
-            .map(|(address, _)| address.clone())
-            .collect();
+        let addresses =
+            self.responders(|response| response.fingerprint.is_some_and(|other| other != own));
         (!addresses.is_empty()).then_some(FormationProblem::DifferentStates { addresses })
+    }
+
+    /// Returns the addresses of the servers whose response in this round `matches`.
+    fn responders(&self, matches: impl Fn(&Introduction) -> bool) -> Vec<String> {
+        let matching = self.responses.iter().filter(|(_, response)| matches(response));
+        matching.map(|(address, _)| address.clone()).collect()
     }
 
     /// Returns a problem if one server responds at several of the listed addresses.
