@@ -13,6 +13,7 @@ use futures_rustls::rustls::ClientConfig;
 use futures_rustls::{TlsAcceptor, TlsConnector};
 
 use super::Tls;
+use super::secret::SecretConfigs;
 use super::stream::{Socket, TlsStream};
 use crate::runtime::{BoxFuture, BoxStream, FailedStream, Listener, Net, yield_now};
 
@@ -28,6 +29,8 @@ pub(super) enum RemoteEnds {
     /// HTTPS servers, whose certificates contain `name`, or else the host name in their address.
     /// Connections that are accepted are not encrypted.
     HttpsServers { config: Arc<ClientConfig>, name: Option<String> },
+    /// Servers that prove the shared secret of the cluster.
+    SecretHolders(SecretConfigs),
     /// Servers with a certificate of the cluster.
     Servers(Tls),
 }
@@ -41,6 +44,7 @@ impl TlsNet {
                 let host = host.trim_start_matches('[').trim_end_matches(']');
                 (Arc::clone(config), name.as_deref().unwrap_or(host), None)
             }
+            RemoteEnds::SecretHolders(configs) => return configs.encrypt(stream).await,
             // The verifier ignores this name, and it is not sent.
             RemoteEnds::Clients(tls) | RemoteEnds::Servers(tls) => {
                 (tls.load()?.dial, "peer", Some(tls))
@@ -55,7 +59,9 @@ impl TlsNet {
 
 impl fmt::Debug for TlsNet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsNet").field("net", &self.net).finish_non_exhaustive()
+        let has_secret = matches!(self.peers, RemoteEnds::SecretHolders(_));
+        let name = if has_secret { "SecretNet" } else { "TlsNet" };
+        f.debug_struct(name).field("net", &self.net).finish_non_exhaustive()
     }
 }
 
@@ -71,6 +77,7 @@ impl Net for TlsNet {
         let (tls, needs_certificate) = match &self.peers {
             RemoteEnds::Clients(tls) => (tls.clone(), false),
             RemoteEnds::HttpsServers { .. } => return Ok(listener),
+            RemoteEnds::SecretHolders(configs) => return Ok(configs.wrap_listener(listener)),
             RemoteEnds::Servers(tls) => (tls.clone(), true),
         };
         Ok(Box::new(TlsListener { tls, listener, needs_certificate, handshakes: VecDeque::new() }))
@@ -94,7 +101,7 @@ impl Net for TlsNet {
     }
 
     fn authenticates_peers(&self) -> bool {
-        matches!(self.peers, RemoteEnds::Servers(_))
+        matches!(self.peers, RemoteEnds::SecretHolders(_) | RemoteEnds::Servers(_))
     }
 
     fn needs_host_and_port(&self) -> bool {
@@ -116,7 +123,7 @@ struct Handshake {
     /// The address of the client, without the port.
     host: String,
     from: String,
-    connection: BoxFuture<'static, (BoxStream, String)>,
+    connection: BoxFuture<'static, BoxStream>,
 }
 
 impl TlsListener {
@@ -155,17 +162,15 @@ impl TlsListener {
         // `from` is the `host:port` of the client. `make_room` evicts from the host with the most
         // pending handshakes.
         let host = from.rsplit_once(':').map_or(&*from, |(host, _)| host).to_owned();
-        let client_address = from.clone();
         let connection = Box::pin(async move {
             let accepted = tls_handshake.await;
             let stream =
                 accepted.and_then(|stream| TlsStream::boxed(stream.into(), cluster_tls.as_ref()));
             // A failed handshake must not look like a failure of the listener, so return a stream
             // that reports the error when it is used.
-            let stream = stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error)));
-            (stream, from)
+            stream.unwrap_or_else(|error| Box::new(FailedStream::new(&error)))
         });
-        self.handshakes.push_back(Handshake { host, from: client_address, connection });
+        self.handshakes.push_back(Handshake { host, from, connection });
         Ok(evicted_address)
     }
 }
@@ -207,9 +212,9 @@ fn poll_handshakes(
     cx: &mut Context<'_>,
 ) -> Poll<(BoxStream, String)> {
     for (position, handshake) in handshakes.iter_mut().enumerate() {
-        if let Poll::Ready(connection) = handshake.connection.as_mut().poll(cx) {
-            drop(handshakes.remove(position));
-            return Poll::Ready(connection);
+        if let Poll::Ready(stream) = handshake.connection.as_mut().poll(cx) {
+            let ended = handshakes.remove(position).expect("the position is in the queue");
+            return Poll::Ready((stream, ended.from));
         }
     }
     Poll::Pending

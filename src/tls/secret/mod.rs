@@ -21,8 +21,9 @@ mod net;
 mod tests;
 mod verify;
 
-use self::net::SecretNet;
+pub(super) use self::net::SecretConfigs;
 use self::verify::KeyVerifier;
+use super::net::{RemoteEnds, TlsNet};
 use super::provider;
 use crate::runtime::Net;
 
@@ -99,7 +100,7 @@ fn sockets(
     own_key: CertifiedKey,
     verifier: KeyVerifier,
     provider: Arc<CryptoProvider>,
-) -> SecretNet {
+) -> TlsNet {
     let own_key = Arc::new(own_key);
     let verifier = Arc::new(verifier);
 
@@ -121,7 +122,8 @@ fn sockets(
     // Every connection must prove the secret itself.
     accept.send_tls13_tickets = 0;
 
-    SecretNet { net, dial: Arc::new(dial), accept: Arc::new(accept) }
+    let configs = SecretConfigs { dial: Arc::new(dial), accept: Arc::new(accept) };
+    TlsNet { net, peers: RemoteEnds::SecretHolders(configs) }
 }
 
 const MIN_BYTES: usize = 16;

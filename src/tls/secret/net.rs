@@ -1,6 +1,5 @@
-//! Sockets that perform the handshake of a shared secret, and explain why it has failed.
+//! Performs the handshake of a shared secret, and explains why it has failed.
 
-use std::fmt;
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,66 +12,27 @@ use futures_rustls::{TlsAcceptor, TlsConnector};
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, ClientConfig, Error, ServerConfig};
 
-use crate::runtime::{Adapted, BoxFuture, BoxStream, Listener, Net, StreamAdapter};
+use crate::runtime::{Adapted, BoxFuture, BoxStream, Listener, StreamAdapter};
 use crate::tls::stream::{Open, Socket, TlsStream};
 
-pub(super) struct SecretNet {
-    pub(super) net: Arc<dyn Net>,
+/// The settings for both sides of the handshake.
+pub(in crate::tls) struct SecretConfigs {
     pub(super) dial: Arc<ClientConfig>,
     pub(super) accept: Arc<ServerConfig>,
 }
 
-impl SecretNet {
+impl SecretConfigs {
     /// Performs the client side of the handshake.
-    async fn encrypt(&self, stream: BoxStream) -> io::Result<BoxStream> {
+    pub(in crate::tls) async fn encrypt(&self, stream: BoxStream) -> io::Result<BoxStream> {
         // The verifier ignores this name, and it is not sent.
         let name = ServerName::try_from("peer").expect("this is a valid name");
         let connector = TlsConnector::from(Arc::clone(&self.dial));
         finish(connector.connect(name, Socket::new(stream)).into_fallible().await).await
     }
-}
 
-impl fmt::Debug for SecretNet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SecretNet").field("net", &self.net).finish_non_exhaustive()
-    }
-}
-
-#[async_trait]
-impl Net for SecretNet {
-    async fn dial(&self, address: &str) -> io::Result<BoxStream> {
-        let stream = self.net.dial(address).await?;
-        self.encrypt(stream).await
-    }
-
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        let listener = self.net.listen(address).await?;
-        Ok(Box::new(SecretListener { listener, acceptor: Arc::clone(&self.accept).into() }))
-    }
-
-    async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {
-        self.net.lookup(address).await
-    }
-
-    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
-        self.net.connect(address).await
-    }
-
-    async fn handshake(&self, address: &str, stream: BoxStream) -> io::Result<BoxStream> {
-        let stream = self.net.handshake(address, stream).await?;
-        self.encrypt(stream).await
-    }
-
-    fn connects_to_kernel(&self) -> bool {
-        self.net.connects_to_kernel()
-    }
-
-    fn authenticates_peers(&self) -> bool {
-        true
-    }
-
-    fn needs_host_and_port(&self) -> bool {
-        self.net.needs_host_and_port()
+    /// Returns a listener that performs the server side of the handshake.
+    pub(in crate::tls) fn wrap_listener(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
+        Box::new(SecretListener { listener, acceptor: Arc::clone(&self.accept).into() })
     }
 }
 
