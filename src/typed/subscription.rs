@@ -1,12 +1,11 @@
 //! Subscriptions to the events of a state.
 
-use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use futures::Stream;
+use futures::{Stream, StreamExt};
 
 use super::Node;
 use super::changes::ChangeWatch;
@@ -114,15 +113,16 @@ impl<E: Clone + 'static> Subscription<E> {
     /// Waits for the events of the next command that publishes some. Returns `None` after an error.
     /// No event is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Published<E>, SubscriptionError>> {
-        poll_fn(|cx| self.poll_published(cx)).await
+        StreamExt::next(self).await
     }
+}
 
-    /// Polls for the events that the state machine has published for the next command after the log
-    /// position `self.after`. An error ends the subscription, so all later calls return `None`.
-    fn poll_published(
-        &mut self,
-        cx: &Context<'_>,
-    ) -> Poll<Option<Result<Published<E>, SubscriptionError>>> {
+impl<E: Clone + 'static> Stream for Subscription<E> {
+    type Item = Result<Published<E>, SubscriptionError>;
+
+    /// Polls for the events of the next command that publishes some. An error ends the
+    /// subscription, so all later calls return `None`.
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.has_ended {
             return Poll::Ready(None);
         }
@@ -155,13 +155,5 @@ impl<E: Clone + 'static> Subscription<E> {
 
         self.has_ended = true;
         Poll::Ready(Some(Err(error)))
-    }
-}
-
-impl<E: Clone + 'static> Stream for Subscription<E> {
-    type Item = Result<Published<E>, SubscriptionError>;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.get_mut().poll_published(cx)
     }
 }
