@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::Sim;
 use super::trace::TraceEvent;
+use super::{Sim, TimerKey};
 use crate::runtime::Timer;
 
 #[derive(Default)]
@@ -101,8 +101,8 @@ pub(super) struct SimTimer {
     number: u64,
     /// In the local time of the process, since the start of the simulation.
     deadline: Duration,
-    /// The virtual time for which the wakeup is scheduled, if a waker is registered.
-    scheduled_for: Option<Duration>,
+    /// The key of the scheduled wakeup, if a waker is registered.
+    key: Option<TimerKey>,
 }
 
 impl SimTimer {
@@ -111,7 +111,7 @@ impl SimTimer {
         let number = state.number();
         let deadline = deadline.saturating_duration_since(state.epoch);
         drop(state);
-        Self { sim, process, number, deadline, scheduled_for: None }
+        Self { sim, process, number, deadline, key: None }
     }
 }
 
@@ -121,12 +121,13 @@ impl Timer for SimTimer {
         let mut state = this.sim.lock();
         this.deadline = deadline.saturating_duration_since(state.epoch);
 
-        let Some(at) = this.scheduled_for.take() else { return };
+        let Some(old_key) = this.key.take() else { return };
         // Move the registered waker to the new deadline.
-        if let Some(waker) = state.timers.remove(&(at, this.number)) {
+        if let Some(waker) = state.timers.remove(&old_key) {
             let at = state.clocks.of(this.process).virtual_time(this.deadline);
-            state.timers.insert((at, this.number), waker);
-            this.scheduled_for = Some(at);
+            let key = (at, this.number);
+            state.timers.insert(key, waker);
+            this.key = Some(key);
         }
     }
 }
@@ -142,10 +143,7 @@ impl Future for SimTimer {
         // The deadline refers to the clock of the process, which may differ from the virtual time
         // of the simulation. `state.timers` is keyed by virtual time and unique timer number.
         if clock.local(state.now) >= this.deadline {
-            let old_waker = match this.scheduled_for.take() {
-                Some(scheduled_for) => state.timers.remove(&(scheduled_for, this.number)),
-                None => None,
-            };
+            let old_waker = this.key.take().and_then(|key| state.timers.remove(&key));
             // Dropping a waker can run arbitrary code, so release the lock first.
             drop(state);
             drop(old_waker);
@@ -160,12 +158,9 @@ impl Future for SimTimer {
         }
 
         // Replace the earlier registration, if there is one.
-        let old_waker = match this.scheduled_for {
-            Some(scheduled_for) => state.timers.remove(&(scheduled_for, this.number)),
-            None => None,
-        };
+        let old_waker = this.key.and_then(|old_key| state.timers.remove(&old_key));
         state.timers.insert(key, cx.waker().clone());
-        this.scheduled_for = Some(due_at);
+        this.key = Some(key);
 
         // As above, release the lock before dropping a waker.
         drop(state);
@@ -176,8 +171,8 @@ impl Future for SimTimer {
 
 impl Drop for SimTimer {
     fn drop(&mut self) {
-        let Some(at) = self.scheduled_for else { return };
-        let waker = self.sim.lock().timers.remove(&(at, self.number));
+        let Some(key) = self.key else { return };
+        let waker = self.sim.lock().timers.remove(&key);
         drop(waker);
     }
 }

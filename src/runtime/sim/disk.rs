@@ -254,8 +254,7 @@ impl Disk {
     }
 
     fn sync_directory(&mut self) -> io::Result<()> {
-        if self.fail_next_directory_sync {
-            self.fail_next_directory_sync = false;
+        if std::mem::take(&mut self.fail_next_directory_sync) {
             return Err(io::Error::other("injected sync failure of a directory"));
         }
 
@@ -640,8 +639,7 @@ impl Files for SimFiles {
     async fn read(&self, file: FileId, at: u64, len: usize) -> io::Result<Bytes> {
         self.directory.pause(WRITE_NANOS).await;
         self.directory.with(|disk| {
-            if disk.fail_next_read {
-                disk.fail_next_read = false;
+            if std::mem::take(&mut disk.fail_next_read) {
                 return Err(io::Error::other("injected read failure"));
             }
 

@@ -209,14 +209,7 @@ impl Sim {
         state.faults.remove_process(process);
         state.resources.remove_process(process);
 
-        let task_ids: Vec<u64> = state
-            .tasks
-            .iter()
-            .filter(|(_, task)| task.process == process)
-            .map(|(&task_id, _)| task_id)
-            .collect();
-        let tasks: Vec<_> =
-            task_ids.iter().filter_map(|task_id| state.tasks.remove(task_id)).collect();
+        let tasks: Vec<_> = state.tasks.extract_if(.., |_, task| task.process == process).collect();
         let closed_listeners = state.net.reset(process);
 
         let SimState { disks, rng, .. } = &mut *state;

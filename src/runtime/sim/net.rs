@@ -109,14 +109,8 @@ impl VirtualNetwork {
     /// Closes the listeners of a process that has ended and resets its connections. The caller must
     /// drop the result after releasing the lock.
     pub(super) fn reset(&mut self, process: u64) -> impl Sized + use<> {
-        let addresses: Vec<_> = self
-            .listeners
-            .iter()
-            .filter(|(_, queue)| queue.process == process)
-            .map(|(address, _)| address.clone())
-            .collect();
         let removed: Vec<_> =
-            addresses.iter().filter_map(|address| self.listeners.remove(address)).collect();
+            self.listeners.extract_if(.., |_, queue| queue.process == process).collect();
 
         for pipe in self.pipes.values_mut() {
             if pipe.from == process || pipe.to == process {
