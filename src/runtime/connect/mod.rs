@@ -190,16 +190,17 @@ impl Connector {
 
         // The next connection tries the winner first. After a failed handshake, it begins with the
         // following address instead, so that each address gets its turn.
+        let position = resolved.iter().position(|other| other == winner).unwrap_or_default();
         match result {
             Ok(connection) => {
-                self.prefer(address, &resolved, position_of(winner, &resolved));
+                self.prefer(address, &resolved, position);
                 if let Some(known) = lock(&self.resolved).get_mut(address) {
                     known.last_used = Some(winner.clone());
                 }
                 Ok(connection)
             }
             Err(source) => {
-                self.prefer_successor(address, &resolved, winner);
+                self.prefer(address, &resolved, (position + 1) % resolved.len());
                 Err(ConnectError::Handshake { address: describe(address, winner), source })
             }
         }
@@ -209,13 +210,6 @@ impl Connector {
     #[must_use]
     pub fn last_used(&self, address: &str) -> Option<String> {
         lock(&self.resolved).get(address)?.last_used.clone()
-    }
-
-    /// Lets the next connections to `name` begin with the address after `failed`, so that each
-    /// address gets its turn if handshakes fail.
-    fn prefer_successor(&self, name: &str, addresses: &[String], failed: &str) {
-        let successor = (position_of(failed, addresses) + 1) % addresses.len();
-        self.prefer(name, addresses, successor);
     }
 
     /// Looks up the addresses of a name. If the lookup is slow and an earlier result is cached,
@@ -398,11 +392,6 @@ pub(super) async fn dial<N: Net + Runtime>(net: &N, address: &str) -> io::Result
     Ok(stream)
 }
 
-/// Returns the position of `address` in the result of a lookup, or 0 if it is missing.
-fn position_of(address: &str, resolved: &[String]) -> usize {
-    resolved.iter().position(|candidate| candidate == address).unwrap_or_default()
-}
-
 /// Returns the requested address for an error message, followed by the used one if they differ.
 fn describe(requested: &str, used: &str) -> String {
     if used == requested { requested.to_owned() } else { format!("{requested} ({used})") }
@@ -437,9 +426,7 @@ fn in_order(mut addresses: Vec<String>, preferred: Option<String>) -> io::Result
     let mut ordered = Vec::new();
     for address in first_family {
         ordered.push(address);
-        if let Some(address) = second_family.next() {
-            ordered.push(address);
-        }
+        ordered.extend(second_family.next());
     }
     ordered.extend(second_family);
     Ok(ordered)
