@@ -26,10 +26,15 @@ use crate::witness::Witness;
 /// starts, it logs its version, address, directory and restored position, and a warning for
 /// settings that have no effect.
 pub struct Builder<H> {
+    options: StartOptions,
+    into_handle: Box<dyn FnOnce(Raft) -> H + Send>,
+}
+
+/// The part of the builder that does not depend on the type of the handle.
+struct StartOptions {
     runtime: Arc<dyn Runtime>,
     net: Arc<dyn Net>,
     state_machine: Box<dyn StateMachine>,
-    into_handle: IntoHandle<H>,
     config: Config,
     stores: StoreOptions,
     transport: Option<Box<dyn Bind>>,
@@ -44,11 +49,9 @@ pub struct Builder<H> {
     invalid_option: Option<ConfigError>,
 }
 
-type IntoHandle<H> = Box<dyn FnOnce(Raft) -> H + Send>;
-
 impl<H> std::fmt::Debug for Builder<H> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Builder").field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("Builder").field("config", &self.options.config).finish_non_exhaustive()
     }
 }
 
@@ -70,11 +73,10 @@ impl<H> Builder<H> {
         into_handle: impl FnOnce(Raft) -> H + Send + 'static,
     ) -> Self {
         let runtime = Arc::new(runtime);
-        Self {
+        let options = StartOptions {
             runtime: runtime.clone(),
             net: runtime,
             state_machine,
-            into_handle: Box::new(into_handle),
             config: Config::default(),
             stores: StoreOptions::default(),
             transport: None,
@@ -83,7 +85,8 @@ impl<H> Builder<H> {
             wrap: Box::new(|parts| parts),
             witness_error: None,
             invalid_option: None,
-        }
+        };
+        Self { options, into_handle: Box::new(into_handle) }
     }
 
     /// Sets the directory for the log and the snapshots. It is created if it does not exist. On
@@ -92,7 +95,7 @@ impl<H> Builder<H> {
     /// In a simulation, each process has its own disk.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.stores.location = Some(Location::Directory(path.into()));
+        self.options.stores.location = Some(Location::Directory(path.into()));
         self
     }
 
@@ -108,7 +111,7 @@ impl<H> Builder<H> {
     /// in these cases.
     #[must_use]
     pub fn require_mount(mut self) -> Self {
-        self.stores.mount.requires_mount = true;
+        self.options.stores.mount.requires_mount = true;
         self
     }
 
@@ -119,7 +122,7 @@ impl<H> Builder<H> {
     /// it. A start script must not create it either, because it would do so without the volume.
     #[must_use]
     pub fn require_marker_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.stores.mount.marker = Some(path.into());
+        self.options.stores.mount.marker = Some(path.into());
         self
     }
 
@@ -127,7 +130,7 @@ impl<H> Builder<H> {
     /// this method and [`data_dir`](Self::data_dir) counts.
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.stores.location = Some(Location::Memory);
+        self.options.stores.location = Some(Location::Memory);
         self
     }
 
@@ -145,7 +148,7 @@ impl<H> Builder<H> {
     /// ```
     #[must_use]
     pub fn log_store(mut self, log: Box<dyn LogStore>) -> Self {
-        self.stores.log = Some(log);
+        self.options.stores.log = Some(log);
         self
     }
 
@@ -153,14 +156,14 @@ impl<H> Builder<H> {
     /// it has [its own store](Self::log_store), too.
     #[must_use]
     pub fn snapshot_store(mut self, snapshots: Arc<dyn SnapshotStore>) -> Self {
-        self.stores.snapshots = Some(snapshots);
+        self.options.stores.snapshots = Some(snapshots);
         self
     }
 
     /// Sets the transport, which also determines the address of this server.
     #[must_use]
     pub fn transport(mut self, transport: impl Bind) -> Self {
-        self.transport = Some(Box::new(transport));
+        self.options.transport = Some(Box::new(transport));
         self
     }
 
@@ -169,7 +172,7 @@ impl<H> Builder<H> {
     #[must_use]
     #[doc(alias("BootstrapCluster", "initialize"))]
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.config.cluster = addresses.into_iter().map(Into::into).collect();
+        self.options.config.cluster = addresses.into_iter().map(Into::into).collect();
         self
     }
 
@@ -198,7 +201,7 @@ impl<H> Builder<H> {
     /// ```
     #[must_use]
     pub fn single_server(mut self) -> Self {
-        self.is_single = true;
+        self.options.is_single = true;
         self
     }
 
@@ -214,8 +217,8 @@ impl<H> Builder<H> {
     #[must_use]
     #[doc(alias("arbiter", "tiebreaker"))]
     pub fn witness(mut self, store: impl Witness) -> Self {
-        self.config.witness = Some(Arc::new(store));
-        self.witness_error = None;
+        self.options.config.witness = Some(Arc::new(store));
+        self.options.witness_error = None;
         self
     }
 
@@ -223,19 +226,22 @@ impl<H> Builder<H> {
     /// node. If `open` fails, [`start`](Self::start) returns its error.
     #[must_use]
     pub fn witness_with<W: Witness>(
-        self,
+        mut self,
         open: impl FnOnce(Arc<dyn Runtime>, Arc<dyn Net>) -> io::Result<W>,
     ) -> Self {
-        match open(Arc::clone(&self.runtime), Arc::clone(&self.net)) {
+        match open(Arc::clone(&self.options.runtime), Arc::clone(&self.options.net)) {
             Ok(store) => self.witness(store),
-            Err(error) => Self { witness_error: Some(error), ..self },
+            Err(error) => {
+                self.options.witness_error = Some(error);
+                self
+            }
         }
     }
 
     /// Sets the name of this server, which appears in logs and in the operator API.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.config.name = name.into();
+        self.options.config.name = name.into();
         self
     }
 
@@ -243,7 +249,7 @@ impl<H> Builder<H> {
     /// [`Config::exactly_once`].
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
-        self.config.exactly_once = true;
+        self.options.config.exactly_once = true;
         self
     }
 
@@ -251,28 +257,28 @@ impl<H> Builder<H> {
     /// [`Config::with_election_timeout`].
     #[must_use]
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
-        self.config = self.config.with_election_timeout(timeout);
+        self.options.config = self.options.config.with_election_timeout(timeout);
         self
     }
 
     /// Returns the configuration.
     #[cfg(feature = "typed")]
     pub(crate) fn config(&self) -> &Config {
-        &self.config
+        &self.options.config
     }
 
     /// Describes the `Host` that has opened the stores.
     #[cfg(feature = "typed")]
     pub(crate) fn server_env(mut self, server: crate::driver::ServerEnv) -> Self {
-        self.stores.server = Some(server);
+        self.options.stores.server = Some(server);
         self
     }
 
     /// Sets the version of a typed state.
     #[cfg(feature = "typed")]
     pub(crate) fn state_version(mut self, version: u32) -> Self {
-        self.state_version = Some(version);
-        self.config.application_version = version;
+        self.options.state_version = Some(version);
+        self.options.config.application_version = version;
         self
     }
 
@@ -289,7 +295,7 @@ impl<H> Builder<H> {
     /// ```
     #[must_use]
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> Self {
-        change(&mut self.config);
+        change(&mut self.options.config);
         self
     }
 
@@ -298,7 +304,7 @@ impl<H> Builder<H> {
     #[doc(hidden)]
     #[must_use]
     pub fn wrap_parts(mut self, wrap: impl FnOnce(Parts) -> Parts + Send + 'static) -> Self {
-        self.wrap = Box::new(wrap);
+        self.options.wrap = Box::new(wrap);
         self
     }
 
@@ -307,7 +313,7 @@ impl<H> Builder<H> {
     #[doc(hidden)]
     #[must_use]
     pub fn invalid_option(mut self, field: &'static str, rule: &'static str) -> Self {
-        self.invalid_option = Some(ConfigError { field, rule });
+        self.options.invalid_option = Some(ConfigError { field, rule });
         self
     }
 
@@ -318,15 +324,14 @@ impl<H> Builder<H> {
     where
         H: 'static,
     {
-        let (builder, into_handle) = self.with_handle(Box::new(|raft| raft));
-        let (builder, _) = builder.with_handle(Box::new(|raft| convert(into_handle(raft))));
-        builder
+        let Self { options, into_handle } = self;
+        Builder { options, into_handle: Box::new(|raft| convert(into_handle(raft))) }
     }
 
     /// Sets the configuration of the log files.
     #[must_use]
     pub fn store_config(mut self, config: FileStoreConfig) -> Self {
-        self.stores.file_config = Some(config);
+        self.options.stores.file_config = Some(config);
         self
     }
 
@@ -346,31 +351,11 @@ impl<H> Builder<H> {
     /// See [`StartError`].
     #[doc(alias("NewRaft"))]
     pub async fn start(self) -> Result<H, StartError> {
-        let (builder, into_handle) = self.with_handle(Box::new(|raft| raft));
-        builder.start_boxed().await.map(into_handle)
-    }
-
-    /// Replaces the function that creates the handle. Also returns the previous function.
-    fn with_handle<T>(self, into_handle: IntoHandle<T>) -> (Builder<T>, IntoHandle<H>) {
-        let builder = Builder {
-            runtime: self.runtime,
-            net: self.net,
-            state_machine: self.state_machine,
-            into_handle,
-            config: self.config,
-            stores: self.stores,
-            transport: self.transport,
-            is_single: self.is_single,
-            state_version: self.state_version,
-            wrap: self.wrap,
-            witness_error: self.witness_error,
-            invalid_option: self.invalid_option,
-        };
-        (builder, self.into_handle)
+        self.options.start_boxed().await.map(self.into_handle)
     }
 }
 
-impl Builder<Raft> {
+impl StartOptions {
     /// Boxes the start. This function is neither generic nor async, so that applications do not
     /// compile the start again.
     fn start_boxed(self) -> BoxFuture<'static, Result<Raft, StartError>> {
@@ -430,7 +415,7 @@ impl Builder<Raft> {
         if forms_cluster {
             form_cluster(&raft, name).await?;
         }
-        Ok((self.into_handle)(raft))
+        Ok(raft)
     }
 }
 
