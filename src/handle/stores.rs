@@ -8,7 +8,7 @@ use crate::config::ConfigError;
 use crate::driver::ServerEnv;
 use crate::recovery::former_cluster;
 use crate::results::operations::StartError;
-use crate::runtime::Runtime;
+use crate::runtime::{Files, Runtime};
 use crate::storage::{
     DataDir, FileLogStore, FileSnapshotStore, FileStoreConfig, LOG, LogStore, MemoryLogStore,
     MemorySnapshotStore, SNAPSHOTS, SnapshotStore, StorageError,
@@ -48,7 +48,8 @@ impl MountChecks {
     }
 }
 
-pub(super) enum Location {
+/// Where a server stores its data.
+pub(crate) enum Location {
     Directory(PathBuf),
     Memory,
 }
@@ -103,16 +104,7 @@ impl StoreOptions {
         runtime: &dyn Runtime,
     ) -> Result<(Box<dyn LogStore>, Arc<dyn SnapshotStore>), StartError> {
         match self.location.take() {
-            Some(Location::Directory(path)) => {
-                let deadline = runtime.now() + STOP_TIMEOUT;
-                while let Err(source) = self.open_files(runtime, &path).await {
-                    let is_busy = matches!(source, StorageError::Busy { .. });
-                    if !is_busy || runtime.now() >= deadline {
-                        return Err(StartError::DataDir { path, source }.with_advice());
-                    }
-                    runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
-                }
-            }
+            Some(Location::Directory(path)) => self.open_files(runtime, &path).await?,
             Some(Location::Memory) => {
                 self.log.get_or_insert_with(|| Box::new(MemoryLogStore::new()));
                 self.snapshots.get_or_insert_with(|| Arc::new(MemorySnapshotStore::new()));
@@ -127,22 +119,25 @@ impl StoreOptions {
     }
 
     /// Opens the missing stores in a directory.
-    async fn open_files(&mut self, runtime: &dyn Runtime, path: &Path) -> Result<(), StorageError> {
-        let subdirectory = |name: &str| {
-            let opened = runtime.directory(&path.join(name));
-            opened.map_err(StorageError::io("opening the data directory"))
-        };
+    async fn open_files(&mut self, runtime: &dyn Runtime, path: &Path) -> Result<(), StartError> {
         let config = self.file_config.unwrap_or_default();
-        let log = match self.log {
-            Some(_) => None,
-            None => Some(FileLogStore::open(subdirectory(LOG)?, config).await?),
+        let has_log = self.log.is_some();
+        let has_snapshots = self.snapshots.is_some();
+        let open = || async move {
+            let log = match has_log {
+                true => None,
+                false => Some(FileLogStore::open(subdirectory(runtime, path, LOG)?, config).await?),
+            };
+            let snapshots = match has_snapshots {
+                true => None,
+                false => {
+                    Some(FileSnapshotStore::open(subdirectory(runtime, path, SNAPSHOTS)?).await?)
+                }
+            };
+            Ok((log, snapshots))
         };
-        let snapshots = match self.snapshots {
-            Some(_) => None,
-            None => Some(FileSnapshotStore::open(subdirectory(SNAPSHOTS)?).await?),
-        };
+        let (log, snapshots) = retry_while_busy(runtime, path, open).await?;
 
-        // Keep the stores only when both are open, so that a retry starts from the same state.
         if let Some(log) = log {
             self.log = Some(match &snapshots {
                 Some(snapshots) => Box::new(log.with_snapshots(snapshots)),
@@ -154,6 +149,35 @@ impl StoreOptions {
         }
         Ok(())
     }
+}
+
+/// Opens the stores in the data directory `path` with `open`. If they are in use, waits for a node
+/// or a `Host` that may be stopping.
+pub(crate) async fn retry_while_busy<T, F: Future<Output = Result<T, StorageError>>>(
+    runtime: &dyn Runtime,
+    path: &Path,
+    open: impl Fn() -> F,
+) -> Result<T, StartError> {
+    let deadline = runtime.now() + STOP_TIMEOUT;
+    loop {
+        match open().await {
+            Ok(stores) => return Ok(stores),
+            Err(StorageError::Busy { .. }) if runtime.now() < deadline => {}
+            Err(source) => {
+                return Err(StartError::DataDir { path: path.into(), source }.with_advice());
+            }
+        }
+        runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
+    }
+}
+
+/// Opens the subdirectory `name` of the data directory `path`.
+pub(crate) fn subdirectory(
+    runtime: &dyn Runtime,
+    path: &Path,
+    name: &str,
+) -> Result<Arc<dyn Files>, StorageError> {
+    runtime.directory(&path.join(name)).map_err(StorageError::io("opening the data directory"))
 }
 
 /// Checks the mount, completes an interrupted move, and reads the cluster of the old data.
@@ -211,7 +235,7 @@ async fn read_server_env(
     })
 }
 
-/// The time that a node may need to stop. The documentation of
+/// The time that a node or a `Host` may need to stop. The documentation of
 /// [`Builder::start`](super::builder::Builder::start) contains it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -17,7 +17,7 @@ use crate::common::tree::CollectTree as _;
 use crate::config::{Config, ConfigError};
 use crate::driver::{Groups, HostShare, Hosting, ServerEnv};
 use crate::handle::builder::Builder;
-use crate::handle::stores::{MountChecks, inspect_data_dir};
+use crate::handle::stores::{Location, MountChecks, inspect_data_dir};
 use crate::results::operations::StartError;
 use crate::runtime::{BoxFuture, Net, Runtime};
 use crate::storage::FileStoreConfig;
@@ -33,7 +33,7 @@ use crate::typed::Node;
 pub struct HostBuilder {
     runtime: Arc<dyn Runtime>,
     catalog: Builder<Node<Catalog>>,
-    location: Option<DataLocation>,
+    location: Option<Location>,
     mount: MountChecks,
     store_config: FileStoreConfig,
     transport: Option<Box<dyn Bind>>,
@@ -47,33 +47,6 @@ impl std::fmt::Debug for HostBuilder {
             .field("config", self.catalog.config())
             .field("kinds", &self.kinds)
             .finish_non_exhaustive()
-    }
-}
-
-enum DataLocation {
-    Directory(PathBuf),
-    Memory,
-}
-
-impl DataLocation {
-    /// Checks the mount, and opens the stores of all replicas.
-    async fn open(
-        self,
-        runtime: &Arc<dyn Runtime>,
-        mount: &MountChecks,
-        config: FileStoreConfig,
-    ) -> Result<(Stores, ServerEnv), StartError> {
-        match self {
-            Self::Directory(path) => {
-                let server = inspect_data_dir(runtime, &path, mount).await?;
-                let stores = Stores::in_directory(runtime, &path, config).await?;
-                Ok((stores, server))
-            }
-            Self::Memory => {
-                mount.check_unused()?;
-                Ok((Stores::Memory(Mutex::default()), ServerEnv::default()))
-            }
-        }
     }
 }
 
@@ -96,7 +69,7 @@ impl HostBuilder {
     /// directory of a single group.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.location = Some(DataLocation::Directory(path.into()));
+        self.location = Some(Location::Directory(path.into()));
         self
     }
 
@@ -118,7 +91,7 @@ impl HostBuilder {
     /// Stores the data in memory, for tests; see [`Builder::in_memory`].
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.location = Some(DataLocation::Memory);
+        self.location = Some(Location::Memory);
         self
     }
 
@@ -233,7 +206,7 @@ impl HostBuilder {
 
         // Prepare the stores, settings and limits that all groups share.
         let (stores, server_env) =
-            location.open(&self.runtime, &self.mount, self.store_config).await?;
+            open_stores(&self.runtime, location, &self.mount, self.store_config).await?;
         let kinds = by_name(self.kinds)?;
         let config = self.catalog.config().clone();
         let host_share = HostShare::new(config.max_pending_bytes, MAX_SNAPSHOTS);
@@ -292,6 +265,26 @@ impl HostBuilder {
 
     fn with(self, change: impl FnOnce(Builder<Node<Catalog>>) -> Builder<Node<Catalog>>) -> Self {
         Self { catalog: change(self.catalog), ..self }
+    }
+}
+
+/// Checks the mount, and opens the stores of all replicas.
+async fn open_stores(
+    runtime: &Arc<dyn Runtime>,
+    location: Location,
+    mount: &MountChecks,
+    config: FileStoreConfig,
+) -> Result<(Stores, ServerEnv), StartError> {
+    match location {
+        Location::Directory(path) => {
+            let server = inspect_data_dir(runtime, &path, mount).await?;
+            let stores = Stores::in_directory(runtime, &path, config).await?;
+            Ok((stores, server))
+        }
+        Location::Memory => {
+            mount.check_unused()?;
+            Ok((Stores::Memory(Mutex::default()), ServerEnv::default()))
+        }
     }
 }
 

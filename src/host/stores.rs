@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use crate::common::id::NodeId;
 use crate::common::lock::lock;
 use crate::common::tree::CollectTree as _;
+use crate::handle::stores::{retry_while_busy, subdirectory};
 use crate::results::operations::StartError;
 use crate::runtime::Runtime;
 use crate::storage::shared::{LogKey, SharedFiles, SharedLog};
@@ -38,32 +38,13 @@ impl Stores {
         path: &Path,
         config: FileStoreConfig,
     ) -> Result<Self, StartError> {
-        let deadline = runtime.now() + STOP_TIMEOUT;
-        loop {
-            match Self::open_files(runtime, path, config).await {
-                Ok(stores) => return Ok(stores),
-                Err(StorageError::Busy { .. }) if runtime.now() < deadline => {}
-                Err(source) => {
-                    return Err(StartError::DataDir { path: path.into(), source }.with_advice());
-                }
-            }
-            runtime.timer(runtime.now() + STOP_CHECK_INTERVAL).await;
-        }
-    }
-
-    async fn open_files(
-        runtime: &Arc<dyn Runtime>,
-        path: &Path,
-        config: FileStoreConfig,
-    ) -> Result<Self, StorageError> {
-        let files = |name: &str| {
-            let opened = runtime.directory(&path.join(name));
-            opened.map_err(StorageError::io("opening the data directory"))
+        let files = |name| subdirectory(&**runtime, path, name);
+        let open = || async move {
+            let log = SharedLog::open(files(LOG)?, config, Arc::clone(runtime)).await?;
+            let snapshots = SharedFiles::open(files(SNAPSHOTS)?).await?;
+            Ok(Self::Files { log, snapshots })
         };
-
-        let log = SharedLog::open(files(LOG)?, config, Arc::clone(runtime)).await?;
-        let snapshots = SharedFiles::open(files(SNAPSHOTS)?).await?;
-        Ok(Self::Files { log, snapshots })
+        retry_while_busy(&**runtime, path, open).await
     }
 
     /// Opens the stores of a replica, whose node does not run.
@@ -143,13 +124,11 @@ impl Stores {
     }
 }
 
-/// The time that a host may need to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
 #[cfg(test)]
 #[cfg(feature = "runtime-sim")]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::runtime::sim::Sim;
 
