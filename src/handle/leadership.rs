@@ -7,10 +7,9 @@ use futures::future::select;
 
 use super::Raft;
 use crate::common::id::NodeId;
-use crate::driver::{Call, Responder};
-use crate::error::{NoLeader, StopReason};
+use crate::driver::Call;
+use crate::error::StopReason;
 use crate::results::operations::TransferError;
-use crate::results::wire::Retry;
 
 impl Raft {
     /// Transfers leadership to the voter `to`. Returns when it leads.
@@ -23,23 +22,8 @@ impl Raft {
     /// See [`TransferError`].
     #[doc(alias("LeadershipTransfer", "RequestLeaderTransfer", "transfer_leader"))]
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), TransferError> {
-        let deadline = self.deadline();
-        let mut watch = self.watch();
-        loop {
-            self.shared().check_member()?;
-
-            let (responder, response) = Responder::local();
-            let call = Call::Transfer { to, responder, deadline };
-            let result = match self.send(call, |_| NoLeader::default().into()) {
-                Ok(()) => response.await.unwrap_or(Err(TransferError::Unknown)),
-                Err(error) => Err(error),
-            };
-
-            let may_retry = result.as_ref().is_err_and(|error| error.retry() == Retry::Automatic);
-            if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
-                return self.advise(result);
-            }
-        }
+        let call = |responder, deadline| Call::Transfer { to, responder, deadline };
+        self.call_leader(call, TransferError::retry, TransferError::Unknown).await
     }
 
     /// Runs `task` while this server leads the cluster. Returns when the node stops.

@@ -1,10 +1,8 @@
 //! Membership changes.
 
 use super::Raft;
-use crate::driver::{Call, ChangeRequest, Responder};
-use crate::error::NoLeader;
+use crate::driver::{Call, ChangeRequest};
 use crate::membership::{Change, ChangeOptions, Intent, Membership, MembershipError};
-use crate::results::wire::Retry;
 
 impl Raft {
     /// Changes the membership. Returns the new membership when it is in force.
@@ -121,24 +119,11 @@ impl Raft {
             return Err(MembershipError::TooLarge);
         }
 
-        let deadline = self.deadline();
-        let mut watch = self.watch();
-        loop {
-            self.shared().check_member()?;
-
-            let (responder, response) = Responder::local();
+        let call = |responder, deadline| {
             let intent = Intent::Plain(change.clone());
             let request = ChangeRequest { intent, options, responder, deadline };
-            let call = Call::Change(Box::new(request));
-            let result = match self.send(call, |_| NoLeader::default().into()) {
-                Ok(()) => response.await.unwrap_or(Err(MembershipError::Unknown)),
-                Err(error) => Err(error),
-            };
-
-            let may_retry = result.as_ref().is_err_and(|error| error.retry() == Retry::Automatic);
-            if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
-                return self.advise(result);
-            }
-        }
+            Call::Change(Box::new(request))
+        };
+        self.call_leader(call, MembershipError::retry, MembershipError::Unknown).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub(crate) mod any_error;
 #[cfg(feature = "backup")]
@@ -39,8 +39,9 @@ pub use self::peers::Peers;
 use self::reads::LastRead;
 use crate::common::id::NodeId;
 use crate::driver::{Call, Events, NodeState, Rejected, Responder, SharedNode, StatusWatch};
-use crate::error::StopReason;
+use crate::error::{MayLackLeader, NoLeader, Removed, StopReason};
 use crate::results::status::Status;
+use crate::results::wire::Retry;
 use crate::runtime::{Net, Runtime, Timer};
 use crate::state::sessions::SessionLimits;
 use crate::transport::{Transport, TransportStats};
@@ -196,6 +197,39 @@ impl Raft {
         let (responder, response) = Responder::local();
         self.send(call(responder), overloaded)?;
         response.await.unwrap_or_else(|_| Err(self.stop_reason().into()))
+    }
+
+    /// Passes a call for the leader to the node, and returns its result. Repeats the call until the
+    /// request timeout while `retry` returns [`Retry::Automatic`] for its error.
+    ///
+    /// `call` receives the deadline of the request. `unknown` is the error if the node does not
+    /// respond.
+    async fn call_leader<T, E>(
+        &self,
+        call: impl Fn(Responder<Result<T, E>>, Instant) -> Call,
+        retry: fn(&E) -> Retry,
+        unknown: E,
+    ) -> Result<T, E>
+    where
+        E: Clone + From<NoLeader> + From<Removed> + From<StopReason> + MayLackLeader,
+    {
+        let deadline = self.deadline();
+        let mut watch = self.watch();
+        loop {
+            self.shared().check_member()?;
+
+            let (responder, response) = Responder::local();
+            let result = match self.send(call(responder, deadline), |_| NoLeader::default().into())
+            {
+                Ok(()) => response.await.unwrap_or_else(|_| Err(unknown.clone())),
+                Err(error) => Err(error),
+            };
+
+            let may_retry = result.as_ref().is_err_and(|error| retry(error) == Retry::Automatic);
+            if !may_retry || !self.wait_for_change(&mut watch, deadline).await {
+                return self.advise(result);
+            }
+        }
     }
 
     /// Passes a call to the node. `overloaded` returns the error if too many calls are pending. Its
