@@ -4,14 +4,12 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::Raft;
-use super::commands::TimeLimit;
 use crate::common::version::Version;
 use crate::driver::{InternalEntry, Plan};
 use crate::results::comparison::Comparison;
 use crate::results::operations::{ProposeError, ReadError};
 use crate::results::status::Status;
 use crate::runtime::LONGEST;
-use crate::storage::EntryKind;
 
 impl Raft {
     /// [Compares](crate::guide::divergence) the states of all members now, which they otherwise do
@@ -33,9 +31,7 @@ impl Raft {
 
         let began = self.runtime().now();
         let plan = Plan::new(&self.node_state().membership, self.runtime().wall_clock());
-        let entry = InternalEntry::CompareStates { plan }.encode();
-        let response = self.send_entry(EntryKind::System, entry, TimeLimit::UntilCommitted)?;
-        let at = self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))?.position();
+        let at = self.propose_long(&InternalEntry::CompareStates { plan }).await?.position();
 
         // A later comparison may replace this one, and is just as good.
         let result = |status: &Status| status.comparison.clone().filter(|newest| newest.at >= at);

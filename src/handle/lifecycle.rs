@@ -313,20 +313,6 @@ impl Raft {
         let _ = self.shared().calls.push(Call::Wake);
     }
 
-    /// Proposes an internal entry, and waits until this server has applied it.
-    #[cfg(all(feature = "storage-file", feature = "typed"))]
-    pub(crate) async fn propose_internal(
-        &self,
-        entry: &driver::InternalEntry,
-    ) -> Result<crate::Applied, crate::ProposeError> {
-        use super::commands::TimeLimit;
-        use crate::storage::EntryKind;
-
-        let response =
-            self.send_entry(EntryKind::System, entry.encode(), TimeLimit::UntilApplied)?;
-        response.await.unwrap_or(Err(crate::ProposeError::Unknown))
-    }
-
     /// Appends commands if this server leads, and its log ends at the position `last`. Returns the
     /// new end, which is not committed yet.
     #[cfg(all(feature = "storage-file", feature = "typed"))]

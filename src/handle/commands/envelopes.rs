@@ -72,7 +72,7 @@ impl Raft {
             return only(Detached::new(&self.handle.runtime, propose).await);
         }
 
-        let response = self.send_entry(kind, envelope, TimeLimit::UntilCommitted)?;
+        let response = self.send_entry(kind, envelope, TimeLimit::UntilCommitted, None)?;
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 

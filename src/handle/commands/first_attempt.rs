@@ -58,7 +58,7 @@ impl Raft {
 
         let entry = encode_command(numbered.id(), &command);
         let deadline = Some(numbered.deadline);
-        let stage = match self.send_entry_until(kind, entry, TimeLimit::UntilApplied, deadline) {
+        let stage = match self.send_entry(kind, entry, TimeLimit::UntilApplied, deadline) {
             Ok(response) => Stage::FirstAttempt(Attempt { command, numbered, response }),
             Err(error) => {
                 let first = FirstResult { numbered, result: Err(error) };

@@ -21,7 +21,7 @@ pub use self::client_session::Session;
 pub(super) use self::envelopes::Envelopes;
 pub(super) use self::own_session::OwnSession;
 use self::results::only;
-pub(super) use self::send::TimeLimit;
+use self::send::TimeLimit;
 use super::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::state::sessions::COMMAND_HEAD_BYTES;
@@ -57,7 +57,7 @@ impl Raft {
             return self.propose_exactly_once(session, kind, command).await;
         }
 
-        let response = self.send_entry(kind, command, TimeLimit::UntilApplied)?;
+        let response = self.send_entry(kind, command, TimeLimit::UntilApplied, None)?;
         self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 

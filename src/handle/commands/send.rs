@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use crate::common::oneshot::Receiver;
 use crate::config::COMMAND_OVERHEAD_BYTES;
-use crate::driver::{Call, Presence, ProposeCaller, Responder};
+use crate::driver::{Call, InternalEntry, Presence, ProposeCaller, Responder};
 use crate::handle::Raft;
 use crate::results::operations::{Applied, ProposeError};
 use crate::storage::EntryKind;
 
 /// The step that an entry must reach before its request times out.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(in crate::handle) enum TimeLimit {
+pub(super) enum TimeLimit {
     /// This server must have applied the entry.
     UntilApplied,
     /// The entry must be committed. The state machine may then need any time for this entry, or
@@ -22,20 +22,33 @@ pub(in crate::handle) enum TimeLimit {
 }
 
 impl Raft {
-    /// Passes a command or an internal entry to the node, and returns the receiver of the response.
-    /// If the runtime shuts down, the receiver gets no response, and the outcome is unknown.
-    pub(in crate::handle) fn send_entry(
+    /// Proposes an internal entry, and waits until this server has applied it.
+    #[cfg(any(feature = "backup", all(feature = "storage-file", feature = "typed")))]
+    pub(crate) async fn propose_internal(
         &self,
-        kind: EntryKind,
-        command: Bytes,
-        time_limit: TimeLimit,
-    ) -> Result<Receiver<Result<Applied, ProposeError>>, ProposeError> {
-        self.send_entry_until(kind, command, time_limit, None)
+        entry: &InternalEntry,
+    ) -> Result<Applied, ProposeError> {
+        let response =
+            self.send_entry(EntryKind::System, entry.encode(), TimeLimit::UntilApplied, None)?;
+        response.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Passes a proposal to the node, and returns the receiver of its result. `deadline` replaces
-    /// the request timeout, and `time_limit` says whether it also covers applying the entry.
-    pub(super) fn send_entry_until(
+    /// Proposes an internal entry, and waits as long as the state machine needs to apply it.
+    pub(in crate::handle) async fn propose_long(
+        &self,
+        entry: &InternalEntry,
+    ) -> Result<Applied, ProposeError> {
+        let response =
+            self.send_entry(EntryKind::System, entry.encode(), TimeLimit::UntilCommitted, None)?;
+        self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
+    }
+
+    /// Passes a command or an internal entry to the node, and returns the receiver of the response.
+    /// If the runtime shuts down, the receiver gets no response, and the outcome is unknown.
+    ///
+    /// `deadline` replaces the request timeout, and `time_limit` says whether it also covers
+    /// applying the entry.
+    pub(super) fn send_entry(
         &self,
         kind: EntryKind,
         command: Bytes,

@@ -10,7 +10,6 @@ use futures::stream::{self, Stream, TryStreamExt as _};
 mod reception;
 
 use self::reception::Reception;
-use super::commands::TimeLimit;
 use super::{Peers, Raft};
 use crate::backup::archive::ArchiveReader;
 use crate::backup::{ArchiveError, RestoreError};
@@ -18,7 +17,6 @@ use crate::common::id::LogId;
 use crate::driver::{Call, EFFECTIVE, FeatureCall, InternalEntry, Responder};
 use crate::results::operations::{Applied, ProposeError};
 use crate::runtime::ByteReader;
-use crate::storage::EntryKind;
 
 impl Raft {
     /// Replaces the state of the running cluster by that of a backup. Returns the position in the
@@ -76,10 +74,7 @@ impl Raft {
         if replaced.is_err() {
             // If the cancellation fails too, the leader ends the upload after a timeout.
             let cancel = InternalEntry::Cancel { upload: Some(upload) };
-            let sent = self.send_entry(EntryKind::System, cancel.encode(), TimeLimit::UntilApplied);
-            if let Ok(response) = sent {
-                let _ = response.await;
-            }
+            let _ = self.propose_internal(&cancel).await;
         }
         replaced
     }
@@ -162,13 +157,6 @@ impl Raft {
                 Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Proposes an internal entry, and waits as long as the state machine needs to apply it.
-    async fn propose_long(&self, entry: &InternalEntry) -> Result<Applied, ProposeError> {
-        let response =
-            self.send_entry(EntryKind::System, entry.encode(), TimeLimit::UntilCommitted)?;
-        self.advise(response.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 }
 
