@@ -1,15 +1,12 @@
 //! Writes backups of a running cluster.
 
-use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use futures::future::try_join_all;
-use futures::io::{AsyncRead, AsyncWrite};
-use futures::lock::OwnedMutexGuard;
+use futures::io::AsyncWrite;
 
 use super::Raft;
+use super::guarded_reader::GuardedReader;
 use crate::backup::{BackupError, archive};
 use crate::common::id::LogId;
 use crate::driver::{Call, Export};
@@ -101,7 +98,9 @@ impl Raft {
                     let Ok(readers) = <[ByteReader; N]>::try_from(readers) else {
                         unreachable!("each call has returned a reader");
                     };
-                    let hold_turn = |reader| Box::pin(InTurn { reader, _turn: turn.clone() }) as _;
+                    // If this backup has the turn, its readers keep other backups waiting.
+                    let hold_turn =
+                        |reader| Box::pin(GuardedReader { reader, _guard: turn.clone() }) as _;
                     return Ok((meta, readers.map(hold_turn)));
                 }
                 // A newer snapshot may have replaced this one, so retry.
@@ -109,21 +108,5 @@ impl Raft {
                 Err(error) => return Err(error.into()),
             }
         }
-    }
-}
-
-/// A reader of the state, which keeps other backups waiting if it has the turn.
-struct InTurn {
-    reader: ByteReader,
-    _turn: Option<Arc<OwnedMutexGuard<()>>>,
-}
-
-impl AsyncRead for InTurn {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        self.reader.as_mut().poll_read(cx, into)
     }
 }

@@ -13,6 +13,8 @@ mod cleanup;
 mod commands;
 mod comparison;
 mod database_space;
+#[cfg(feature = "backup")]
+mod guarded_reader;
 mod leadership;
 mod lifecycle;
 mod may_stop;

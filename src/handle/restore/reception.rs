@@ -4,23 +4,22 @@
 //! file, a slow client or a corrupt archive would cause an outage for a restore that fails.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use futures::io::{AsyncRead, AsyncWriteExt as _};
+use futures::io::AsyncWriteExt as _;
 
 use crate::backup::RestoreError;
 use crate::backup::archive::ArchiveReader;
 use crate::common::error_chain::Chain;
 use crate::driver::Call;
 use crate::handle::Raft;
+use crate::handle::guarded_reader::GuardedReader;
 use crate::results::event::EventKind;
 use crate::results::operations::ProposeError;
 use crate::results::status::RestoreStep;
-use crate::runtime::ByteReader;
 use crate::storage::{SnapshotMeta, SnapshotSink, StorageError};
 
 /// A restore that has begun on this server. If it is dropped before the upload through the log has
@@ -34,10 +33,7 @@ pub(super) struct Reception<'a> {
 }
 
 /// The verified state of a backup. Dropping it discards its file.
-pub(super) struct ReceivedState {
-    reader: ByteReader,
-    _file: Box<dyn SnapshotSink>,
-}
+type ReceivedState = GuardedReader<Box<dyn SnapshotSink>>;
 
 impl<'a> Reception<'a> {
     /// Creates the file for a backup whose state has `size_bytes`. Returns `None` if it does not
@@ -102,16 +98,6 @@ impl Drop for Reception<'_> {
     }
 }
 
-impl AsyncRead for ReceivedState {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        self.reader.as_mut().poll_read(cx, into)
-    }
-}
-
 /// Returns whether the disk has space for all copies of a state of `size_bytes`.
 async fn has_space(raft: &Raft, size_bytes: u64) -> bool {
     let shared = raft.shared();
@@ -139,7 +125,7 @@ async fn copy(
 
     let reader = file.read_back(0).await?;
     let unsupported = || StorageError::io(STORING)(io::ErrorKind::Unsupported.into());
-    Ok(ReceivedState { reader: reader.ok_or_else(unsupported)?, _file: file })
+    Ok(ReceivedState { reader: reader.ok_or_else(unsupported)?, _guard: file })
 }
 
 /// The copies of the state that must fit: the temporary file, and the two that the restore itself
