@@ -69,7 +69,7 @@ impl Peers {
     /// Returns the active version, without the cost of a whole status.
     #[must_use]
     pub fn version(&self) -> Version {
-        self.raft.with_state(|node| node.membership.version())
+        self.raft.active_version()
     }
 
     /// Returns whether envelopes and this version of the application are active, or will be soon,

@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Raft;
-#[cfg(all(feature = "storage-file", feature = "typed"))]
-use crate::common::version::Version;
 use crate::error::{NoLeader, Removed, StopReason};
 use crate::results::operations::{Freshness, ReadError};
 
@@ -28,11 +26,6 @@ impl End {
 impl Raft {
     pub(crate) fn max_command_bytes(&self) -> usize {
         self.shared().max_command_bytes
-    }
-
-    #[cfg(all(feature = "storage-file", feature = "typed"))]
-    pub(crate) fn active_version(&self) -> Version {
-        self.with_state(|node| node.membership.version())
     }
 
     /// Waits until this server applies no further commands, and returns the reason. Unlike a

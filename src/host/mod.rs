@@ -209,13 +209,7 @@ impl Host {
 
     /// Rejects further commands in all groups, and waits until none is pending.
     pub(crate) async fn drain(&self) {
-        let mut drains = Vec::new();
-        for replica in self.shared().replicas().values() {
-            if let Some(running) = replica.running() {
-                drains.push(running.raft.drain());
-            }
-        }
-
+        let drains: Vec<_> = self.shared().running_nodes().iter().map(Raft::drain).collect();
         for drained in drains {
             drained.await;
         }

@@ -18,7 +18,6 @@ use crate::common::tree::CollectTree as _;
 use crate::common::version::Version;
 use crate::driver::NodeState;
 use crate::error::StopReason;
-use crate::handle::Raft;
 use crate::results::operations::{Freshness, ReadError};
 use crate::runtime::LONGEST;
 use crate::storage::shared::LogKey;
@@ -110,11 +109,7 @@ async fn stop_groups(shared: &SharedHost) {
         shared.work.wait_and_clear().await;
     }
 
-    let running: Vec<Raft> = shared
-        .replicas()
-        .values()
-        .filter_map(|replica| Some(replica.running()?.raft.clone()))
-        .collect();
+    let running = shared.running_nodes();
     let stopping = stream::iter(running).for_each_concurrent(MAX_STOPPING, |raft| async move {
         // The host reports only its own failure.
         let _ = raft.shutdown().await;
@@ -445,7 +440,7 @@ impl SharedHost {
     /// Keeps an automatic `place`, which was derived from `plan`, from undoing a later
     /// `Host::place`. Returns it unchanged while the cluster has an older data version.
     pub(super) fn as_repair(&self, place: CatalogCommand, plan: &GroupPlan) -> CatalogCommand {
-        let version = self.catalog.raft().with_state(|node| node.membership.version());
+        let version = self.catalog.raft().active_version();
         match place {
             CatalogCommand::Place { group, .. } if version.includes(Version::WITH_EXACT_VALUES) => {
                 CatalogCommand::Repair { group, placed_at: plan.placed_at, place: Box::new(place) }

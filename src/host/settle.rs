@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::catalog::{CatalogCommand, GroupPlan, PlannedReplica};
+use super::placement;
 use super::shared::SharedHost;
 use crate::common::id::{GroupId, NodeId};
 use crate::common::lock::lock;
@@ -184,8 +185,7 @@ impl SharedHost {
         group: &GroupPlan,
         replicas: Vec<PlannedReplica>,
     ) -> bool {
-        let token = group.token.clone();
-        let place = CatalogCommand::Place { group: number.0, token, replicas, size: group.size };
+        let place = placement::place(number.0, group, replicas);
         matches!(self.change_catalog(&self.as_repair(place, group)).await, Ok(Ok(())))
     }
 

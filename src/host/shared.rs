@@ -237,12 +237,17 @@ impl SharedHost {
         lock(&self.servers).get(&id).cloned().unwrap_or_else(|| Member::voter(id, id.to_string()))
     }
 
+    /// Returns the nodes of all running replicas.
+    pub(super) fn running_nodes(&self) -> Vec<Raft> {
+        let replicas = self.replicas();
+        let running = replicas.values().filter_map(OpenReplica::running);
+        running.map(|running| running.raft.clone()).collect()
+    }
+
     /// Wakes all sleeping nodes, because another server has failed or returned, for example.
     pub(super) fn wake_groups(&self) {
-        for replica in self.replicas().values() {
-            if let HostState::Running(running) = &replica.state {
-                running.raft.wake();
-            }
+        for raft in self.running_nodes() {
+            raft.wake();
         }
     }
 

@@ -42,13 +42,7 @@ pub(super) struct Waiting(Mutex<BTreeMap<u64, Vec<GroupCaller>>>);
 struct GroupCaller {
     goal: Goal,
     deadline: Instant,
-    sender: oneshot::Sender<WaitOutcome>,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum WaitOutcome {
-    GoalReached,
-    GroupRemoved,
+    sender: oneshot::Sender<Result<(), GroupError>>,
 }
 
 impl SharedHost {
@@ -67,8 +61,7 @@ impl SharedHost {
         self.work.set();
 
         match raft.until(deadline, receiver).await {
-            Some(Ok(WaitOutcome::GoalReached)) => Ok(()),
-            Some(Ok(WaitOutcome::GroupRemoved)) => Err(GroupError::NotFound { group }),
+            Some(Ok(result)) => result,
             Some(Err(_)) if self.is_stopping() => Err(ReadError::from(StopReason::Shutdown).into()),
             Some(Err(_)) | None => Err(GroupError::Pending { group }),
         }
@@ -89,7 +82,7 @@ impl SharedHost {
         waiting.retain(|number, callers| {
             let Some(group) = groups.get(number) else {
                 for caller in callers.drain(..) {
-                    caller.sender.send(WaitOutcome::GroupRemoved);
+                    caller.sender.send(Err(GroupError::NotFound { group: GroupId(*number) }));
                 }
                 return false;
             };
@@ -97,7 +90,7 @@ impl SharedHost {
             // Callers also wait until this server has tried to open its own replica.
             if !self.is_opening(group) {
                 for caller in callers.extract_if(.., |caller| caller.goal.is_reached_by(group)) {
-                    caller.sender.send(WaitOutcome::GoalReached);
+                    caller.sender.send(Ok(()));
                 }
             }
 

@@ -24,7 +24,7 @@ impl Raft {
 
     /// Like [`ensure_version`](Self::ensure_version), but also for kontiki's own data.
     pub(crate) async fn ensure_versions(&self, needs: Version) -> Result<(), ProposeError> {
-        let is_active = || self.with_state(|node| node.membership.version().includes(needs));
+        let is_active = || self.active_version().includes(needs);
         if is_active() {
             return Ok(());
         }
@@ -37,11 +37,16 @@ impl Raft {
         while !is_active() {
             let may_become_active = self.with_state(|node| may_support(&node.membership, needs));
             if !may_become_active || !self.wait_for_change(&mut watch, deadline).await {
-                let active = self.with_state(|node| node.membership.version());
+                let active = self.active_version();
                 return Err(ProposeError::NotYet { needs: needs.max(active), active });
             }
         }
         Ok(())
+    }
+
+    /// Returns the version that the cluster uses, as far as this server knows.
+    pub(crate) fn active_version(&self) -> Version {
+        self.with_state(|node| node.membership.version())
     }
 }
 

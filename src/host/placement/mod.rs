@@ -162,7 +162,11 @@ fn needs_replicas(group: &GroupPlan, load: &Load) -> bool {
     has_lost_some || can_grow
 }
 
-fn place(number: u64, group: &GroupPlan, replicas: Vec<PlannedReplica>) -> CatalogCommand {
+pub(super) fn place(
+    number: u64,
+    group: &GroupPlan,
+    replicas: Vec<PlannedReplica>,
+) -> CatalogCommand {
     CatalogCommand::Place { group: number, token: group.token.clone(), replicas, size: group.size }
 }
 
