@@ -221,8 +221,8 @@ impl Raft {
             self.shared().check_member()?;
 
             let (responder, response) = Responder::local();
-            let result = match self.send(call(responder, deadline), |_| NoLeader::default().into())
-            {
+            let call = call(responder, deadline);
+            let result = match self.send(call, |_| NoLeader::default().into()) {
                 Ok(()) => response.await.unwrap_or_else(|_| Err(unknown.clone())),
                 Err(error) => Err(error),
             };

@@ -123,16 +123,16 @@ impl StoreOptions {
         let config = self.file_config.unwrap_or_default();
         let has_log = self.log.is_some();
         let has_snapshots = self.snapshots.is_some();
+
+        let files = |name| subdirectory(runtime, path, name);
         let open = || async move {
             let log = match has_log {
                 true => None,
-                false => Some(FileLogStore::open(subdirectory(runtime, path, LOG)?, config).await?),
+                false => Some(FileLogStore::open(files(LOG)?, config).await?),
             };
             let snapshots = match has_snapshots {
                 true => None,
-                false => {
-                    Some(FileSnapshotStore::open(subdirectory(runtime, path, SNAPSHOTS)?).await?)
-                }
+                false => Some(FileSnapshotStore::open(files(SNAPSHOTS)?).await?),
             };
             Ok((log, snapshots))
         };
