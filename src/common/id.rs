@@ -26,18 +26,6 @@ impl NodeId {
         Ok(Self(Uuid::from_bytes(bytes)))
     }
 
-    /// Creates a version 4 UUID from two random numbers.
-    #[must_use]
-    pub fn from_random(high: u64, low: u64) -> Self {
-        Self(random_uuid(high, low))
-    }
-
-    /// Returns the 16 bytes.
-    #[must_use]
-    pub fn to_bytes(self) -> [u8; 16] {
-        self.0.into_bytes()
-    }
-
     /// Returns the first eight bytes as a number, which identifies this server in the consensus
     /// engine. Never zero.
     #[must_use]
@@ -55,13 +43,7 @@ impl NodeId {
 /// id as 1, because no server can have the id 0.
 impl From<u64> for NodeId {
     fn from(number: u64) -> Self {
-        Self(Uuid::from_bytes((u128::from(number.max(1)) << 64).to_be_bytes()))
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        Self(Uuid::from_u64_pair(number.max(1), 0))
     }
 }
 
@@ -126,7 +108,7 @@ impl ClusterId {
 pub struct SessionId(Uuid);
 
 /// Implements the ids that can be any UUID.
-macro_rules! uuids {
+macro_rules! any_uuids {
     ($($id:ident),+) => {$(
         impl $id {
             /// Creates an id from 16 bytes.
@@ -134,7 +116,25 @@ macro_rules! uuids {
             pub fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(Uuid::from_bytes(bytes))
             }
+        }
 
+        impl FromStr for $id {
+            type Err = InvalidId;
+
+            fn from_str(text: &str) -> Result<Self, InvalidId> {
+                parse_uuid(text).map(Self)
+            }
+        }
+    )+};
+}
+
+any_uuids!(ClusterId, SessionId);
+
+/// Implements what all ids with a UUID have in common. With serde, an id is encoded as the text
+/// that it prints, in every format.
+macro_rules! uuids {
+    ($($id:ident),+) => {$(
+        impl $id {
             /// Creates a version 4 UUID from two random numbers.
             #[must_use]
             pub fn from_random(high: u64, low: u64) -> Self {
@@ -154,21 +154,6 @@ macro_rules! uuids {
             }
         }
 
-        impl FromStr for $id {
-            type Err = InvalidId;
-
-            fn from_str(text: &str) -> Result<Self, InvalidId> {
-                parse_uuid(text).map(Self)
-            }
-        }
-    )+};
-}
-
-uuids!(ClusterId, SessionId);
-
-/// Encodes ids as the text that they print, in every format.
-macro_rules! serde_as_text {
-    ($($id:ident),+) => {$(
         #[cfg(feature = "typed")]
         impl serde::Serialize for $id {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
@@ -185,7 +170,7 @@ macro_rules! serde_as_text {
     )+};
 }
 
-serde_as_text!(ClusterId, NodeId, SessionId);
+uuids!(ClusterId, NodeId, SessionId);
 
 /// Identifies a Raft group, for clusters that run several groups. 0 if there is only one.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
