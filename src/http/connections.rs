@@ -12,6 +12,7 @@ use super::ServerConfig;
 use super::request_clock::RequestClock;
 
 /// The open connections, by number. The task of a connection closes it when it is missing here.
+#[derive(Default)]
 pub(super) struct Connections {
     config: ServerConfig,
     ordinary: BTreeMap<u64, Connection>,
@@ -61,12 +62,7 @@ pub(super) struct Admitted {
 
 impl Connections {
     pub(super) fn new(config: ServerConfig) -> Self {
-        Self {
-            config,
-            ordinary: BTreeMap::new(),
-            clients: BTreeMap::new(),
-            reserve: BTreeMap::new(),
-        }
+        Self { config, ..Self::default() }
     }
 
     /// Adds a connection. Returns `None` if there is no room.

@@ -7,7 +7,7 @@ use std::io;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -172,12 +172,12 @@ impl fmt::Debug for Server {
     }
 }
 
-impl ServerState {
-    /// Returns the waker of the connection that was replaced. The caller must wake it after
-    /// releasing the lock.
-    fn take_evicted(&mut self, admitted: Option<Admitted>) -> Option<Waker> {
-        let number = admitted?.evicted?;
-        self.wakers.remove(&number)
+/// Releases the lock, and then wakes the task of the connection that `admitted` has replaced.
+fn wake_evicted(mut state: MutexGuard<'_, ServerState>, admitted: Admitted) {
+    let waker = admitted.evicted.and_then(|number| state.wakers.remove(&number));
+    drop(state);
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
@@ -252,8 +252,7 @@ async fn accept(guard: RunningTask, mut listener: Box<dyn Listener>) {
             Some(Err(error)) => {
                 shared.warnings.accept_failed(&error);
                 // An immediate retry would probably fail too.
-                let pause = shared.runtime.timer(shared.runtime.now() + ACCEPT_PAUSE);
-                pause.await;
+                shared.start_timer(ACCEPT_PAUSE).await;
             }
             None => return,
         }
@@ -317,11 +316,7 @@ impl SharedServer {
         let admitted = state.connections.open(number, client_host, clock.clone())?;
         state.running += 1;
 
-        let evicted_waker = state.take_evicted(Some(admitted));
-        drop(state);
-        if let Some(waker) = evicted_waker {
-            waker.wake();
-        }
+        wake_evicted(state, admitted);
         Some((number, admitted))
     }
 
@@ -345,8 +340,7 @@ impl SharedServer {
             }
 
             // Create the timer only if the handshake has to wait.
-            let start = || self.runtime.timer(self.runtime.now() + self.config.header_timeout);
-            let timer = timer.get_or_insert_with(start);
+            let timer = timer.get_or_insert_with(|| self.start_timer(self.config.header_timeout));
             timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
         })
         .await
@@ -371,8 +365,7 @@ impl SharedServer {
         });
         let mut connection = self.hyper_builder(clock).serve_connection(io, service);
 
-        let mut first_request_timer =
-            if is_reserved { Some(self.start_first_request_timer()) } else { None };
+        let mut first_request_timer = is_reserved.then(|| self.start_timer(RESERVE_HEADER_TIMEOUT));
 
         // Drive hyper until the connection is evicted (`Close`). When the server shuts down
         // (`Finish`), let hyper complete the current request.
@@ -424,11 +417,6 @@ impl SharedServer {
         }
     }
 
-    /// Starts the timer that limits how long a connection may occupy the reserve without a request.
-    fn start_first_request_timer(&self) -> Pin<Box<dyn Timer>> {
-        self.runtime.timer(self.runtime.now() + RESERVE_HEADER_TIMEOUT)
-    }
-
     /// Closes a connection on which hyper has finished with `result`.
     ///
     /// Closing with unread input would reset the connection, and may lose the response. So the rest
@@ -470,6 +458,10 @@ impl SharedServer {
         });
         request.extensions_mut().insert(from.clone());
         request
+    }
+
+    fn start_timer(&self, duration: Duration) -> Pin<Box<dyn Timer>> {
+        self.runtime.timer(self.runtime.now() + duration)
     }
 
     fn stall_timeout(&self) -> StallTimeout {
@@ -545,13 +537,9 @@ impl SharedServer {
     /// Returns `None` if the request must be rejected.
     fn register_request(&self, number: u64, purpose: Purpose) -> Option<Admitted> {
         let mut state = lock(&self.state);
-        let admitted = state.connections.begin(number, purpose);
-        let evicted_waker = state.take_evicted(admitted);
-        drop(state);
-        if let Some(waker) = evicted_waker {
-            waker.wake();
-        }
-        admitted
+        let admitted = state.connections.begin(number, purpose)?;
+        wake_evicted(state, admitted);
+        Some(admitted)
     }
 
     /// Marks a connection as that of another server, if `response` shows that it is one.
@@ -585,7 +573,7 @@ impl SharedServer {
     /// Reads the rest of a rejected request until the client closes the connection. Otherwise, the
     /// system would reset the connection, and the client might report this instead of the response.
     async fn drain_input(&self, mut stream: BoxStream, number: u64) {
-        let mut timer = self.runtime.timer(self.runtime.now() + DISCARD_TIMEOUT);
+        let mut timer = self.start_timer(DISCARD_TIMEOUT);
         let mut buffer = vec![0; DISCARD_BUFFER];
         let mut remaining_bytes = MAX_DISCARDED_BYTES;
 
