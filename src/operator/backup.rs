@@ -1,6 +1,7 @@
 //! Backups over HTTP.
 
-use std::io;
+use std::collections::VecDeque;
+use std::io::{self, Read as _};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -99,7 +100,7 @@ struct TaskOutput {
 
 /// Written bytes that were not read yet. Accepts further ones only when it is empty.
 #[derive(Clone, Default)]
-struct Buffer(Arc<Mutex<Vec<u8>>>);
+struct Buffer(Arc<Mutex<VecDeque<u8>>>);
 
 impl AsyncRead for TaskOutput {
     fn poll_read(
@@ -112,7 +113,7 @@ impl AsyncRead for TaskOutput {
         }
 
         loop {
-            let read = self.buffer.read(into);
+            let read = lock(&self.buffer.0).read(into)?;
             if read > 0 {
                 return Poll::Ready(Ok(read));
             }
@@ -131,21 +132,13 @@ impl AsyncRead for TaskOutput {
 }
 
 impl Buffer {
-    fn read(&self, into: &mut [u8]) -> usize {
-        let mut bytes = lock(&self.0);
-        let len = bytes.len().min(into.len());
-        into[..len].copy_from_slice(&bytes[..len]);
-        bytes.drain(..len);
-        len
-    }
-
     fn poll_write(&self, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut buffer = lock(&self.0);
         if !buffer.is_empty() {
             // The reader polls the task again when it has read the buffer.
             return Poll::Pending;
         }
-        buffer.extend_from_slice(bytes);
+        buffer.extend(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 }
