@@ -349,7 +349,12 @@ impl fmt::Display for EventKind {
             Self::DiskSpace(space) => write!(f, "{space}"),
             Self::DiskStalled => f.write_str("the disk does not respond to a write of the log"),
             Self::DiskResponds => f.write_str("the disk responds again"),
-            Self::Elected { term, transferred_by } => write_election(f, *term, *transferred_by),
+            Self::Elected { term, transferred_by: None } => {
+                write!(f, "elected leader in term {term}, because no other leader responded")
+            }
+            Self::Elected { term, transferred_by: Some(old) } => {
+                write!(f, "elected leader in term {term}, because {old} transferred its leadership")
+            }
             Self::Following { term, leader } => {
                 write!(f, "following {leader}, the leader of term {term}")
             }
@@ -431,14 +436,6 @@ impl fmt::Display for EventKind {
 
 fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-fn write_election(f: &mut fmt::Formatter<'_>, term: u64, by: Option<NodeId>) -> fmt::Result {
-    write!(f, "elected leader in term {term}, because ")?;
-    match by {
-        None => f.write_str("no other leader responded"),
-        Some(old) => write!(f, "{old} transferred its leadership"),
-    }
 }
 
 fn lost_quorum(silent: &str) -> String {

@@ -36,7 +36,7 @@ impl Detail {
             server: NodeId::from_bytes(id).ok(),
             number: Some(number),
             current_role: Some(if number == 0 { Role::Learner } else { Role::Voter }),
-            step: PackedStep(number).unpack(),
+            step: unpack_step(number),
             versions: Some(versions),
             text: Some(String::from_utf8_lossy(&bytes).into_owned()),
         }
@@ -44,7 +44,7 @@ impl Detail {
 
     pub(super) fn encode(self) -> Bytes {
         let role = self.current_role.map(|role| role as u64);
-        let step = self.step.map(|step| PackedStep::new(step).0);
+        let step = self.step.map(pack_step);
         let shared_number = self.number.or(role).or(step);
         let versions = self.versions.map(|error| (error.active, error.supported));
 
@@ -59,32 +59,28 @@ impl Detail {
 
 fields! { UnsupportedVersion { active, supported } }
 
-/// A [`LostDiskStep`] in one number: its tag in the lowest byte, and the remaining seconds of
+/// Packs a step into one number: its tag in the lowest byte, and the remaining seconds of
 /// [`LostDiskStep::Waiting`] in the other bytes. No step has the tag 0.
-struct PackedStep(u64);
+fn pack_step(step: LostDiskStep) -> u64 {
+    let seconds = match step {
+        LostDiskStep::Waiting { remaining } => remaining.as_secs().min(u64::MAX >> 8),
+        _ => 0,
+    };
+    let tag = encode(&step)[0];
+    (seconds << 8) | u64::from(tag)
+}
 
-impl PackedStep {
-    fn new(step: LostDiskStep) -> Self {
-        let seconds = match step {
-            LostDiskStep::Waiting { remaining } => remaining.as_secs().min(u64::MAX >> 8),
-            _ => 0,
-        };
-        let tag = encode(&step)[0];
-        Self((seconds << 8) | u64::from(tag))
+fn unpack_step(packed: u64) -> Option<LostDiskStep> {
+    let tag = packed.to_le_bytes()[0];
+    let seconds = packed >> 8;
+
+    // The decoder expects a duration after the tag of `Waiting`, so append a placeholder.
+    let mut encoded = encode(&(tag, 0_u64));
+    let mut step = read(&mut encoded).ok()?;
+    if let LostDiskStep::Waiting { remaining } = &mut step {
+        *remaining = Duration::from_secs(seconds);
     }
-
-    fn unpack(self) -> Option<LostDiskStep> {
-        let tag = self.0.to_le_bytes()[0];
-        let seconds = self.0 >> 8;
-
-        // The decoder expects a duration after the tag of `Waiting`, so append a placeholder.
-        let mut encoded = encode(&(tag, 0_u64));
-        let mut step = read(&mut encoded).ok()?;
-        if let LostDiskStep::Waiting { remaining } = &mut step {
-            *remaining = Duration::from_secs(seconds);
-        }
-        Some(step)
-    }
+    Some(step)
 }
 
 /// The length of all values without the text.
