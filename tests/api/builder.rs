@@ -1,31 +1,16 @@
 //! Nodes that a builder starts, each on its own simulated machine.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use kontiki::runtime::sim::Sim;
 use kontiki::storage::{LogStore as _, MemoryLogStore, MemorySnapshotStore, SnapshotStore as _};
-use kontiki::transport::Bound;
 use kontiki::{Builder, Node, Role, StartError, StopReason};
-use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
+use crate::machines::{Machines, run};
 
-const LIMIT: Duration = Duration::from_secs(100);
-
-fn run<F>(test: impl FnOnce(Sim, Network) -> F)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let sim = Sim::new(1);
-    let network = Network::new(sim.process(0));
-    sim.run_until(10 * LIMIT, test(sim.clone(), network)).unwrap();
-}
-
-/// Returns the builder of server `n`.
-fn builder(sim: &Sim, network: &Network, n: u64) -> Builder<Node<Journal>> {
-    let transport = Bound::new(network.endpoint(address(n)), address(n));
-    Node::builder(sim.process(n), Journal::default()).transport(transport)
+/// Returns the builder of server `n`, without stores.
+fn builder(machines: &Machines, n: u64) -> Builder<Node<Journal>> {
+    Node::builder(machines.sim.process(n), Journal::default()).transport(machines.transport(n))
 }
 
 async fn write(node: &Node<Journal>) -> usize {
@@ -35,10 +20,10 @@ async fn write(node: &Node<Journal>) -> usize {
 /// A fixed id usually needs a new token for each cluster.
 #[test]
 fn single_server_may_have_a_fixed_id() {
-    run(|sim, network| async move {
+    run(|machines| async move {
         let mut clusters = Vec::new();
         for _ in 0..2 {
-            let node = builder(&sim, &network, 1).in_memory().single_server();
+            let node = builder(&machines, 1).in_memory().single_server();
             let node = node.configure(|config| config.id = Some(1.into())).start().await.unwrap();
             clusters.push(node.raft().status().cluster);
             node.shutdown().await.unwrap();
@@ -49,9 +34,9 @@ fn single_server_may_have_a_fixed_id() {
 
 #[test]
 fn each_store_can_be_replaced_alone() {
-    run(|sim, network| async move {
+    run(|machines| async move {
         let (log, snapshots) = (MemoryLogStore::new(), MemorySnapshotStore::new());
-        let server = |n| builder(&sim, &network, n).data_dir("data").single_server();
+        let server = |n| builder(&machines, n).data_dir("data").single_server();
         for writes in 1..=2 {
             let own_log = server(1).log_store(Box::new(log.clone()));
             let own_snapshots = server(2).snapshot_store(Arc::new(snapshots.clone()));
@@ -68,8 +53,8 @@ fn each_store_can_be_replaced_alone() {
 
 #[test]
 fn own_stores_need_no_directory() {
-    run(|sim, network| async move {
-        let node = builder(&sim, &network, 1)
+    run(|machines| async move {
+        let node = builder(&machines, 1)
             .log_store(Box::new(MemoryLogStore::new()))
             .snapshot_store(Arc::new(MemorySnapshotStore::new()))
             .single_server();
@@ -80,8 +65,8 @@ fn own_stores_need_no_directory() {
 /// P50.
 #[test]
 fn contradictory_settings_are_rejected() {
-    run(|sim, network| async move {
-        let server = || builder(&sim, &network, 1);
+    run(|machines| async move {
+        let server = || builder(&machines, 1);
         let single = || server().in_memory().single_server();
         for (invalid, field) in [
             (single().cluster([address(2)]), "cluster"),
@@ -96,9 +81,8 @@ fn contradictory_settings_are_rejected() {
 
 #[test]
 fn node_without_a_state_leads_until_it_stops() {
-    run(|sim, network| async move {
-        let transport = Bound::new(network.endpoint(address(1)), address(1));
-        let node = Node::builder(sim.process(1), ()).transport(transport);
+    run(|machines| async move {
+        let node = Node::builder(machines.sim.process(1), ()).transport(machines.transport(1));
         let node = node.in_memory().single_server().start().await.unwrap();
         let (sender, terms) = std::sync::mpsc::channel();
         let leading = node.lead(|leadership| {

@@ -10,9 +10,11 @@ use fastrand::Rng;
 use futures::io::Cursor;
 use kontiki::runtime::Runtime;
 use kontiki::runtime::sim::Sim;
-use kontiki::transport::Bound;
 use kontiki::{Freshness, LogId, Node, Publish, ReadError, State, SubscriptionError};
 use kontiki_transport_memory::Network;
+
+use crate::harness::address;
+use crate::machines::Machines;
 
 /// A chain of numbers. Each link depends on all commands before it.
 #[derive(Clone, Debug, Default, serde::Deserialize, serde::Serialize)]
@@ -155,20 +157,15 @@ impl World {
 
 /// A cluster with subscribers and waiting callers.
 struct Test {
-    sim: Sim,
-    network: Network,
+    machines: Machines,
     world: Arc<World>,
     rng: Rng,
 }
 
-fn address(n: u64) -> String {
-    format!("server-{n}")
-}
-
-async fn start(sim: &Sim, network: &Network, n: u64) -> Node<Links> {
-    let node = Node::builder(sim.process(n), Links::default())
+async fn start(machines: &Machines, n: u64) -> Node<Links> {
+    let node = Node::builder(machines.sim.process(n), Links::default())
         .data_dir("data")
-        .transport(Bound::new(network.endpoint(address(n)), address(n)))
+        .transport(machines.transport(n))
         .cluster(SERVERS.map(address))
         .configure(|config| {
             config.snapshot_after_entries = 30;
@@ -181,14 +178,14 @@ async fn start(sim: &Sim, network: &Network, n: u64) -> Node<Links> {
 
 impl Test {
     async fn new(sim: Sim, seed: u64) -> Self {
-        let (runtime, network) = (sim.process(0), Network::new(sim.process(0)));
+        let machines = Machines { sim: sim.clone(), network: Network::new(sim.process(0)) };
         let mut nodes = BTreeMap::new();
         for n in SERVERS {
-            nodes.insert(n, start(&sim, &network, n).await);
+            nodes.insert(n, start(&machines, n).await);
         }
         nodes[&1].ready(Duration::from_secs(60)).await.unwrap();
         let world = Arc::new(World {
-            runtime,
+            runtime: sim.process(0),
             nodes: Mutex::new(nodes),
             copies: Mutex::default(),
             waits: Mutex::default(),
@@ -206,7 +203,7 @@ impl Test {
         }
         let checked = Arc::clone(&world);
         sim.process(0).spawn(Box::pin(async move { checked.check_waits().await }));
-        Self { sim, network, world, rng: Rng::with_seed(seed) }
+        Self { machines, world, rng: Rng::with_seed(seed) }
     }
 
     /// Proposes commands on any server. Some fail because of the faults.
@@ -219,7 +216,7 @@ impl Test {
     }
 
     async fn restart(&mut self, n: u64) {
-        let node = start(&self.sim, &self.network, n).await;
+        let node = start(&self.machines, n).await;
         self.world.nodes.lock().unwrap().insert(n, node);
     }
 
@@ -229,18 +226,18 @@ impl Test {
         let raft = self.world.node(n).raft().clone();
         match self.rng.u8(0..5) {
             0 => {
-                self.sim.kill(n);
+                self.machines.sim.kill(n);
                 self.write(count).await;
                 self.restart(n).await;
             }
             1 => {
-                self.sim.exit(n);
+                self.machines.sim.exit(n);
                 self.restart(n).await;
             }
             2 => {
-                self.network.isolate(&address(n));
+                self.machines.network.isolate(&address(n));
                 self.write(count).await;
-                self.network.heal();
+                self.machines.network.heal();
             }
             3 => drop(raft.transfer_leadership(raft.id()).await),
             _ => {

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use http::StatusCode;
-use kontiki::host::{Host, Kind};
+use kontiki::host::Kind;
 use kontiki::http::{Body, Handler as _};
 use kontiki::operator::{AllowAll, ApiConfig, OperatorApi};
-use kontiki::transport::Bound;
 use kontiki::{Change, GroupId, Health, Node, Status};
 
 use crate::harness::address;
@@ -49,10 +48,8 @@ fn ttl_survives_the_loss_of_a_server_right_after_the_readiness_probe() {
 fn ttl_of_a_group_survives_the_loss_of_a_server_right_after_ready() {
     run(|machines| async move {
         let start = async |n| {
-            let transport = Bound::new(machines.network.endpoint(address(n)), address(n));
-            let builder = Host::builder(machines.sim.process(n))
-                .transport(transport)
-                .data_dir("data")
+            let builder = machines
+                .host_builder(n)
                 .kind(Kind::new("keys", |_| Keys::default()))
                 .cluster((1..=3).map(address));
             builder.start().await.unwrap()

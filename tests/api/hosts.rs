@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use kontiki::host::{GroupError, GroupStatus, Host, HostBuilder, Kind, ReplicaState};
-use kontiki::runtime::sim::Sim;
+use kontiki::runtime::Runtime as _;
 use kontiki::storage::{FileStoreConfig, StorageError};
-use kontiki::transport::Bound;
 use kontiki::{Change, GroupId, Health, LogId, Node, NodeId, StartError, State};
-use kontiki_transport_memory::Network;
 
 use crate::harness::{Journal, address};
-use crate::machines::assert_servers_end;
+use crate::machines::{LIMIT, Machines, run_with_seed};
 
 #[cfg(feature = "slow-tests")]
 mod isolation;
@@ -29,8 +27,6 @@ mod servers;
 mod tasks;
 mod threads;
 
-const LIMIT: Duration = Duration::from_secs(100);
-
 /// Another state than [`Journal`].
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Counter(u64);
@@ -45,39 +41,30 @@ impl State for Counter {
     }
 }
 
-/// Machines that run a host.
-struct Machines {
-    sim: Sim,
-    network: Network,
-}
-
 impl Machines {
     /// Returns the builder of the host on server `n` of three.
-    fn builder(&self, n: u64) -> HostBuilder {
-        let transport = Bound::new(self.network.endpoint(address(n)), address(n));
-        Host::builder(self.sim.process(n))
-            .data_dir("data")
+    fn host(&self, n: u64) -> HostBuilder {
+        self.host_builder(n)
             // The simulated disk would fill 64 MiB of memory at each start.
             .store_config(FileStoreConfig { segment_bytes: 1 << 20 })
-            .transport(transport)
             .cluster((1..=3).map(address))
             .kind(Kind::new("journal", |_| Journal::default()))
             .kind(Kind::new("counter", |group: GroupId| Counter(group.0)).replicas(1))
     }
 
-    async fn start(&self, n: u64) -> Host {
-        let host = self.builder(n).start().await.unwrap();
+    async fn start_host(&self, n: u64) -> Host {
+        let host = self.host(n).start().await.unwrap();
         host.ready(LIMIT).await.unwrap();
         host
     }
 
-    async fn start_all(&self, servers: u64) -> Vec<Host> {
-        join_all((1..=servers).map(|n| self.start(n))).await
+    async fn start_hosts(&self, servers: u64) -> Vec<Host> {
+        join_all((1..=servers).map(|n| self.start_host(n))).await
     }
 
     /// Stops a server without warning, and waits until other ones lead its groups. Commands in
     /// between would have an unknown outcome.
-    async fn kill(&self, n: u64, id: NodeId, others: &[Host]) {
+    async fn kill_host(&self, n: u64, id: NodeId, others: &[Host]) {
         self.sim.kill(n);
         let has_leader = |leader: Option<NodeId>| leader.is_some_and(|leader| leader != id);
         let is_served = |host: &Host| {
@@ -87,16 +74,9 @@ impl Machines {
         self.until(|| others.iter().all(is_served)).await;
     }
 
-    async fn pause(&self, time: Duration) {
-        use kontiki::runtime::Runtime as _;
-        let process = self.sim.process(0);
-        process.timer(process.now() + time).await;
-    }
-
     /// Waits until a condition is satisfied.
     #[track_caller]
     fn until(&self, condition: impl Fn() -> bool) -> impl Future<Output = ()> {
-        use kontiki::runtime::Runtime as _;
         let (process, caller) = (self.sim.process(0), std::panic::Location::caller());
         async move {
             let end = process.now() + LIMIT;
@@ -112,10 +92,7 @@ fn run<F>(test: impl FnOnce(Machines) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let sim = Sim::new(7);
-    let network = Network::new(sim.process(0));
-    sim.run_until(100 * LIMIT, test(Machines { sim: sim.clone(), network })).unwrap();
-    assert_servers_end(&sim);
+    run_with_seed(7, test);
 }
 
 fn status(host: &Host, group: u64) -> GroupStatus {
@@ -143,7 +120,7 @@ async fn open(host: &Host, group: u64) -> Node<Journal> {
 #[test]
 fn each_group_has_its_own_state_on_all_servers() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         try_join_all((1..=10).map(|n| hosts[0].create(GroupId(n), "journal"))).await.unwrap();
         for group in 1..=10 {
             for host in &hosts {
@@ -168,16 +145,16 @@ fn each_group_has_its_own_state_on_all_servers() {
 #[test]
 fn restarted_host_continues_with_its_groups() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         try_join_all((1..=5).map(|n| hosts[0].create(GroupId(n), "journal"))).await.unwrap();
         for group in 1..=5 {
             write(&hosts[0], group, "before").await;
         }
-        machines.kill(1, hosts[0].raft().id(), &hosts[1..]).await;
+        machines.kill_host(1, hosts[0].raft().id(), &hosts[1..]).await;
         for group in 1..=5 {
             assert_eq!(write(&hosts[1], group, "meanwhile").await, 2);
         }
-        let restarted = machines.start(1).await;
+        let restarted = machines.start_host(1).await;
         for group in 1..=5 {
             let journal = open(&restarted, group).await;
             journal.ready(LIMIT).await.unwrap();
@@ -200,17 +177,17 @@ fn restarted_host_continues_with_its_groups() {
 #[test]
 fn server_that_was_off_learns_of_a_removal() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].create(GroupId(1), "journal").await.unwrap();
         assert_eq!(write(&hosts[2], 1, "old").await, 1);
-        machines.kill(3, hosts[2].raft().id(), &hosts[..2]).await;
+        machines.kill_host(3, hosts[2].raft().id(), &hosts[..2]).await;
         hosts[0].remove(GroupId(1)).await.unwrap();
         let error = hosts[0].node::<Journal>(GroupId(1)).unwrap_err();
         assert!(matches!(error, GroupError::NotFound { .. }), "{error}");
         // The new group has the same number, but nothing of the old state.
         hosts[1].create(GroupId(1), "journal").await.unwrap();
         assert_eq!(write(&hosts[0], 1, "new").await, 1);
-        let restarted = machines.start(3).await;
+        let restarted = machines.start_host(3).await;
         let journal = open(&restarted, 1).await;
         journal.ready(LIMIT).await.unwrap();
         assert_eq!(journal.read(|journal| journal.0.clone()).await.unwrap(), ["new"]);
@@ -221,11 +198,11 @@ fn server_that_was_off_learns_of_a_removal() {
 #[test]
 fn starting_host_does_not_deny_existing_groups() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].create(GroupId(1), "journal").await.unwrap();
-        machines.kill(3, hosts[2].raft().id(), &hosts[..2]).await;
+        machines.kill_host(3, hosts[2].raft().id(), &hosts[..2]).await;
         hosts[0].create(GroupId(2), "journal").await.unwrap();
-        let host = machines.builder(3).start().await.unwrap();
+        let host = machines.host(3).start().await.unwrap();
         for group in [1, 2].map(GroupId) {
             while let Err(error) = host.node::<Journal>(group) {
                 assert!(matches!(error, GroupError::NotOpen { .. }), "{error}");
@@ -249,7 +226,7 @@ fn restarted_host_does_not_open_deleted_replicas() {
                 opened.fetch_add(1, Ordering::Relaxed);
                 Counter::default()
             });
-            machines.builder(4).cluster([""; 0]).single_server().kind(kind)
+            machines.host(4).cluster([""; 0]).single_server().kind(kind)
         };
         let host = builder().start().await.unwrap();
         host.ready(LIMIT).await.unwrap();
@@ -269,7 +246,7 @@ fn restarted_host_does_not_open_deleted_replicas() {
 #[test]
 fn group_moves_to_another_server() {
     run(|machines| async move {
-        let hosts = machines.start_all(4).await;
+        let hosts = machines.start_hosts(4).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         hosts[0].create_on(GroupId(9), "journal", &ids[..3]).await.unwrap();
         assert_eq!(write(&hosts[0], 9, "first").await, 1);
@@ -290,11 +267,11 @@ fn group_moves_to_another_server() {
 #[test]
 fn removed_server_leaves_all_groups() {
     run(|machines| async move {
-        let hosts = machines.start_all(4).await;
+        let hosts = machines.start_hosts(4).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         let create = |n| hosts[0].create_on(GroupId(n), "journal", &ids[..3]);
         try_join_all((1..=4).map(create)).await.unwrap();
-        machines.kill(1, ids[0], &hosts[1..3]).await;
+        machines.kill_host(1, ids[0], &hosts[1..3]).await;
         hosts[1].raft().change_membership(Change::Remove(ids[0])).await.unwrap();
         // This server may not know the change yet.
         machines.until(|| hosts[1].raft().status().membership.member(ids[0]).is_none()).await;
@@ -314,7 +291,7 @@ fn removed_server_leaves_all_groups() {
 #[test]
 fn idle_groups_sleep_until_a_request() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         try_join_all((1..=3).map(|n| hosts[0].create(GroupId(n), "journal"))).await.unwrap();
         assert_eq!(write(&hosts[0], 2, "a").await, 1);
         let all_sleep = |hosts: &[Host]| {
@@ -331,7 +308,7 @@ fn idle_groups_sleep_until_a_request() {
         assert_eq!(status(&hosts[1], 2).replica, running);
         machines.until(|| all_sleep(&hosts)).await;
         // Groups elect other leaders, and sleep again although a server is off.
-        machines.kill(1, hosts[0].raft().id(), &hosts[1..]).await;
+        machines.kill_host(1, hosts[0].raft().id(), &hosts[1..]).await;
         for group in 1..=3 {
             write(&hosts[1], group, "c").await;
         }
@@ -342,7 +319,7 @@ fn idle_groups_sleep_until_a_request() {
 #[test]
 fn invalid_operations_return_errors() {
     run(|machines| async move {
-        let host = machines.builder(4).cluster([""; 0]).single_server().start().await.unwrap();
+        let host = machines.host(4).cluster([""; 0]).single_server().start().await.unwrap();
         host.ready(LIMIT).await.unwrap();
         let group = GroupId(1);
         host.create(group, "counter").await.unwrap();
@@ -367,7 +344,7 @@ fn invalid_operations_return_errors() {
 #[test]
 fn shutdown_releases_the_directory_and_the_transport() {
     run(|machines| async move {
-        let start = || machines.builder(4).cluster([""; 0]).single_server().start();
+        let start = || machines.host(4).cluster([""; 0]).single_server().start();
         let host = start().await.unwrap();
         host.ready(LIMIT).await.unwrap();
         host.create(GroupId(1), "journal").await.unwrap();
@@ -384,22 +361,21 @@ fn shutdown_releases_the_directory_and_the_transport() {
 #[test]
 fn directories_of_a_host_and_of_one_group_are_not_mixed_up() {
     run(|machines| async move {
-        let host = machines.builder(4).cluster([""; 0]).single_server().start().await.unwrap();
+        let host = machines.host(4).cluster([""; 0]).single_server().start().await.unwrap();
         host.shutdown().await.unwrap();
         let node = || {
-            let transport = Bound::new(machines.network.endpoint(address(4)), address(4));
             let node = Node::builder(machines.sim.process(4), Journal::default());
-            node.transport(transport).single_server()
+            node.transport(machines.transport(4)).single_server()
         };
         let error = node().data_dir("data").start().await.unwrap_err();
         assert!(matches!(error, StartError::DataDir { source: StorageError::DataOfHost, .. }));
         node().data_dir("single").start().await.unwrap().shutdown().await.unwrap();
-        let host = machines.builder(4).cluster([""; 0]).single_server().data_dir("single");
+        let host = machines.host(4).cluster([""; 0]).single_server().data_dir("single");
         let error = host.start().await.unwrap_err();
         assert!(matches!(error, StartError::DataDir { source: StorageError::DataOfNode, .. }));
         // Both directories are still usable.
         node().data_dir("single").start().await.unwrap().shutdown().await.unwrap();
-        machines.builder(4).cluster([""; 0]).single_server().start().await.unwrap();
+        machines.host(4).cluster([""; 0]).single_server().start().await.unwrap();
     });
 }
 
@@ -407,7 +383,7 @@ fn directories_of_a_host_and_of_one_group_are_not_mixed_up() {
 #[test]
 fn command_is_applied_once_although_its_leader_fails() {
     run(|machines| async move {
-        let hosts = (1..=3).map(|n| machines.builder(n).exactly_once().start());
+        let hosts = (1..=3).map(|n| machines.host(n).exactly_once().start());
         let hosts = try_join_all(hosts).await.unwrap();
         try_join_all(hosts.iter().map(|host| host.ready(LIMIT))).await.unwrap();
         let servers: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();

@@ -1,12 +1,15 @@
-//! Simulated machines on which builders start nodes with any state.
+//! Simulated machines on which builders start nodes and hosts with any state.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki::host::{Host, HostBuilder};
+use kontiki::recovery::StoppedServer;
 use kontiki::runtime::Runtime as _;
 use kontiki::runtime::sim::Sim;
-use kontiki::storage::FileStoreConfig;
+use kontiki::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig};
 use kontiki::transport::Bound;
 use kontiki::{Builder, Member, Node, Raft, State};
 use kontiki_transport_memory::Network;
@@ -39,7 +42,7 @@ where
 }
 
 /// Asserts that no task of a server remains after a test has dropped all its handles.
-pub(crate) fn assert_servers_end(sim: &Sim) {
+fn assert_servers_end(sim: &Sim) {
     // Machine 9 runs the proxy of some tests.
     const MACHINES: RangeInclusive<u64> = 1..=8;
 
@@ -65,7 +68,7 @@ impl Machines {
     /// Returns the builder of server `n`, without a cluster.
     pub(crate) fn builder<S: State>(&self, n: u64, state: S) -> Builder<Node<S>> {
         Node::builder(self.sim.process(n), state)
-            .transport(Bound::new(self.network.endpoint(address(n)), address(n)))
+            .transport(self.transport(n))
             .data_dir("data")
             .store_config(FileStoreConfig { segment_bytes: 1 << 20 })
             .exactly_once()
@@ -74,6 +77,15 @@ impl Machines {
     /// Returns the builder of server `n` of three.
     pub(crate) fn member<S: State>(&self, n: u64, state: S) -> Builder<Node<S>> {
         self.builder(n, state).cluster((1..=3).map(address))
+    }
+
+    /// Returns the builder of a host on server `n`, without a cluster and without kinds of groups.
+    pub(crate) fn host_builder(&self, n: u64) -> HostBuilder {
+        Host::builder(self.sim.process(n)).transport(self.transport(n)).data_dir("data")
+    }
+
+    pub(crate) fn transport(&self, n: u64) -> Bound {
+        Bound::new(self.network.endpoint(address(n)), address(n))
     }
 
     pub(crate) async fn single<S: State>(&self, state: S) -> Node<S> {
@@ -103,6 +115,14 @@ impl Machines {
         }
         nodes[0].may_stop(LIMIT).await.unwrap();
         nodes
+    }
+
+    /// Opens the data of server `n`, which must not be running.
+    pub(crate) async fn stopped(&self, n: u64, config: FileStoreConfig) -> StoppedServer {
+        let process = self.sim.process(n);
+        let log = FileLogStore::open(process.files("data/log"), config).await.unwrap();
+        let snapshots = FileSnapshotStore::open(process.files("data/snapshots")).await.unwrap();
+        StoppedServer::new(Box::new(log), Arc::new(snapshots)).await.unwrap()
     }
 
     /// Copies the data directory of server `n` to the directory `image`.

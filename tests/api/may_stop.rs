@@ -9,7 +9,6 @@ use async_trait::async_trait;
 use futures::future::{join, join_all};
 use kontiki::host::{Host, Kind, ReplicaState};
 use kontiki::storage::FileStoreConfig;
-use kontiki::transport::Bound;
 use kontiki::witness::{MemoryWitness, Witness};
 use kontiki::{Bytes, Change, GroupId, Health, MayStopError, Member, Node, Status, WitnessStatus};
 
@@ -313,11 +312,10 @@ async fn start_host(machines: &Machines, n: u64) -> Host {
 }
 
 async fn start_without_waiting(machines: &Machines, n: u64) -> Host {
-    let builder = Host::builder(machines.sim.process(n))
-        .data_dir("data")
+    let builder = machines
+        .host_builder(n)
         .name(format!("n{n}"))
         .store_config(FileStoreConfig { segment_bytes: 1 << 20 })
-        .transport(Bound::new(machines.network.endpoint(address(n)), address(n)))
         .cluster((1..=5).map(address))
         .kind(Kind::new("journal", |_| Journal::default()));
     builder.start().await.unwrap()

@@ -1,14 +1,10 @@
 //! The first start after a disaster recovery, in which the server skips ahead.
 
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, select};
 use futures::io::Cursor;
-use kontiki::recovery::StoppedServer;
-use kontiki::runtime::Runtime as _;
-use kontiki::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig};
+use kontiki::storage::FileStoreConfig;
 use kontiki::{ClusterId, LogId, Membership, Node, RestoreStep, State};
 
 use crate::machines::{LIMIT, Machines, SECOND, run, run_with_seed, start};
@@ -50,11 +46,7 @@ async fn recover_first(machines: &Machines, nodes: Vec<Node<Positions>>) -> Posi
     let state = nodes[0].read_stale(Positions::clone);
     join_all(nodes.into_iter().map(Node::shutdown)).await;
 
-    let files = |name| machines.sim.process(1).directory(Path::new(name)).unwrap();
-    let config = FileStoreConfig { segment_bytes: 1 << 20 };
-    let log = FileLogStore::open(files("data/log"), config).await.unwrap();
-    let snapshots = FileSnapshotStore::open(files("data/snapshots")).await.unwrap();
-    let stopped = StoppedServer::new(Box::new(log), Arc::new(snapshots)).await.unwrap();
+    let stopped = machines.stopped(1, FileStoreConfig { segment_bytes: 1 << 20 }).await;
     stopped.recover(ClusterId::from_random(1, 2)).await.unwrap();
     state
 }

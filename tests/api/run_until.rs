@@ -4,10 +4,8 @@ use std::future::pending;
 
 use futures::future::join;
 use kontiki::host::Kind;
-use kontiki::transport::Bound;
 use kontiki::{GroupId, Health, Host, StopReason};
 
-use crate::harness::address;
 use crate::machines::{LIMIT, Machines, SECOND, run};
 
 #[test]
@@ -53,11 +51,8 @@ fn host_runs_until_the_signal_or_a_failure() {
 }
 
 async fn start_host(machines: &Machines) -> Host {
-    let builder = Host::builder(machines.sim.process(1))
-        .data_dir("data")
-        .transport(Bound::new(machines.network.endpoint(address(1)), address(1)))
-        .single_server()
-        .kind(Kind::new("empty", |_| ()).replicas(1));
+    let builder =
+        machines.host_builder(1).single_server().kind(Kind::new("empty", |_| ()).replicas(1));
     let host = builder.start().await.unwrap();
     host.ready(LIMIT).await.unwrap();
     host

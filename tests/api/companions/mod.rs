@@ -9,7 +9,6 @@ use futures::future::join_all;
 use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use kontiki::runtime::ByteReader;
 use kontiki::storage::{FileStoreConfig, SnapshotMeta};
-use kontiki::transport::Bound;
 use kontiki::{
     BoxResult, Builder, Command, Companion, LocalFailure, Peers, Raft, Snapshot, StateMachine,
 };
@@ -181,7 +180,7 @@ impl Server {
 fn builder(machines: &Machines, n: u64, database: Database) -> Builder<Server> {
     let database = Arc::new(database);
     Raft::builder(machines.sim.process(n), Box::new(Machine(Arc::clone(&database))))
-        .transport(Bound::new(machines.network.endpoint(address(n)), address(n)))
+        .transport(machines.transport(n))
         .data_dir("data")
         .store_config(FileStoreConfig { segment_bytes: 1 << 20 })
         .map(|raft| Server { raft, database })

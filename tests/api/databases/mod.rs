@@ -9,11 +9,10 @@ use futures::future::select;
 use futures::io::Cursor;
 use futures::stream::pending;
 use futures::{AsyncReadExt as _, TryStreamExt as _};
-use kontiki::host::{Host, Kind};
+use kontiki::host::Kind;
 use kontiki::recovery::{self, StoppedServer};
 use kontiki::runtime::{FileOp, Files as _, OpenMode};
 use kontiki::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig};
-use kontiki::transport::Bound;
 use kontiki::{
     Builder, ClusterId, Config, DatabaseMismatch, FormationProblem, GroupId, JoinError, LogId,
     ProposeError, Raft, StartError, StopReason,
@@ -44,7 +43,7 @@ impl Machines {
     fn with(&self, n: u64, database: &Database) -> Builder<Raft> {
         self.sim.kill(n);
         let builder = Raft::builder(self.sim.process(n), database.machine())
-            .transport(Bound::new(self.network.endpoint(address(n)), address(n)))
+            .transport(self.transport(n))
             .data_dir("data")
             .store_config(STORE)
             .exactly_once()
@@ -448,9 +447,8 @@ fn sleeping_group_keeps_its_log_and_can_move() {
         let (databases, mut hosts) = ([(); 2].map(|()| Database::default()), Vec::new());
         for (n, database) in (1..).zip(databases.clone()) {
             let kind = Kind::state_machine("database", move |_, _| database.machine());
-            let host = Host::builder(machines.sim.process(n))
-                .transport(Bound::new(machines.network.endpoint(address(n)), address(n)))
-                .data_dir("data")
+            let host = machines
+                .host_builder(n)
                 .store_config(STORE)
                 .kind(kind.replicas(1).configure(configure))
                 .cluster([1, 2].map(address));

@@ -1,10 +1,7 @@
 //! A supervisor restarts a server that has stopped with `DataLoss`.
 
-use std::sync::Arc;
-
 use kontiki::recovery::StoppedServer;
 use kontiki::runtime::{FileOp, Files as _};
-use kontiki::storage::{FileLogStore, FileSnapshotStore};
 use kontiki::{ClusterId, GroupId, StopReason};
 
 use super::{STORE, Server, group, read, refusal, write};
@@ -29,10 +26,7 @@ async fn set_back(machines: &Machines, servers: &[u64]) {
 
 async fn inspect(machines: &Machines, n: u64) -> StoppedServer {
     machines.sim.exit(n);
-    let files = |name| machines.sim.process(n).files(name);
-    let log = FileLogStore::open(files("data/log"), STORE).await.unwrap();
-    let snapshots = FileSnapshotStore::open(files("data/snapshots")).await.unwrap();
-    StoppedServer::new(Box::new(log), Arc::new(snapshots)).await.unwrap()
+    machines.stopped(n, STORE).await
 }
 
 #[test]

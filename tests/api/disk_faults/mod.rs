@@ -6,7 +6,6 @@ use futures::future::join_all;
 use kontiki::host::{Host, HostBuilder, Kind};
 use kontiki::runtime::{FileOp, Files as _, OpenMode};
 use kontiki::storage::FileStoreConfig;
-use kontiki::transport::Bound;
 use kontiki::{Builder, Chain, Config, EventKind, GroupId, LogId, Node, ProposeError, Raft, State};
 
 use crate::harness::address;
@@ -82,11 +81,7 @@ impl Machines {
 
     fn host_without_list(&self, n: u64) -> HostBuilder {
         self.sim.exit(n);
-        Host::builder(self.sim.process(n))
-            .data_dir("data")
-            .store_config(STORE)
-            .transport(Bound::new(self.network.endpoint(address(n)), address(n)))
-            .kind(Kind::new("notes", |_| Notes::default()))
+        self.host_builder(n).store_config(STORE).kind(Kind::new("notes", |_| Notes::default()))
     }
 
     /// Starts three hosts with the groups 1 and 2.

@@ -77,7 +77,7 @@ async fn start(machines: &Machines) -> (Vec<Host>, Vec<NodeId>, Vec<Arc<Behaviou
     let start = |(n, behaviour): (u64, &Arc<Behaviour>)| {
         let machine = Machine(Arc::clone(behaviour), machines.sim.process(n));
         let kind = Kind::state_machine("own", move |_, _| Box::new(machine.clone()));
-        let builder = machines.builder(n).kind(kind);
+        let builder = machines.host(n).kind(kind);
         async move {
             let host = builder.configure(|config| config.limit_memory(1 << 20)).start().await;
             let host = host.unwrap();
@@ -172,7 +172,7 @@ fn only_snapshots_that_hang_exceed_the_limit() {
 fn files_in_use_are_removed_later() {
     run(|machines| async move {
         let start = async || {
-            let builder = machines.builder(1).cluster([""; 0]).single_server();
+            let builder = machines.host(1).cluster([""; 0]).single_server();
             let builder = builder.store_config(FileStoreConfig { segment_bytes: 4096 });
             let host = builder.configure(|config| config.trailing_entries = 0).start().await;
             let host = host.unwrap();
@@ -224,7 +224,7 @@ fn lost_server_is_not_replaced_while_another_replica_of_its_group_has_failed() {
             hosts[failed].group(GroupId(1)).unwrap().shutdown().await.unwrap();
             machines.sim.kill(3);
             machines.sim.remove_directory(3, "data");
-            let _empty = machines.builder(3).start().await.unwrap();
+            let _empty = machines.host(3).start().await.unwrap();
             machines.pause(3 * LIMIT / 2).await;
             assert!(catalog.status().membership.member(ids[2]).is_some());
 

@@ -28,7 +28,7 @@ async fn lines(host: &Host, group: u64) -> Vec<String> {
 #[test]
 fn remaining_server_recovers_all_groups() {
     run(|machines| async move {
-        let mut hosts = machines.start_all(3).await;
+        let mut hosts = machines.start_hosts(3).await;
         try_join_all((1..=5).map(|n| hosts[0].create(GroupId(n), "journal"))).await.unwrap();
         for group in 1..=5 {
             // This server responds only when the command is on its own disk.
@@ -42,14 +42,14 @@ fn remaining_server_recovers_all_groups() {
         data.recover(ClusterId::from_random(7, 7)).await.unwrap();
         data.close().await;
 
-        let host = machines.start(1).await;
+        let host = machines.start_host(1).await;
         assert_ne!(host.raft().status().cluster, old);
         for group in 1..=5 {
             assert_eq!(write(&host, group, "after").await, 2);
         }
         // The other servers return with empty disks, and get replicas.
         for n in 2..=3 {
-            let new = machines.builder(n).data_dir("new").start().await.unwrap();
+            let new = machines.host(n).data_dir("new").start().await.unwrap();
             new.ready(LIMIT).await.unwrap();
             hosts[n as usize - 2] = new;
         }
@@ -57,7 +57,7 @@ fn remaining_server_recovers_all_groups() {
             |group| status(&host, group).is_settled && status(&host, group).servers.len() == 3;
         let voters = || host.raft().status().membership.voters().count();
         machines.until(|| voters() == 3 && (1..=5).all(is_complete)).await;
-        machines.kill(1, host.raft().id(), &hosts).await;
+        machines.kill_host(1, host.raft().id(), &hosts).await;
         for group in 1..=5 {
             assert_eq!(lines(&hosts[0], group).await, ["before", "after"]);
         }
@@ -78,7 +78,7 @@ fn recovered_group_replaces_its_remaining_replicas() {
 /// Recovers a group that has replicas on these of five servers. The last two servers are lost.
 fn recover_one_group(servers: &'static [usize]) {
     run(|machines| async move {
-        let mut hosts = machines.start_all(5).await;
+        let mut hosts = machines.start_hosts(5).await;
         let voters = |host: &Host| host.raft().status().membership.voters().count();
         machines.until(|| voters(&hosts[0]) == 5).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
@@ -102,7 +102,7 @@ fn recover_one_group(servers: &'static [usize]) {
         data.group(GroupId(9)).await.unwrap().recover(new).await.unwrap();
         data.close().await;
 
-        let host = machines.start(1).await;
+        let host = machines.start_host(1).await;
         for group in [8, 9] {
             assert_eq!(write(&host, group, "after").await, 2);
         }
@@ -122,7 +122,7 @@ fn recover_one_group(servers: &'static [usize]) {
 #[test]
 fn group_that_is_recovered_while_it_moves_settles_without_a_free_server() {
     run(|machines| async move {
-        let mut hosts = machines.start_all(6).await;
+        let mut hosts = machines.start_hosts(6).await;
         machines.until(|| hosts[0].raft().status().membership.voters().count() == 6).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         for id in &ids[3..] {
@@ -141,7 +141,7 @@ fn group_that_is_recovered_while_it_moves_settles_without_a_free_server() {
         data.group(GroupId(9)).await.unwrap().recover(ClusterId::from_random(7, 7)).await.unwrap();
         data.close().await;
 
-        let host = machines.start(1).await;
+        let host = machines.start_host(1).await;
         assert_eq!(write(&host, 9, "after").await, 2);
         machines.until(|| status(&host, 9).is_settled && status(&host, 9).servers.len() == 3).await;
         assert_eq!(lines(&hosts[0], 9).await, ["before", "after"]);
@@ -153,7 +153,7 @@ fn group_that_is_recovered_while_it_moves_settles_without_a_free_server() {
 #[test]
 fn groups_return_if_their_new_server_is_removed_and_none_is_free() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         for group in 1..=4 {
             let servers = if group < 3 { [ids[0], ids[1]] } else { [ids[1], ids[0]] };
@@ -190,7 +190,7 @@ async fn copy(machines: &Machines, from: u64, to: u64, directory: &str) {
 #[test]
 fn all_groups_are_saved_and_restored_in_a_new_cluster() {
     run(|machines| async move {
-        let hosts = machines.start_all(4).await;
+        let hosts = machines.start_hosts(4).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         for group in 1..=6 {
             let servers = if group < 4 { &ids[..3] } else { &ids[1..] };
@@ -215,7 +215,7 @@ fn all_groups_are_saved_and_restored_in_a_new_cluster() {
 
         let mut hosts = Vec::new();
         for n in 1..=4 {
-            hosts.push(machines.builder(n).data_dir("new").start().await.unwrap());
+            hosts.push(machines.host(n).data_dir("new").start().await.unwrap());
         }
         for host in &hosts {
             host.ready(LIMIT).await.unwrap();
@@ -243,7 +243,7 @@ fn restored_groups_skip_ahead_of_the_old_cluster() {
             write(host, group, "a line").await;
             host.group(GroupId(group)).unwrap().status().last
         };
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         let mut used = Vec::new();
         for group in [1, 2] {
             hosts[0].create(GroupId(group), "journal").await.unwrap();
@@ -252,7 +252,7 @@ fn restored_groups_skip_ahead_of_the_old_cluster() {
         assert_eq!(hosts[0].backup("backup").await.unwrap().done.len(), 2);
         try_join_all(hosts.into_iter().map(Host::shutdown)).await.unwrap();
 
-        let starts = (1..=3).map(|n| machines.builder(n).data_dir("new").start());
+        let starts = (1..=3).map(|n| machines.host(n).data_dir("new").start());
         let hosts = try_join_all(starts).await.unwrap();
         hosts[0].ready(LIMIT).await.unwrap();
         // Applications often create their groups at each start.
@@ -273,7 +273,7 @@ fn restored_groups_skip_ahead_of_the_old_cluster() {
 fn interrupted_restore_of_a_group_is_repeated() {
     for step in 0..40 {
         run(|machines| async move {
-            let hosts = machines.start_all(3).await;
+            let hosts = machines.start_hosts(3).await;
             hosts[0].create(GroupId(1), "journal").await.unwrap();
             write(&hosts[0], 1, "kept").await;
             assert_eq!(hosts[0].backup("backup").await.unwrap().done.len(), 1);
@@ -297,7 +297,7 @@ fn interrupted_restore_of_a_group_is_repeated() {
 #[test]
 fn failed_backup_leaves_no_unfinished_file() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].create(GroupId(1), "journal").await.unwrap();
         let files = machines.sim.process(1).files("backup");
         // Too little for the list, and then for the group.

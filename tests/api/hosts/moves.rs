@@ -15,7 +15,7 @@ const GROUP: GroupId = GroupId(1);
 
 /// Moves a group with one line from server 1 to server 2, and returns `millis` after the beginning.
 async fn begin_move(machines: &Machines, millis: u64) -> Vec<Host> {
-    let hosts = machines.start_all(3).await;
+    let hosts = machines.start_hosts(3).await;
     let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
     hosts[0].create_on(GROUP, "journal", &ids[..1]).await.unwrap();
     write(&hosts[0], 1, "acknowledged").await;
@@ -51,11 +51,11 @@ fn moving_group_can_be_recovered_at_every_moment() {
             assert!(last.is_some(), "no server has the data after {millis} ms");
             data.recover(ClusterId::from_random(7, 7)).await.unwrap();
             data.close().await;
-            let host = machines.start(n).await;
+            let host = machines.start_host(n).await;
             let lines = open(&host, 1).await.read(|journal| journal.0.clone()).await.unwrap();
             assert_eq!(lines, ["acknowledged"], "after {millis} ms");
             // A group cannot return to a server that it leaves, so the move needs another one.
-            let new = machines.builder(4).cluster([address(n)]).start().await.unwrap();
+            let new = machines.host(4).cluster([address(n)]).start().await.unwrap();
             new.ready(LIMIT).await.unwrap();
             machines.until(|| status(&host, 1).is_settled).await;
         });
@@ -80,7 +80,7 @@ fn moving_group_is_saved_or_reported() {
 #[test]
 fn backup_at_a_lagging_server_reports_new_groups() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         let others = [0, 2].map(|at| hosts[at].raft().id());
         machines.network.isolate(&address(2));
         let leader = || hosts[0].raft().status().leader;
@@ -99,7 +99,7 @@ fn backup_at_a_lagging_server_reports_new_groups() {
 fn groups_grow_while_their_leaders_are_spread() {
     for millis in 0..12 {
         run(|machines| async move {
-            let hosts = machines.start_all(3).await;
+            let hosts = machines.start_hosts(3).await;
             let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
             for group in 1..=6 {
                 let servers = [ids[group as usize % 2], ids[1 - group as usize % 2]];
@@ -123,7 +123,7 @@ fn groups_grow_while_their_leaders_are_spread() {
 fn leader_balancing_does_not_undo_a_placement() {
     for millis in 0..12 {
         run(|machines| async move {
-            let hosts = machines.start_all(3).await;
+            let hosts = machines.start_hosts(3).await;
             let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
             for group in 1..=6 {
                 hosts[0].create_on(GroupId(group), "journal", &ids[..2]).await.unwrap();
@@ -150,7 +150,7 @@ fn leader_balancing_does_not_undo_a_placement() {
 #[test]
 fn small_group_is_not_placed_on_a_silent_server() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         hosts[0].create_on(GROUP, "journal", &ids).await.unwrap();
         machines.sim.kill(3);
@@ -166,7 +166,7 @@ fn small_group_is_not_placed_on_a_silent_server() {
 #[test]
 fn dropped_backup_leaves_no_unfinished_file_and_can_be_repeated_at_once() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].create(GROUP, "journal").await.unwrap();
         for step in 0..80 {
             let directory = format!("backup-{step}");

@@ -17,7 +17,7 @@ fn busy_group_does_not_delay_the_others() {
         let starts = (1..=3).map(|n| {
             let slow = Slow::new(machines.sim.process(n));
             let kind = Kind::state_machine("slow", move |_, _| Box::new(slow.clone()));
-            machines.builder(n).kind(kind).configure(|config| config.limit_memory(1 << 20)).start()
+            machines.host(n).kind(kind).configure(|config| config.limit_memory(1 << 20)).start()
         });
         let hosts: Vec<_> = join_all(starts).await.into_iter().map(Result::unwrap).collect();
         hosts[0].ready(LIMIT).await.unwrap();
@@ -43,7 +43,7 @@ fn busy_group_does_not_delay_the_others() {
 #[test]
 fn groups_share_the_limit_on_calls_that_wait_for_a_leader() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         let mut groups = Vec::new();
         for group in (1..=3).map(GroupId) {
             hosts[0].create(group, "journal").await.unwrap();

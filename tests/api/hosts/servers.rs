@@ -21,14 +21,14 @@ use crate::harness::{Journal, address};
 #[test]
 fn host_stops_after_its_disk_has_failed() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].create(GroupId(1), "journal").await.unwrap();
         machines.sim.process(2).files("data/log").fail_next_sync();
         write(&hosts[0], 1, "x").await;
         let reason = hosts[1].stopped().await;
         assert!(matches!(reason, StopReason::Storage(_)), "{reason}");
         assert!(hosts[1].raft().status().stop_reason.is_some());
-        let restarted = machines.start(2).await;
+        let restarted = machines.start_host(2).await;
         machines.until(|| status(&restarted, 1).leader.is_some()).await;
         assert_eq!(write(&restarted, 1, "y").await, 2);
     });
@@ -37,12 +37,12 @@ fn host_stops_after_its_disk_has_failed() {
 #[test]
 fn new_group_uses_servers_that_work() {
     run(|machines| async move {
-        let hosts = machines.start_all(5).await;
+        let hosts = machines.start_hosts(5).await;
         let ids: Vec<NodeId> = hosts.iter().map(|host| host.raft().id()).collect();
         let members = || hosts[0].raft().status().membership.voters().count();
         machines.until(|| members() == 5).await;
-        machines.kill(4, ids[3], &hosts[..3]).await;
-        machines.kill(5, ids[4], &hosts[..3]).await;
+        machines.kill_host(4, ids[3], &hosts[..3]).await;
+        machines.kill_host(5, ids[4], &hosts[..3]).await;
         // The servers notice it after an election timeout.
         machines.pause(Duration::from_secs(5)).await;
         for group in 1..=10 {
@@ -58,7 +58,7 @@ fn new_group_uses_servers_that_work() {
 #[test]
 fn another_preferred_leader_keeps_the_number_of_replicas() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].create(GroupId(1), "journal").await.unwrap();
         hosts[0].raft().change_membership(Change::Remove(hosts[2].raft().id())).await.unwrap();
         let servers = || status(&hosts[0], 1).servers;
@@ -66,7 +66,7 @@ fn another_preferred_leader_keeps_the_number_of_replicas() {
         let mut other = servers();
         other.reverse();
         hosts[0].place(GroupId(1), &other).await.unwrap();
-        let _new = machines.start(4).await;
+        let _new = machines.start_host(4).await;
         machines.until(|| servers().len() == 3 && status(&hosts[0], 1).is_settled).await;
     });
 }
@@ -74,7 +74,7 @@ fn another_preferred_leader_keeps_the_number_of_replicas() {
 #[test]
 fn held_version_also_holds_the_groups() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         hosts[0].raft().change_membership(Change::HoldVersion(true)).await.unwrap();
         hosts[0].create(GroupId(1), "journal").await.unwrap();
         let version = || hosts[0].group(GroupId(1)).unwrap().status().membership.version().kontiki;
@@ -89,7 +89,7 @@ fn held_version_also_holds_the_groups() {
 fn first_commands_of_a_new_group_are_envelopes() {
     run(|machines| async move {
         let kind = || Kind::state_machine("companion", |_, _| crate::companions::machine());
-        let hosts = try_join_all((1..=3).map(|n| machines.builder(n).kind(kind()).start())).await;
+        let hosts = try_join_all((1..=3).map(|n| machines.host(n).kind(kind()).start())).await;
         let hosts = hosts.unwrap();
         machines.pause(LIMIT).await;
         let write = async {
@@ -151,7 +151,7 @@ fn state_on_disk_is_deleted_with_its_replica() {
             };
             let delete = move |replica| assert!(deleted.lock().unwrap().remove(&replica));
             let kind = Kind::state_machine("disk", open).replicas(1);
-            let builder = machines.builder(n).cluster([1, 2].map(address));
+            let builder = machines.host(n).cluster([1, 2].map(address));
             hosts.push(builder.kind(kind).on_deleted(delete).start().await.unwrap());
         }
         for host in &hosts {
@@ -174,7 +174,7 @@ fn state_on_disk_is_deleted_with_its_replica() {
 fn panic_of_a_kind_concerns_only_its_groups() {
     run(|machines| async move {
         let kind = Kind::state_machine("broken", |_, _| panic!("no database")).replicas(1);
-        let builder = machines.builder(1).cluster([] as [String; 0]).single_server();
+        let builder = machines.host(1).cluster([] as [String; 0]).single_server();
         let host = builder.kind(kind).start().await.unwrap();
         host.ready(LIMIT).await.unwrap();
         let creating = host.clone();

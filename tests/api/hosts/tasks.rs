@@ -13,7 +13,7 @@ use crate::time::{Keys, expired, set};
 #[test]
 fn new_group_needs_no_election_timeout() {
     run(|machines| async move {
-        let hosts = machines.start_all(3).await;
+        let hosts = machines.start_hosts(3).await;
         machines.pause(5 * SECOND).await;
         for (group, kind) in [(1, "journal"), (2, "counter")] {
             let began = machines.sim.elapsed();
@@ -36,7 +36,7 @@ fn tasks_end_with_their_replica() {
                 node.spawn(move |_| all.work(format!("{group}")));
                 node.spawn_while_leading(move |_, _| leader.clone().work("leader".into()));
             });
-            machines.builder(n).kind(kind).start()
+            machines.host(n).kind(kind).start()
         };
         let hosts = try_join_all((1..=3).map(start)).await.unwrap();
         hosts[0].ready(LIMIT).await.unwrap();
@@ -60,7 +60,7 @@ fn tasks_end_with_their_replica() {
 fn task_for_another_state_prevents_the_start() {
     run(|machines| async move {
         let kind = Kind::new("other", |_| Journal::default()).on_start(|_, _: &Node<Counter>| {});
-        let error = machines.builder(1).kind(kind).start().await.unwrap_err();
+        let error = machines.host(1).kind(kind).start().await.unwrap_err();
         assert!(matches!(error, StartError::Config(error) if error.field == "on_start"));
     });
 }
@@ -69,7 +69,7 @@ fn task_for_another_state_prevents_the_start() {
 fn sleeping_group_wakes_for_its_deadline() {
     run(|machines| async move {
         let kind = || Kind::new("keys", |_| Keys::default());
-        let hosts = try_join_all((1..=3).map(|n| machines.builder(n).kind(kind()).start())).await;
+        let hosts = try_join_all((1..=3).map(|n| machines.host(n).kind(kind()).start())).await;
         let host = &hosts.as_ref().unwrap()[0];
         host.ready(LIMIT).await.unwrap();
         host.create(GroupId(1), "keys").await.unwrap();
@@ -86,7 +86,7 @@ fn sleeping_group_wakes_for_its_deadline() {
 fn groups_keep_their_version_while_a_server_is_older() {
     run(|machines| async move {
         let start = |n, version| {
-            machines.builder(n).configure(move |config| config.kontiki_version = version).start()
+            machines.host(n).configure(move |config| config.kontiki_version = version).start()
         };
         let hosts = try_join_all([start(1, 3), start(2, 3), start(3, 2)]).await.unwrap();
         hosts[0].ready(LIMIT).await.unwrap();

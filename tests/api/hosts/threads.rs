@@ -5,11 +5,9 @@ use std::sync::atomic::Ordering;
 
 use kontiki::GroupId;
 use kontiki::host::{Host, Kind};
-use kontiki::transport::Bound;
 
 use super::Counter;
 use crate::disk_faults::STORE;
-use crate::harness::address;
 use crate::like_real::LikeReal;
 use crate::machines::{LIMIT, run};
 
@@ -21,7 +19,7 @@ fn groups_open_no_directories() {
         let builder = Host::builder(runtime)
             .data_dir("data")
             .store_config(STORE)
-            .transport(Bound::new(machines.network.endpoint(address(1)), address(1)))
+            .transport(machines.transport(1))
             .kind(Kind::new("counter", |_| Counter::default()));
         let host = builder.single_server().start().await.unwrap();
         host.ready(LIMIT).await.unwrap();

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kontiki::blocking::{self, BlockingStateMachine, WriteSnapshot, read_pairs, write_pairs};
 use kontiki::storage::{MemoryLogStore, MemorySnapshotStore, SnapshotMeta, SnapshotStore as _};
-use kontiki::transport::Bound;
 use kontiki::{
     BoxResult, Builder, Bytes, Command, LogId, NodeId, Publisher, Raft, SubscriptionError,
 };
@@ -45,7 +44,7 @@ impl Server {
 
     fn builder(&self, machines: &Machines, n: u64) -> Builder<Raft> {
         Raft::builder(machines.sim.process(n), self.events.wrap(blocking::machine(self.clone())))
-            .transport(Bound::new(machines.network.endpoint(address(n)), address(n)))
+            .transport(machines.transport(n))
             .log_store(Box::new(self.log.clone()))
             .snapshot_store(Arc::new(self.snapshots.clone()))
     }

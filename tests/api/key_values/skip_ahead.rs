@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use futures::io::Cursor;
 use kontiki::recovery::{StoppedServer, restore};
-use kontiki::transport::Bound;
 use kontiki::{ClusterId, LogId, Node, Publish, Raft, State, SubscriptionError};
 
 use super::{Server, back_up, ready};
-use crate::harness::address;
 use crate::logs;
 use crate::machines::{Machines, SECOND, run, start};
 
@@ -186,7 +184,7 @@ fn typed_subscriber_notices_the_skip_but_no_election() {
         let server = Server::default();
         let builder = || {
             Node::builder(machines.sim.process(1), Echo)
-                .transport(Bound::new(machines.network.endpoint(address(1)), address(1)))
+                .transport(machines.transport(1))
                 .log_store(Box::new(server.log.clone()))
                 .snapshot_store(Arc::new(server.snapshots.clone()))
                 .single_server()

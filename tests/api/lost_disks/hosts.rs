@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 
 use futures::future::join_all;
 use kontiki::host::{HostBuilder, Kind};
-use kontiki::transport::Bound;
 use kontiki::{Change, GroupId, Host, LostDiskStep, recovery};
 
 use super::{WAIT, steps, votes};
@@ -19,9 +18,7 @@ impl Machines {
     }
 
     fn listed_host(&self, n: u64) -> HostBuilder {
-        let transport = Bound::new(self.network.endpoint(address(n)), address(n));
-        let host = Host::builder(self.sim.process(n)).data_dir("data").transport(transport);
-        let host = host.kind(Kind::new("journal", |_| Journal::default()));
+        let host = self.host_builder(n).kind(Kind::new("journal", |_| Journal::default()));
         host.cluster((1..=4).map(address))
     }
 

@@ -3,17 +3,15 @@
 use futures::future::try_join_all;
 use kontiki::host::{HostBuilder, Kind};
 use kontiki::storage::{FileStoreConfig, StorageError};
-use kontiki::transport::Bound;
-use kontiki::{Chain, Config, GroupId, Host, ProposeError, StartError};
+use kontiki::{Chain, Config, GroupId, ProposeError, StartError};
 
 use crate::harness::{Journal, address};
 use crate::machines::{LIMIT, Machines, SECOND, run};
 
 fn host(machines: &Machines, n: u64) -> HostBuilder {
-    Host::builder(machines.sim.process(n))
-        .data_dir("data")
+    machines
+        .host_builder(n)
         .store_config(FileStoreConfig { segment_bytes: 1 << 20 })
-        .transport(Bound::new(machines.network.endpoint(address(n)), address(n)))
         .kind(kind("plain"))
 }
 

@@ -1,6 +1,5 @@
 //! Old copies of the object, and split brain.
 
-use kontiki::transport::Bound;
 use kontiki::{ClusterId, StopReason};
 
 use super::recovery::stopped;
@@ -144,9 +143,8 @@ fn witness_without_a_data_directory_causes_a_warning() {
     run(|machines| async move {
         let _first = machines.with_witness(1, &Store::default()).await;
         assert!(!logs::take_warnings().contains("no data directory"));
-        let transport = Bound::new(machines.network.endpoint(address(2)), address(2));
         let builder = Node::builder(machines.sim.process(2), Journal::default()).in_memory();
-        builder.transport(transport).witness(Store::default()).start().await.unwrap();
+        builder.transport(machines.transport(2)).witness(Store::default()).start().await.unwrap();
         assert!(logs::take_warnings().contains("no data directory"));
     });
 }

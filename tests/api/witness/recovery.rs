@@ -1,18 +1,13 @@
 //! Old images of a disk, backups, and the recovery of a cluster with a witness.
 
 use kontiki::recovery::{RecoveryError, StoppedServer};
-use kontiki::storage::{FileLogStore, FileSnapshotStore, FileStoreConfig};
+use kontiki::storage::FileStoreConfig;
 use kontiki::{ClusterId, StopReason};
 
 use super::*;
 
 pub(super) async fn stopped(machines: &Machines, n: u64) -> StoppedServer {
-    let process = machines.sim.process(n);
-    let log = FileLogStore::open(process.files("data/log"), FileStoreConfig::default());
-    let snapshots = FileSnapshotStore::open(process.files("data/snapshots"));
-    StoppedServer::new(Box::new(log.await.unwrap()), Arc::new(snapshots.await.unwrap()))
-        .await
-        .unwrap()
+    machines.stopped(n, FileStoreConfig::default()).await
 }
 
 #[test]
