@@ -1,13 +1,11 @@
 //! What servers report while they have no file descriptors, and how they continue afterwards.
 
-use std::time::Duration;
-
 use kontiki::runtime::sim::Sim;
 use kontiki::{Node, ProposeError};
 use kontiki_transport_memory::Network;
 use kontiki_transport_tcp::Tcp;
 
-use super::{Cluster, Nothing};
+use super::{Cluster, Nothing, in_sim};
 
 #[test]
 fn lack_of_descriptors_is_named_instead_of_a_lost_quorum() {
@@ -76,11 +74,6 @@ async fn failure(cluster: &Cluster) -> (String, bool) {
         Err(ProposeError::NoLeader(error)) => (error.to_string(), error.is_lasting),
         other => panic!("{other:?}"),
     }
-}
-
-fn in_sim<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Sim) -> F) {
-    let sim = Sim::new(5);
-    sim.run_until(Duration::from_secs(600), test(sim.clone())).unwrap();
 }
 
 const CAUSE: &str = "no file descriptors left";

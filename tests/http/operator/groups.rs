@@ -19,7 +19,7 @@ use kontiki_transport_tcp::Tcp;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
 
-use super::{ApiResponse, Nothing, acls, address, get, id, response, with_cluster};
+use super::{ApiResponse, Nothing, acls, address, get, id, in_sim, response, with_cluster};
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 const GROUPS: &str = "/v1/kontiki/groups";
@@ -103,9 +103,7 @@ impl Servers {
 }
 
 fn with_servers<F: Future<Output = ()> + Send + 'static>(test: fn(Servers) -> F) {
-    let sim = Sim::new(5);
-    let run = Servers::start(sim.clone());
-    sim.run_until(Duration::from_secs(600), async move { test(run.await).await }).unwrap();
+    in_sim(|sim| async move { test(Servers::start(sim).await).await });
 }
 
 #[test]
@@ -355,13 +353,11 @@ impl StateMachine for SlowToLoad {
 /// Otherwise, a rolling restart would stop the next server too early.
 #[test]
 fn host_is_ready_only_after_it_has_opened_its_groups() {
-    let sim = Sim::new(5);
-    let machines = sim.clone();
-    let test = async move {
+    in_sim(|sim| async move {
         let start = || {
-            let builder = Host::builder(machines.process(1)).data_dir("data").single_server();
+            let builder = Host::builder(sim.process(1)).data_dir("data").single_server();
             let builder = builder.store_config(FileStoreConfig { segment_bytes: 1 << 20 });
-            let process = machines.process(1);
+            let process = sim.process(1);
             let open = move |_, _| Box::new(SlowToLoad(process.clone())) as Box<dyn StateMachine>;
             let kind = Kind::state_machine("empty", open).replicas(1);
             builder.transport(Tcp::listen(address(1))).kind(kind).start()
@@ -369,7 +365,7 @@ fn host_is_ready_only_after_it_has_opened_its_groups() {
         let killed = start().await.unwrap();
         killed.ready(Duration::from_secs(60)).await.unwrap();
         killed.create(GroupId(7), "empty").await.unwrap();
-        machines.kill(1);
+        sim.kill(1);
         let host = start().await.unwrap();
         let api = OperatorApi::for_host(host.clone(), acls(), ApiConfig::default());
         host.raft().ready(Duration::from_secs(60)).await.unwrap();
@@ -377,6 +373,5 @@ fn host_is_ready_only_after_it_has_opened_its_groups() {
         assert_eq!((early.status, &*early.body), (503, "opening the groups of this server\n"));
         host.raft().wait_until(Duration::from_secs(20), |_| false).await.unwrap_err();
         assert_eq!(response(&api, get("/ready")).await.status, 200);
-    };
-    sim.run_until(Duration::from_secs(600), test).unwrap();
+    });
 }

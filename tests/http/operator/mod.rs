@@ -77,18 +77,8 @@ impl Cluster {
             config.id = Some(id(n));
             config.name = format!("n{n}");
             config.address = address(n);
-            let parts = Parts {
-                config,
-                group: GroupId::default(),
-                runtime: cluster.process.clone(),
-                transport: cluster.network.endpoint(address(n)),
-                log: Box::new(MemoryLogStore::new()),
-                snapshots: Arc::new(MemorySnapshotStore::new()),
-                state_machine: typed::machine(Nothing).0,
-            };
-            let raft = Raft::start(parts).await.unwrap();
+            let raft = cluster.start_server(config).await;
             raft.bootstrap((1..=3).map(member).collect(), "example").await.unwrap();
-            cluster.rafts.push(raft);
         }
         cluster.pause(4_000).await;
         cluster.rafts[2].transfer_leadership(id(1)).await.unwrap();
@@ -102,6 +92,10 @@ impl Cluster {
     pub(crate) async fn add_uninitialized(&mut self) {
         let mut config = Config::default();
         config.address = "10.0.0.44:4647".to_owned();
+        self.start_server(config).await;
+    }
+
+    async fn start_server(&mut self, config: Config) -> Raft {
         let parts = Parts {
             transport: self.network.endpoint(config.address.clone()),
             config,
@@ -111,7 +105,9 @@ impl Cluster {
             snapshots: Arc::new(MemorySnapshotStore::new()),
             state_machine: typed::machine(Nothing).0,
         };
-        self.rafts.push(Raft::start(parts).await.unwrap());
+        let raft = Raft::start(parts).await.unwrap();
+        self.rafts.push(raft.clone());
+        raft
     }
 
     pub(crate) async fn pause(&self, ms: u64) {
@@ -172,10 +168,12 @@ pub(crate) fn get(uri: &str) -> Request<Body> {
 
 /// Runs a test with a new cluster in virtual time.
 pub(crate) fn with_cluster<F: Future<Output = ()> + Send + 'static>(test: fn(Cluster) -> F) {
+    in_sim(|sim| async move { test(Cluster::start(&sim).await).await });
+}
+
+fn in_sim<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Sim) -> F) {
     let sim = Sim::new(5);
-    let simulation = sim.clone();
-    let run = async move { test(Cluster::start(&simulation).await).await };
-    sim.run_until(Duration::from_secs(600), run).unwrap();
+    sim.run_until(Duration::from_secs(600), test(sim.clone())).unwrap();
 }
 
 pub(crate) fn acls() -> Arc<dyn Authorizer> {

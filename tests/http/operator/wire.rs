@@ -1,13 +1,11 @@
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{AllowAll, ApiConfig};
 use kontiki::runtime::Net as _;
-use kontiki::runtime::sim::Sim;
 
-use super::{Cluster, id, with_cluster};
+use super::{Cluster, id, in_sim, with_cluster};
 
 /// Sends `request` and returns everything received until the connection is closed.
 async fn send_raw(cluster: &Cluster, address: &str, request: &str) -> String {
@@ -99,11 +97,6 @@ fn unexpected_request_body_is_skipped() {
             assert!(response.contains("\"Noop\":true") && response.ends_with("\"10.0.0.1:4647\""));
         }
     });
-}
-
-fn in_sim<F: Future<Output = ()> + Send + 'static>(test: fn(Sim) -> F) {
-    let sim = Sim::new(5);
-    sim.run_until(Duration::from_secs(600), test(sim.clone())).unwrap();
 }
 
 /// For example, the process had too many open files for a moment.
