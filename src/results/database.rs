@@ -1,9 +1,7 @@
 //! Startup errors for stored state that is corrupt or does not match the log, with advice for
 //! operators.
 
-use super::operations::StartError;
 use crate::common::id::{LogId, NodeId};
-use crate::storage::StorageError;
 
 /// The state in a database does not belong to the log of this server. The node has changed neither
 /// of them. See [`StateMachine::sync`](crate::StateMachine::sync).
@@ -51,21 +49,6 @@ pub enum DatabaseMismatch {
     /// this server would form a cluster with others, join one, or load the state of one.
     #[error("the database has content that the other servers lack; {REPLICATE_EXISTING}")]
     NotEmpty,
-}
-
-impl StartError {
-    /// Appends advice for the operator to a corruption error. The stores cannot add it, because the
-    /// advice is only right at startup: a running node replaces a corrupt snapshot by itself.
-    pub(crate) fn with_advice(mut self) -> Self {
-        if let Self::DataDir { source, .. } | Self::Storage(source) = &mut self
-            && let StorageError::Corrupt { reason, .. } = source
-            // After a downgrade, the data is unreadable but intact, and must not be reset.
-            && !reason.starts_with("unknown format version")
-        {
-            *reason = format!("{reason}; {RESET}");
-        }
-        self
-    }
 }
 
 /// The advice for a server with data from before kontiki.

@@ -14,7 +14,7 @@ use crate::config::ConfigError;
 use crate::error::{MayLackLeader, NoLeader, Removed, StopReason};
 use crate::membership::{FormationProblem, MembershipError};
 use crate::results::comparison::DIVERGED;
-use crate::results::database::DatabaseMismatch;
+use crate::results::database::{DatabaseMismatch, RESET};
 use crate::state::machine::BoxError;
 use crate::storage::StorageError;
 use crate::transport::{BindError, TransportError};
@@ -94,6 +94,19 @@ debug_with_message! {
 }
 
 impl StartError {
+    /// Appends advice for the operator to a corruption error. The stores cannot add it, because the
+    /// advice is only right at startup: a running node replaces a corrupt snapshot by itself.
+    pub(crate) fn with_advice(mut self) -> Self {
+        if let Self::DataDir { source, .. } | Self::Storage(source) = &mut self
+            && let StorageError::Corrupt { reason, .. } = source
+            // After a downgrade, the data is unreadable but intact, and must not be reset.
+            && !reason.starts_with("unknown format version")
+        {
+            *reason = format!("{reason}; {RESET}");
+        }
+        self
+    }
+
     pub(crate) fn state_machine(error: BoxError) -> Self {
         Self::StateMachine(error.into())
     }

@@ -15,9 +15,9 @@ use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use futures::{SinkExt as _, StreamExt as _};
 
 use crate::runtime::{BoxFuture, ByteReader, Runtime};
-#[cfg(feature = "typed")]
-use crate::state::blocking::WriteSnapshot;
 use crate::state::machine::BoxError;
+#[cfg(feature = "typed")]
+use crate::state::pairs::WriteSnapshot;
 use crate::state::threads::Threads;
 
 /// Captures states on another thread. On a thread of the executor, the copy of a large state would

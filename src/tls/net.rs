@@ -13,7 +13,7 @@ use futures_rustls::rustls::ClientConfig;
 use futures_rustls::{TlsAcceptor, TlsConnector};
 
 use super::Tls;
-use super::secret::SecretConfigs;
+use super::secret::net::SecretConfigs;
 use super::stream::{Socket, TlsStream};
 use crate::runtime::{BoxFuture, BoxStream, FailedStream, Listener, Net, yield_now};
 
@@ -59,9 +59,7 @@ impl TlsNet {
 
 impl fmt::Debug for TlsNet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_secret = matches!(self.peers, RemoteEnds::SecretHolders(_));
-        let name = if has_secret { "SecretNet" } else { "TlsNet" };
-        f.debug_struct(name).field("net", &self.net).finish_non_exhaustive()
+        f.debug_struct("TlsNet").field("net", &self.net).finish_non_exhaustive()
     }
 }
 

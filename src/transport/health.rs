@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::probe::Appended;
+use super::layouts::Appended;
 use crate::common::codec::{Encoder, Field, fields, variants};
 use crate::common::id::RaftId;
 use crate::common::tick::Tick;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::common::codec::{
     Encoder, Field, conversions, decode, fields, invalid, read, read_count,
 };
-use crate::common::id::NodeId;
+use crate::common::id::{NodeId, RaftId};
 use crate::common::position::Run;
 use crate::error::DecodeError;
 use crate::membership::{Change, ChangeOptions, Member};
@@ -98,3 +98,42 @@ pub(super) fn write_payload(payload: &Bytes, out: &mut Encoder) {
 pub(super) const COPY_BELOW: usize = 1024;
 /// The size of the length that precedes each payload.
 pub(super) const LENGTH_BYTES: usize = 4;
+
+/// The layout of a last field that earlier releases lack. Its default value is omitted.
+pub(super) struct Appended;
+
+impl Field<Appended> for bool {
+    fn write(&self, out: &mut Encoder) {
+        if *self {
+            out.put(&1_u8);
+        }
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok(matches!(read::<u8>(bytes), Ok(1)))
+    }
+}
+
+impl Field<Appended> for u64 {
+    fn write(&self, out: &mut Encoder) {
+        if *self > 0 {
+            out.put(self);
+        }
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok(read::<Self>(bytes).unwrap_or(0))
+    }
+}
+
+impl Field<Appended> for Vec<RaftId> {
+    fn write(&self, out: &mut Encoder) {
+        if !self.is_empty() {
+            out.put(self);
+        }
+    }
+
+    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        if bytes.is_empty() { Ok(Self::new()) } else { read(bytes) }
+    }
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::health::{Report, SurveyRequest};
+use super::layouts::Appended;
 use super::message::MessageBody;
 use crate::common::codec::{
     Encoder, Field, Nanos, Rest, ZeroIsNone, conversions, decode, encode, fields, read, tagged_enum,
@@ -264,45 +265,6 @@ impl Length {
 
 /// The layout of a flag that is set by every byte except 0.
 struct NotZero;
-/// The layout of a last field that earlier releases lack. Its default value is omitted.
-pub(super) struct Appended;
-
-impl Field<Appended> for bool {
-    fn write(&self, out: &mut Encoder) {
-        if *self {
-            out.put(&1_u8);
-        }
-    }
-
-    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(matches!(read::<u8>(bytes), Ok(1)))
-    }
-}
-
-impl Field<Appended> for u64 {
-    fn write(&self, out: &mut Encoder) {
-        if *self > 0 {
-            out.put(self);
-        }
-    }
-
-    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(read::<Self>(bytes).unwrap_or(0))
-    }
-}
-
-impl Field<Appended> for Vec<RaftId> {
-    fn write(&self, out: &mut Encoder) {
-        if !self.is_empty() {
-            out.put(self);
-        }
-    }
-
-    fn read(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        if bytes.is_empty() { Ok(Self::new()) } else { read(bytes) }
-    }
-}
-
 conversions! {
     bool as NotZero => u8 { |flag| u8::from(*flag), |byte| Ok(byte != 0) }
     Result<(), String> => (bool, String) {

@@ -8,6 +8,7 @@ use super::{code, each, imported_paths, is_test, module_of, sources, with_slashe
 /// These parts create the features, or pass facts between them.
 const WIRING: &[&str] = &[
     "src/driver/features/mod.rs",
+    "src/driver/features/task_state.rs",
     "src/driver/features/wiring",
     "src/driver/mod.rs",
     "src/driver/start",
@@ -106,8 +107,8 @@ fn driver() -> Vec<(PathBuf, String)> {
     sources(&["src/driver"], ".rs").into_iter().filter(|(path, _)| !is_test(path)).collect()
 }
 
-/// Returns the features that a file imports, apart from its own. All files may use the struct
-/// `Features`, and the calls and results in `events`.
+/// Returns the features that a file imports, apart from its own. All files may use the structs
+/// with the state of all features, and the calls and results in `events`.
 fn imported_features(path: &Path, text: &str) -> Vec<String> {
     if WIRING.iter().any(|wiring| path.starts_with(wiring)) {
         return Vec::new();
@@ -118,7 +119,7 @@ fn imported_features(path: &Path, text: &str) -> Vec<String> {
     for import in imported_paths(&module, &product_code(text)) {
         if let [_, parent, feature, ..] = &import[..]
             && parent == "features"
-            && !matches!(feature.as_str(), "Features" | "events")
+            && !matches!(feature.as_str(), "Features" | "events" | "task_state")
             && !module.starts_with(&import[..3])
         {
             found.push(format!("imports {feature}"));

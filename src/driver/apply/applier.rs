@@ -6,20 +6,21 @@ use std::sync::Arc;
 
 use super::access::{MachineLock, NodeAccess};
 use super::call_times::CallTimes;
-use super::database::Database;
 use super::progress::Progress;
 use super::recent_responses::RecentResponses;
 use super::task::ApplyTask;
+use crate::common::id::LogId;
 use crate::core::Core;
 use crate::driver::env::Env;
-use crate::driver::features::TaskFeatures;
+use crate::driver::features::task_state::TaskFeatures;
 use crate::driver::job_done::JobDone;
 use crate::driver::sessions::table::SessionTable;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::mailbox::Mailbox;
+use crate::driver::snapshots::save::Checkpoint;
 use crate::error::StopReason;
 use crate::state::machine::StateMachine;
-use crate::storage::{LogReader, StorageError};
+use crate::storage::{LogReader, SnapshotMeta, StorageError};
 
 /// The state machine, and everything that its task remembers between two operations.
 pub(crate) struct Applier {
@@ -31,6 +32,17 @@ pub(crate) struct Applier {
     pub(crate) sessions: SessionTable,
     pub(crate) database: Database,
     pub(crate) call_times: CallTimes,
+}
+
+/// What the task knows about a state in a database.
+#[derive(Debug, Default)]
+pub(crate) struct Database {
+    /// The last command that the state machine has received since the start.
+    pub(crate) last_command: LogId,
+    pub(crate) has_owner: bool,
+    /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
+    /// because the sync might never catch up with the commands.
+    pub(crate) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
 }
 
 impl Applier {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::applier::Applier;
+use super::applier::{Applier, Database};
 use super::disk_failure::machine_failed;
 use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
@@ -17,17 +17,6 @@ use crate::membership::Membership;
 use crate::results::database::DatabaseMismatch;
 use crate::state::machine::BoxError;
 use crate::storage::SnapshotMeta;
-
-/// What the task knows about a state in a database.
-#[derive(Debug, Default)]
-pub(crate) struct Database {
-    /// The last command that the state machine has received since the start.
-    pub(crate) last_command: LogId,
-    pub(crate) has_owner: bool,
-    /// A checkpoint that waits for a sync in the background. A newer one does not replace it,
-    /// because the sync might never catch up with the commands.
-    pub(crate) pending_checkpoint: Option<(SnapshotMeta, Checkpoint)>,
-}
 
 impl Applier {
     /// Lets a database fsync for a checkpoint at `meta`, and returns its synced position. Returns

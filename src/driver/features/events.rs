@@ -6,7 +6,6 @@ use crate::common::error_chain::Chain;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
 use crate::driver::comparison_record::{ComparisonRecord, Report};
-use crate::driver::job_done::JobDone;
 use crate::driver::responder::{BootstrapResult, CheckResult, JoinResult, Responder};
 use crate::error::StopReason;
 use crate::membership::Member;
@@ -114,12 +113,6 @@ pub(crate) enum UploadEvent {
     OldStateKept(u64),
 }
 
-impl From<UploadEvent> for JobDone {
-    fn from(event: UploadEvent) -> Self {
-        Self::Feature(FeatureResult::Upload(event))
-    }
-}
-
 /// What the state machine's task reports about comparisons of the states.
 #[derive(Debug)]
 pub(crate) enum ComparisonEvent {
@@ -133,12 +126,6 @@ pub(crate) enum ComparisonEvent {
     Skipped(Report),
     /// The attempt to write the outvoted state to a file has ended.
     StateKept,
-}
-
-impl From<ComparisonEvent> for JobDone {
-    fn from(event: ComparisonEvent) -> Self {
-        Self::Feature(FeatureResult::Comparison(event))
-    }
 }
 
 /// The reason why older snapshots stay.

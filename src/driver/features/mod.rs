@@ -22,7 +22,7 @@
 //! A feature may use the components of plain Raft, but no other feature. [`Features`] owns them
 //! all. Its methods in `wiring` are the only calls of the event loop, and pass facts from one
 //! feature to another as arguments. The order of the calls matters, so this is no plugin trait.
-//! [`TaskFeatures`] and `wiring/applier.rs` are the same for the task of the state machine.
+//! `task_state.rs` and `wiring/applier.rs` are the same for the task of the state machine.
 
 use std::sync::Arc;
 
@@ -41,6 +41,7 @@ mod save_check;
 mod scrubbing;
 mod skip_ahead;
 mod sleep;
+pub(super) mod task_state;
 mod versions;
 mod wiring;
 pub(super) mod witness;
@@ -64,10 +65,9 @@ use self::restore::Restore;
 use self::scrubbing::Scrubber;
 use self::skip_ahead::SkipAhead;
 use self::sleep::state::Sleep;
+use self::task_state::TaskFeatures;
 use self::versions::FirstActivation;
-pub(super) use self::wiring::applier::TaskFeatures;
 use self::witness::Witnessing;
-use super::apply::applier::Applier;
 use super::comparison_record::ComparisonRecord;
 use super::context::NodeContext;
 use super::report::reporter::Source;
@@ -109,11 +109,11 @@ pub(super) struct Found {
 }
 
 impl Features {
-    /// `applier` has replayed the entries that the state machine had applied before the start.
+    /// The `task` has replayed the entries that the state machine had applied before the start.
     pub(super) fn new(
         node: &mut NodeContext,
         snapshots: &Snapshots,
-        applier: &Applier,
+        task: &TaskFeatures,
         found: Found,
     ) -> Self {
         // If this server has rejoined under a new id and still keeps its old data, the status lists
@@ -124,7 +124,7 @@ impl Features {
         // If the replay has ended amid the upload of a backup, a snapshot would compact its first
         // entries.
         let mut restore = Restore::default();
-        restore.set_applied(applier.features.uploads.progress(), node.now);
+        restore.set_applied(task.uploads.progress(), node.now);
 
         let NodeContext { core, env, now, shared, .. } = &*node;
         let has_history = core.last().index > FIRST_LOG_ID.index;

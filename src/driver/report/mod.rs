@@ -1,5 +1,5 @@
 //! What users see of a node: its status, events and metrics. At the end of each turn, the event
-//! loop lets `reporter.rs` compare the core with the last status. It writes the changes to
+//! loop lets `status.rs` compare the core with the last status. It writes the changes to
 //! the shared status, which handles read without the event loop. `timings.rs` has durations for
 //! `metrics.rs`, which `no_metrics.rs` replaces if the feature `metrics` is disabled.
 //! `peer_gauges.rs` has the metrics about other members. `catch_up.rs` finds out when a restarted
@@ -13,9 +13,10 @@ mod peer_gauges;
 mod removals;
 pub(super) mod reporter;
 mod stalled;
+mod status;
 pub(super) mod timings;
 
-use self::reporter::publish_status;
+use self::status::publish_status;
 use self::timings::Timings;
 use super::context::NodeContext;
 use crate::common::id::NodeId;

@@ -97,7 +97,7 @@ pub(super) async fn spawn_tasks(
     let mut node = connect(parts.transport, core, env, &shared, now);
     log.start_maintenance(&node);
     let snapshots = Snapshots::new(&node, position, restored.kind, restored.cost);
-    let features = Features::new(&mut node, &snapshots, &applier, found);
+    let features = Features::new(&mut node, &snapshots, &applier.features, found);
     let plain = Plain::new(node, log, apply_queue, snapshots);
 
     let driver = Box::new(Driver { plain, features });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::disk::{Disk, SYNC_NANOS, killed};
+use super::disk::{Disk, SYNC_NANOS, killed, with_slashes};
 use super::{Sim, SimProcess, SimState};
 use crate::runtime::{FileSystem, Runtime as _};
 
@@ -180,12 +180,6 @@ impl SimProcess {
         }
         result
     }
-}
-
-/// Returns a path as the simulation stores it. On Windows, `Path::join` uses backslashes, and
-/// `data\log` would otherwise be another directory than the `data/log` that a test names.
-pub(super) fn with_slashes(path: &str) -> String {
-    path.replace(std::path::MAIN_SEPARATOR, "/")
 }
 
 /// Returns the rest of `path` if it is `directory` or below it.

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 
 use super::SimProcess;
-use super::directories::with_slashes;
 use super::trace::{Trace, TraceEvent};
 use crate::common::lock::lock;
 use crate::runtime::{FileId, FileOp, FileSystem, Files, OpenMode, Runtime as _};
@@ -717,6 +716,12 @@ fn op_numbers(process: u64, op: &FileOp) -> [u64; 4] {
 }
 
 pub(super) const SECTOR: usize = 512;
+/// Returns a path as the simulation stores it. On Windows, `Path::join` uses backslashes, and
+/// `data\log` would otherwise be another directory than the `data/log` that a test names.
+pub(super) fn with_slashes(path: &str) -> String {
+    path.replace(std::path::MAIN_SEPARATOR, "/")
+}
+
 /// The interval at which an operation on a stalled disk checks whether it can continue.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const WRITE_NANOS: std::ops::Range<u64> = 2_000..20_000;

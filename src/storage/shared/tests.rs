@@ -382,7 +382,7 @@ fn closed_log_unlocks_its_directory() {
         let mut closed = Vec::new();
         for index in 1..=20 {
             let log = open().await.unwrap();
-            let busy = open().await.unwrap_err();
+            let busy = open().await.err().unwrap();
             assert!(matches!(busy, StorageError::Busy { .. }), "{busy}");
             let mut store = log.log(key(1));
             assert_eq!(store.recover().await.unwrap().last.index, index - 1);

@@ -16,12 +16,12 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig, version};
 use sha2::Sha256;
 
-mod net;
+pub(super) mod net;
 #[cfg(test)]
 mod tests;
 mod verify;
 
-pub(super) use self::net::SecretConfigs;
+use self::net::SecretConfigs;
 use self::verify::KeyVerifier;
 use super::net::{RemoteEnds, TlsNet};
 use super::provider;

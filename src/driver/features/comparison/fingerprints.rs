@@ -16,38 +16,13 @@ use crate::common::position::EntryIndex;
 use crate::driver::apply::applier::Applier;
 use crate::driver::comparison_record::{ComparisonRecord, Fingerprint, Plan, Report};
 use crate::driver::features::events::ComparisonEvent;
+use crate::driver::features::task_state::FingerprintSource;
 use crate::driver::jobs::call_application;
 use crate::driver::shared::SharedNode;
 use crate::driver::shared::status_cell::StatusWatch;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::error::StopReason;
-use crate::state::machine::{Decoder, Fingerprinter, Snapshot, StateMachine};
-
-/// What the task needs for comparisons, apart from the record, which is stored with the sessions.
-pub(crate) struct Fingerprints {
-    source: Option<FingerprintSource>,
-    /// Whether the state has changed since the last comparison.
-    pub(crate) has_state_changed: bool,
-    /// Whether the event loop has an outdated copy of the record.
-    has_record_changed: bool,
-}
-
-/// What provides the bytes that are equal for equal states.
-#[derive(Clone)]
-enum FingerprintSource {
-    Fingerprinter(Arc<dyn Fingerprinter>),
-    Snapshots,
-}
-
-impl Fingerprints {
-    pub(crate) fn new(machine: &dyn StateMachine) -> Self {
-        let source = match machine.fingerprinter() {
-            Some(fingerprinter) => Some(FingerprintSource::Fingerprinter(fingerprinter)),
-            None => machine.has_comparable_snapshots().then_some(FingerprintSource::Snapshots),
-        };
-        Self { source, has_state_changed: false, has_record_changed: false }
-    }
-}
+use crate::state::machine::{Decoder, Snapshot};
 
 /// Bytes to hash, and the decoder that must accept them.
 type Captured = (Box<dyn Snapshot>, Option<Arc<dyn Decoder>>);

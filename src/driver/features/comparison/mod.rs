@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-pub(super) mod fingerprints;
+mod fingerprints;
 mod healing;
 pub(super) mod offers;
 mod outvoted_state;

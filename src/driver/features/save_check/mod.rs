@@ -7,11 +7,9 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use crate::driver::apply::applier::Applier;
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
 use crate::driver::shared::SharedNode;
-use crate::driver::shared::node_state::NodeState;
 use crate::driver::snapshots::checked_write::{Inspect, write_checked};
 use crate::runtime::Runtime;
 use crate::state::machine::{Decoder, Snapshot};
@@ -27,7 +25,7 @@ pub(crate) struct StateTests {
     last_result: Arc<OnceLock<TestResult>>,
     is_large: bool,
     /// Whether the event loop knows that the state has lost stored data.
-    has_reported_loss: bool,
+    pub(crate) has_reported_loss: bool,
 }
 
 #[derive(Debug)]
@@ -56,7 +54,7 @@ impl StateTests {
 
     /// Returns whether to test the state now. The tests become rarer, because ordinary snapshots
     /// follow. After a failure, the next command may already correct the state.
-    fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         if self.is_large {
             return false;
         }
@@ -76,7 +74,7 @@ impl StateTests {
 
     /// Starts a job that tests whether a captured state can be written and read back. If the
     /// capture has failed, reports that as the result.
-    fn start(
+    pub(crate) fn start(
         &mut self,
         state: Result<Box<dyn Snapshot>, String>,
         decoder: Arc<dyn Decoder>,
@@ -109,39 +107,6 @@ impl StateTests {
             let _ = result_slot.set(summary);
             JobDone::StateTested(outcome)
         });
-    }
-}
-
-impl Applier {
-    /// Starts to test whether the state can be saved and read back, if such a test is due.
-    pub(crate) async fn test_snapshot_if_due(&mut self) {
-        // A check of an uploaded state uses the state machine, and this task must not wait for it.
-        if self.features.state_tests.is_due()
-            && !self.features.uploads.is_active()
-            && self.node.shared.takes_snapshots()
-            && let Some(decoder) = self.node.shared.snapshot_decoder()
-        {
-            let state = self.capture_machine().await;
-            self.features.state_tests.start(state, decoder, &*self.node.runtime, &self.node.shared);
-        }
-    }
-
-    /// Lets the state machine know once this server has begun to serve.
-    pub(crate) fn note_serving(&self) {
-        let shared = &self.node.shared;
-        if !shared.applying.loss.is_serving() && shared.with_state(NodeState::has_served) {
-            shared.applying.loss.begin_serving();
-        }
-    }
-
-    /// Reports that the state has lost stored data, or is complete again, like a test result.
-    pub(crate) fn report_loss(&mut self) {
-        let loss = self.node.shared.applying.loss.reason();
-        if self.features.state_tests.has_reported_loss != loss.is_some() {
-            self.features.state_tests.has_reported_loss = loss.is_some();
-            let result = loss.map_or(Ok(()), Err);
-            self.node.shared.job_done(JobDone::StateTested(Some(result)));
-        }
     }
 }
 

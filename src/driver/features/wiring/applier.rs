@@ -1,53 +1,15 @@
 //! The calls of the state machine's task into the features. `internal_entries.rs` and
 //! `callbacks.rs` have those for the entries of the log that are no commands.
 
-use super::callbacks::Callbacks;
 use crate::common::id::LogId;
 use crate::common::position::EntryIndex;
-use crate::core::Core;
 use crate::driver::apply::applier::Applier;
-use crate::driver::features::comparison::fingerprints::Fingerprints;
 use crate::driver::features::events::{AppliedFacts, FeatureTask};
-use crate::driver::features::restore::uploads::Uploads;
-use crate::driver::features::save_check::StateTests;
+use crate::driver::features::task_state::Callbacks;
 use crate::driver::job_done::JobDone;
-use crate::driver::sessions::table::SessionTable;
-use crate::driver::shared::SharedNode;
+use crate::driver::shared::node_state::NodeState;
 use crate::error::StopReason;
-use crate::state::machine::StateMachine;
 use crate::storage::SnapshotMeta;
-
-/// What the features remember in the state machine's task.
-pub(crate) struct TaskFeatures {
-    pub(crate) uploads: Uploads,
-    pub(crate) callbacks: Callbacks,
-    pub(crate) fingerprints: Fingerprints,
-    pub(crate) state_tests: StateTests,
-    /// The last empty entry, and its term.
-    last_empty: Option<(EntryIndex, u64)>,
-}
-
-impl TaskFeatures {
-    pub(crate) fn new(
-        machine: &dyn StateMachine,
-        sessions: &mut SessionTable,
-        core: &Core,
-        shared: &SharedNode,
-    ) -> Self {
-        let snapshot_position = core.snapshot().map_or(0, |meta| meta.log_id.index);
-        shared.skipped_positions.set_start(snapshot_position);
-        sessions.comparisons.started(core.raft_id(), snapshot_position);
-        shared.fence.set_closed(sessions.comparisons.fenced_since().is_some());
-
-        Self {
-            uploads: Uploads::default(),
-            callbacks: Callbacks::default(),
-            fingerprints: Fingerprints::new(machine),
-            state_tests: StateTests::new(core.snapshot().map_or(0, |meta| meta.size_bytes)),
-            last_empty: None,
-        }
-    }
-}
 
 impl Applier {
     pub(crate) async fn start_features(&mut self) {
@@ -69,8 +31,12 @@ impl Applier {
         Ok(JobDone::ApplierIdle)
     }
 
+    /// Lets the state machine know once this server has begun to serve.
     pub(crate) fn before_tasks(&self) {
-        self.note_serving();
+        let shared = &self.node.shared;
+        if !shared.applying.loss.is_serving() && shared.with_state(NodeState::has_served) {
+            shared.applying.loss.begin_serving();
+        }
     }
 
     pub(crate) async fn after_tasks(&mut self) {
@@ -139,5 +105,28 @@ impl Applier {
     pub(crate) fn after_snapshot_load(&mut self, meta: &SnapshotMeta) {
         let owner = self.node.shared.id().to_raft();
         self.change_record(|record| record.received(owner, meta.log_id.index));
+    }
+
+    /// Starts to test whether the state can be saved and read back, if such a test is due.
+    async fn test_snapshot_if_due(&mut self) {
+        // A check of an uploaded state uses the state machine, and this task must not wait for it.
+        if self.features.state_tests.is_due()
+            && !self.features.uploads.is_active()
+            && self.node.shared.takes_snapshots()
+            && let Some(decoder) = self.node.shared.snapshot_decoder()
+        {
+            let state = self.capture_machine().await;
+            self.features.state_tests.start(state, decoder, &*self.node.runtime, &self.node.shared);
+        }
+    }
+
+    /// Reports that the state has lost stored data, or is complete again, like a test result.
+    fn report_loss(&mut self) {
+        let loss = self.node.shared.applying.loss.reason();
+        if self.features.state_tests.has_reported_loss != loss.is_some() {
+            self.features.state_tests.has_reported_loss = loss.is_some();
+            let result = loss.map_or(Ok(()), Err);
+            self.node.shared.job_done(JobDone::StateTested(Some(result)));
+        }
     }
 }

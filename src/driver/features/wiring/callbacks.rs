@@ -9,27 +9,12 @@ use crate::common::id::LogId;
 use crate::driver::apply::applier::Applier;
 use crate::driver::apply::disk_failure::{disk_failed, is_disk_failure};
 use crate::driver::features::events::UploadEvent;
+use crate::driver::features::task_state::Callbacks;
 use crate::driver::jobs::call_application;
 use crate::error::{StopReason, panic_text};
 use crate::membership::Membership;
 use crate::state::machine::BoxError;
 use crate::state::time::LogTime;
-
-/// The membership changes and the deadline of the state machine. The task remembers them, because
-/// it cannot call the state machine during the check of a backup.
-#[derive(Debug, Default)]
-pub(crate) struct Callbacks {
-    /// The changes of which the state machine is not informed yet.
-    pub(super) changes: Vec<(LogId, Membership)>,
-    /// Whether the event loop knows of such changes.
-    are_deferred: bool,
-    /// The last result of `next_deadline`.
-    deadline: Option<LogTime>,
-    /// The deadline for which `expire` was called last.
-    expired_deadline: Option<LogTime>,
-    /// The number of consecutive calls for that deadline.
-    expire_calls: u32,
-}
 
 impl Applier {
     /// Calls `expire` on the state machine if its next deadline, such as the end of a TTL, has

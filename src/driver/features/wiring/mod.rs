@@ -2,7 +2,7 @@
 //! They also combine the decisions of the features: `commands.rs` has the reasons to reject a
 //! command, and `applying.rs` the reasons to postpone a snapshot.
 
-pub(super) mod applier;
+mod applier;
 mod applying;
 mod callbacks;
 mod commands;

@@ -3,7 +3,10 @@
 use crate::common::id::LogId;
 use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
-use crate::driver::features::events::{Deletion, FeatureResult, PruneError};
+use crate::driver::features::events::{
+    ComparisonEvent, Deletion, FeatureResult, PruneError, UploadEvent,
+};
+use crate::driver::job_done::JobDone;
 use crate::driver::plain::Plain;
 use crate::driver::report::reporter::Source;
 use crate::storage::StorageError;
@@ -59,5 +62,17 @@ impl Features {
         if let Err(PruneError::Corrupt(error)) = result {
             self.scrubber.note_corrupt(node, snapshots, kept, &error);
         }
+    }
+}
+
+impl From<UploadEvent> for JobDone {
+    fn from(event: UploadEvent) -> Self {
+        Self::Feature(FeatureResult::Upload(event))
+    }
+}
+
+impl From<ComparisonEvent> for JobDone {
+    fn from(event: ComparisonEvent) -> Self {
+        Self::Feature(FeatureResult::Comparison(event))
     }
 }

@@ -157,7 +157,7 @@ fn logs_of_one_and_of_several_groups_are_distinguished() {
         let error = FileLogStore::open(files(), SMALL).await.unwrap_err();
         assert!(matches!(error, StorageError::DataOfHost), "{error}");
         drop(FileLogStore::open(process.files("single"), SMALL).await.unwrap());
-        let error = open_files(&process, process.files("single")).await.unwrap_err();
+        let error = open_files(&process, process.files("single")).await.err().unwrap();
         assert!(matches!(error, StorageError::DataOfNode), "{error}");
     });
 }
