@@ -92,7 +92,7 @@ impl<S: State> Captures<S> {
             findings.shares_data = true;
         }
 
-        let must_encode = findings.must_encode();
+        let must_encode = findings.shares_data || findings.timing.is_encoding_quicker();
         if must_encode || findings.bytes <= SMALL_BYTES {
             let max_bytes = if must_encode { usize::MAX } else { SMALL_BYTES };
             if let Some(chunks) = self.encode(state, max_bytes, &mut findings)? {
@@ -113,7 +113,8 @@ impl<S: State> Captures<S> {
         findings.bytes = bytes;
         findings.trial = None;
 
-        if !self.always_clones && !findings.must_encode() {
+        let is_decided = findings.shares_data || findings.timing.is_encoding_quicker();
+        if !self.always_clones && !is_decided {
             self.begin_trial(state, &mut findings);
         }
     }
@@ -131,13 +132,15 @@ impl<S: State> Captures<S> {
         };
 
         // The time of the disk does not count, because an encoding into memory has none.
+        let mut bytes = 0;
         let mut waited = Duration::ZERO;
         let write = |chunk: &[u8]| {
             let (written, time) = self.timed(|| to.write_all(chunk));
+            bytes += chunk.len();
             waited += time;
             written
         };
-        let ((written, bytes), total) = self.timed(|| encode_in_chunks(&state, usize::MAX, write));
+        let (written, total) = self.timed(|| encode_in_chunks(&state, write));
 
         // An early test stops writing a large state, so its size is then only a minimum.
         let mut findings = self.findings.lock();
@@ -177,7 +180,8 @@ impl<S: State> Captures<S> {
     /// Returns whether the state is large, and commands wait less for its clone than its encoding.
     pub(super) fn prefers_clone(&self) -> bool {
         let findings = self.findings.lock();
-        self.always_clones || (findings.bytes > SMALL_BYTES && !findings.must_encode())
+        let must_encode = findings.shares_data || findings.timing.is_encoding_quicker();
+        self.always_clones || (findings.bytes > SMALL_BYTES && !must_encode)
     }
 
     /// Returns an error if commands may have changed a clone before it was written completely.
@@ -212,7 +216,12 @@ impl<S: State> Captures<S> {
         findings: &mut Findings<S>,
     ) -> Result<Option<Vec<Vec<u8>>>, BoxError> {
         let mut chunks = Vec::new();
-        let (encoded, bytes) = encode_in_chunks(state, max_bytes, |chunk| {
+        let mut bytes = 0;
+        let encoded = encode_in_chunks(state, |chunk| {
+            bytes += chunk.len();
+            if bytes > max_bytes {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
             chunks.push(chunk.to_vec());
             Ok(())
         });
@@ -250,9 +259,15 @@ impl<S: State> Captures<S> {
     /// Returns how long it takes to encode a state of about `bytes`. Commands wait meanwhile, so
     /// only its beginning is timed.
     fn estimate_encoding(&self, state: &S, bytes: usize) -> Duration {
-        let discard = |_: &[u8]| Ok(());
-        let ((_, timed_bytes), time) =
-            self.timed(|| encode_in_chunks(state, MAX_TIMED_BYTES, discard));
+        let mut timed_bytes = 0;
+        let count = |chunk: &[u8]| {
+            timed_bytes += chunk.len();
+            if timed_bytes > MAX_TIMED_BYTES {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            Ok(())
+        };
+        let (_, time) = self.timed(|| encode_in_chunks(state, count));
         time.mul_f64(bytes.max(timed_bytes) as f64 / timed_bytes.max(1) as f64)
     }
 
@@ -261,13 +276,6 @@ impl<S: State> Captures<S> {
         let began = runtime.now();
         let result = work();
         (result, runtime.now().saturating_duration_since(began))
-    }
-}
-
-impl<S> Findings<S> {
-    /// Returns whether even a large state is encoded while commands wait.
-    fn must_encode(&self) -> bool {
-        self.shares_data || self.timing.is_encoding_quicker()
     }
 }
 
@@ -299,34 +307,23 @@ impl<S: State> Trial<S> {
 /// `max_bytes`.
 fn hash<S: State>(state: &S, max_bytes: usize) -> Option<(u64, usize)> {
     let mut hasher = DefaultHasher::new();
-    let (hashed, bytes) = encode_in_chunks(state, max_bytes, |chunk| {
+    let mut remaining = max_bytes;
+    let hashed = encode_in_chunks(state, |chunk| {
+        remaining = remaining.checked_sub(chunk.len()).ok_or(io::ErrorKind::FileTooLarge)?;
         hasher.write(chunk);
         Ok(())
     });
-    hashed.ok().map(|()| (hasher.finish(), bytes))
+    hashed.ok().map(|()| (hasher.finish(), max_bytes - remaining))
 }
 
-/// Passes the encoding of `state` to `write`, and fails once it exceeds `max_bytes`. Also returns
-/// the number of encoded bytes, including those that have exceeded the limit.
 fn encode_in_chunks<S: State>(
     state: &S,
-    max_bytes: usize,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
-) -> (Result<(), BoxError>, usize) {
-    let mut bytes = 0;
-    let mut write_limited = |chunk: &[u8]| {
-        bytes += chunk.len();
-        if bytes > max_bytes {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        write(chunk)
-    };
-
+) -> Result<(), BoxError> {
     // One type of writer for all callers, so that the encoder of the state is compiled once.
-    let mut to = BufWriter::new(ChunkWriter(&mut write_limited));
-    let encoded = S::encode(state, &mut to).and_then(|()| Ok(to.flush()?));
-    drop(to);
-    (encoded, bytes)
+    let mut to = BufWriter::new(ChunkWriter(&mut write));
+    S::encode(state, &mut to)?;
+    Ok(to.flush()?)
 }
 
 struct ChunkWriter<'a>(&'a mut dyn FnMut(&[u8]) -> io::Result<()>);
