@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::Core;
-use super::engine::Proposal;
+use super::engine::NewEntries;
 use crate::common::id::LogId;
 use crate::common::position::{EntryIndex, Positions, Run};
 use crate::membership::Membership;
@@ -33,14 +33,14 @@ impl Core {
             return self.propose_without_batches(kind, commands);
         }
 
-        let mut proposal = Proposal::default();
+        let mut new_entries = NewEntries::default();
         let mut entries_before_commands = 0;
         if let Some(data) = internal_entry {
-            proposal.push(EntryKind::System, data);
+            new_entries.push(EntryKind::System, data);
             entries_before_commands = 1;
         }
-        let commands_per_entry = self.pack_commands(&mut proposal, kind, &commands);
-        let first_entry = self.step(|engine| engine.propose(proposal))?;
+        let commands_per_entry = self.pack_commands(&mut new_entries, kind, &commands);
+        let first_entry = self.step(|engine| engine.propose(new_entries))?;
 
         // The position of an entry is that of its last command, so count back to the first one.
         let entry_indexes = first_entry.index + entries_before_commands..;
@@ -102,15 +102,15 @@ impl Core {
         }
 
         let count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
-        let first = self.handle_proposal(kind, commands)?;
+        let first = self.handle_entries(kind, commands)?;
         Some(vec![Run { first, count }])
     }
 
-    /// Adds commands to a proposal, in as few entries as the limits permit. Returns the number of
+    /// Packs commands into as few new entries as the limits permit. Returns the number of
     /// commands in each new entry.
     fn pack_commands(
         &self,
-        proposal: &mut Proposal,
+        new_entries: &mut NewEntries,
         kind: EntryKind,
         commands: &[Bytes],
     ) -> Vec<u32> {
@@ -129,8 +129,10 @@ impl Core {
             // A single command is stored as it is, unless it is an envelope (a command with values
             // that its proposer has added). Envelopes always use the encoding of a batch.
             match batch {
-                [command] if !kind.is_envelope() => proposal.push(kind, command.clone()),
-                _ => proposal.push(EntryKind::System, Batch::encode(kind, batch.iter().map(Some))),
+                [command] if !kind.is_envelope() => new_entries.push(kind, command.clone()),
+                _ => {
+                    new_entries.push(EntryKind::System, Batch::encode(kind, batch.iter().map(Some)))
+                }
             }
             commands_per_entry.push(u32::try_from(batch.len()).unwrap_or(u32::MAX));
             remaining = rest;

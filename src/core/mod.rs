@@ -46,7 +46,7 @@ pub(crate) use self::engine::tests::check_config as check_engine;
 pub(crate) use self::engine::{
     DataLoss, Fetch, HeadStart, MUST_SKIP_AHEAD, WriteJob, is_valid_snapshot, take_won_term,
 };
-use self::engine::{Engine, Proposal};
+use self::engine::{Engine, NewEntries};
 use self::guard::Attempts;
 pub(crate) use self::health::{DiskDetails, FullDisk};
 pub(crate) use self::history::{committed_membership, membership_at};
@@ -166,12 +166,12 @@ impl Core {
     ///
     /// Returns `None` and has no effect if this node cannot propose. A returned position does not
     /// guarantee success: the node may have stopped while it appended the commands.
-    pub(crate) fn handle_proposal(
+    pub(crate) fn handle_entries(
         &mut self,
         kind: EntryKind,
         commands: Vec<Bytes>,
     ) -> Option<LogId> {
-        let first = self.step(|engine| engine.propose(Proposal::of(kind, commands)))?;
+        let first = self.step(|engine| engine.propose(NewEntries::of(kind, commands)))?;
         Some(self.positions.of_id(first))
     }
 

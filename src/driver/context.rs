@@ -47,7 +47,7 @@ impl NodeContext {
     /// Appends an entry that this leader itself has decided on. If this fails, another one follows
     /// later.
     pub(super) fn append_internal(&mut self, entry: &InternalEntry) {
-        let _ = self.core.handle_proposal(EntryKind::System, vec![entry.encode()]);
+        let _ = self.core.handle_entries(EntryKind::System, vec![entry.encode()]);
     }
 
     /// Returns the position up to which reads see the log. It is normally the last applied one.

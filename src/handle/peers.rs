@@ -39,7 +39,7 @@ impl Peers {
         let raft = &self.raft;
         let kind = raft.command_kind().as_envelope();
         raft.check_envelope(kind, &envelope)?;
-        let _pass = match raft.admit() {
+        let _pass = match raft.begin_call() {
             Ok(pass) => pass,
             Err(refusal) => return Err(refusal.into_error().await),
         };

@@ -25,9 +25,9 @@ mod contacts;
 mod download;
 #[cfg_attr(not(all(feature = "storage-file", feature = "typed")), path = "no_groups.rs")]
 mod groups;
+mod health_routes;
 mod may_stop;
 mod nomad;
-mod probes;
 mod selection;
 
 pub use self::auth::{AllowAll, Authorizer, Permission, TokenList};

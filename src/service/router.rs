@@ -32,7 +32,7 @@ pub(super) struct Router {
 
 impl Router {
     /// Returns an error during a shutdown. Otherwise, counts the request if it is a write.
-    fn admit_unless_shutting_down(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
+    fn enter_unless_shutting_down(&self, request: &Request) -> Result<Option<Pass<'_>>, HttpError> {
         let Some(pass) = self.writes.enter() else {
             return Err(self.refuse(request, StatusCode::SERVICE_UNAVAILABLE, SHUTS_DOWN));
         };
@@ -64,7 +64,7 @@ impl Router {
         }
 
         // For a write, the guard makes a shutdown wait until the application has responded.
-        let _write_guard = self.admit_unless_shutting_down(&request)?;
+        let _write_guard = self.enter_unless_shutting_down(&request)?;
         let redirect = self.request_for_redirect(&request);
         let response = self.call_application(request).await;
         if let Some(request) = redirect.filter(|_| response.status() == StatusCode::NOT_FOUND) {

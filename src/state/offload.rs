@@ -25,16 +25,16 @@ use crate::state::threads::Threads;
 #[cfg(feature = "typed")]
 #[derive(Default)]
 pub(crate) struct Capturer {
-    probe: Option<oneshot::Receiver<bool>>,
+    test: Option<oneshot::Receiver<bool>>,
     has_threads: bool,
 }
 
 #[cfg(feature = "typed")]
 impl Capturer {
-    /// Probes the runtime once, before the node has callers. Commands wait for a capture, so it
+    /// Tests the runtime once, before the node has callers. Commands wait for a capture, so it
     /// must not need the threads for blocking work: all of them may be waiting for commands.
     pub(crate) fn new(runtime: &dyn Runtime) -> Self {
-        Self { probe: Some(probe_threads(runtime)), has_threads: false }
+        Self { test: Some(test_threads(runtime)), has_threads: false }
     }
 
     /// Calls `capture`. Its panic continues in the caller.
@@ -44,9 +44,9 @@ impl Capturer {
         capture: Capture,
     ) -> BoxFuture<'_, Result<WriteSnapshot, BoxError>> {
         Box::pin(async move {
-            if let Some(probe) = &mut self.probe {
-                self.has_threads = probe.await == Ok(true);
-                self.probe = None;
+            if let Some(test) = &mut self.test {
+                self.has_threads = test.await == Ok(true);
+                self.test = None;
             }
 
             if !self.has_threads {
@@ -189,7 +189,7 @@ async fn on_thread<W: Send + 'static, T: Send + 'static>(
     run: impl FnOnce(W) -> Result<T, BoxError> + Send + 'static,
 ) -> Result<ThreadResult<T>, W> {
     let Some(runtime) = runtime else { return Err(work) };
-    if probe_threads(runtime).await != Ok(true) {
+    if test_threads(runtime).await != Ok(true) {
         return Err(work);
     }
     threads.spawn(work, run)
@@ -197,7 +197,7 @@ async fn on_thread<W: Send + 'static, T: Send + 'static>(
 
 /// Finds out whether the runtime has other threads. Only this short check uses `spawn_blocking`,
 /// because the runtime has few threads for blocking work.
-fn probe_threads(runtime: &dyn Runtime) -> oneshot::Receiver<bool> {
+fn test_threads(runtime: &dyn Runtime) -> oneshot::Receiver<bool> {
     let (sender, on_other_thread) = oneshot::channel();
     let this_thread = thread::current().id();
     drop(runtime.spawn_blocking(Box::new(move || {

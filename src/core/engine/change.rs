@@ -5,7 +5,7 @@
 
 use raft::eraftpb;
 
-use super::{Engine, Proposal, convert};
+use super::{Engine, NewEntries, convert};
 use crate::common::id::LogId;
 use crate::common::version::UnsupportedVersion;
 use crate::core::history::notation;
@@ -63,7 +63,7 @@ impl Engine {
     pub(in crate::core) fn propose_change(&mut self, record: &ChangeRecord) -> Option<LogId> {
         let mut accepted = None;
         self.guarded(|engine| {
-            let appended = engine.append(Proposal::of(EntryKind::Change, [record.encode()]));
+            let appended = engine.append(NewEntries::of(EntryKind::Change, [record.encode()]));
 
             // The engine replaces a change that it rejects with an empty entry and reports success.
             accepted = appended.filter(|log_id| log_id.index == engine.raw.raft.pending_conf_index);

@@ -99,7 +99,7 @@ impl Engine {
     }
 
     /// Makes the next append to a follower begin after `index`, so that it finds the conflict.
-    pub(super) fn probe_at(&mut self, peer: RaftId, index: u64) {
+    pub(super) fn continue_at(&mut self, peer: RaftId, index: u64) {
         let next = index.min(self.raw.store().last()) + 1;
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer.0)
             && progress.state != ProgressState::Snapshot

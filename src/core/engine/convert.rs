@@ -38,9 +38,9 @@ pub(super) fn config(id: RaftId, applied: u64, config: &Config, ticks: Ticks) ->
 
 /// Entries for the leader to append. The engine assigns their terms and indexes.
 #[derive(Default)]
-pub(crate) struct Proposal(pub(super) Vec<eraftpb::Entry>);
+pub(crate) struct NewEntries(pub(super) Vec<eraftpb::Entry>);
 
-impl Proposal {
+impl NewEntries {
     pub(crate) fn of(kind: EntryKind, payloads: impl IntoIterator<Item = Bytes>) -> Self {
         let entry = |data| entry_to_engine(Entry { log_id: LogId::default(), kind, data });
         Self(payloads.into_iter().map(entry).collect())

@@ -4,7 +4,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Inflights, ProgressState};
 
 use super::Engine;
-use super::trial_appends::Probes;
+use super::trial_appends::TrialAppends;
 use super::window::Windows;
 use crate::common::id::RaftId;
 use crate::config::Ticks;
@@ -12,7 +12,7 @@ use crate::transport::RaftMessage;
 
 /// What a leader has sent to its followers, and how much more it may send.
 pub(super) struct FlowControl {
-    probes: Probes,
+    trials: TrialAppends,
     windows: Windows,
     /// The last commit index that this leader has sent to all followers.
     announced_commit: u64,
@@ -20,7 +20,7 @@ pub(super) struct FlowControl {
 
 impl FlowControl {
     pub(super) fn new(ticks: &Ticks) -> Self {
-        Self { probes: Probes::new(ticks), windows: Windows::default(), announced_commit: 0 }
+        Self { trials: TrialAppends::new(ticks), windows: Windows::default(), announced_commit: 0 }
     }
 
     pub(super) fn announced_commit(&self) -> u64 {
@@ -43,11 +43,11 @@ impl Engine {
     /// Lets the next heartbeat response of a follower cause an append, without the pause that its
     /// refusals have caused.
     pub(crate) fn resume_appends(&mut self, peer: RaftId) {
-        self.flow.probes.end(peer);
+        self.flow.trials.end(peer);
     }
 
     pub(super) fn tick_flow_control(&mut self) {
-        self.flow.probes.tick(self.is_leader());
+        self.flow.trials.tick(self.is_leader());
         self.flow.windows.tick(&mut self.raw.raft);
         self.drop_unneeded_reads();
     }
@@ -115,20 +115,20 @@ impl Engine {
         result
     }
 
-    /// Returns whether an append may be sent, and records it if it is a probe. Copies of a probe
+    /// Returns whether an append may be sent, and records it if it is a trial. Copies of a trial
     /// that the follower may still acknowledge must be dropped.
-    pub(super) fn admit_append(&mut self, peer: RaftId, append: &RaftMessage) -> bool {
+    pub(super) fn permit_append(&mut self, peer: RaftId, append: &RaftMessage) -> bool {
         let progress = self.raw.raft.prs().get(peer.0);
-        let is_probe = progress.is_some_and(|progress| progress.state == ProgressState::Probe);
-        if !is_probe {
-            self.flow.probes.end(peer);
+        let is_trial = progress.is_some_and(|progress| progress.state == ProgressState::Probe);
+        if !is_trial {
+            self.flow.trials.end(peer);
             return true;
         }
 
         if append.entries.is_empty() {
             return true;
         }
-        self.flow.probes.admit(peer, append.log_id)
+        self.flow.trials.permit(peer, append.log_id)
     }
 
     /// Closes the full window of a follower if its heartbeat response must not cause an append.
@@ -144,8 +144,8 @@ impl Engine {
         if !is_full {
             return None;
         }
-        let is_admitted = self.flow.probes.admit_extra(RaftId(message.from));
-        if is_admitted {
+        let is_permitted = self.flow.trials.permit_extra(RaftId(message.from));
+        if is_permitted {
             return None;
         }
 

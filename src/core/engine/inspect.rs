@@ -45,7 +45,7 @@ impl Engine {
             Inspection::Malformed => engine.output.malformed += 1,
             Inspection::Outdated => {}
             Inspection::Committed(log_id) => engine.learn_commit(log_id),
-            Inspection::Conflict(index) => engine.probe_at(from, index),
+            Inspection::Conflict(index) => engine.continue_at(from, index),
             Inspection::UncommittedConflict(index) => engine.report_conflict(message.term, index),
             Inspection::DataLoss(loss, evidence) => engine.stop_for(loss, evidence),
             Inspection::UnsupportedVersion(error) => engine.stop_reason = Some(error.into()),
@@ -218,8 +218,8 @@ impl Engine {
     /// are committed, so the acknowledgement has no other use.
     fn inspect_acknowledgement(&self, message: &RaftMessage, progress: &Progress) -> Inspection {
         let base = self.raw.store().base().index;
-        let probes_in_log = progress.state == ProgressState::Probe && progress.next_idx > base;
-        let is_late = probes_in_log && message.log_id.index < base;
+        let searches_in_log = progress.state == ProgressState::Probe && progress.next_idx > base;
+        let is_late = searches_in_log && message.log_id.index < base;
         if is_late { Inspection::Outdated } else { Inspection::Valid }
     }
 }

@@ -55,7 +55,7 @@ mod writes;
 use self::apply::ApplyProgress;
 use self::barriers::Barriers;
 use self::change::ProposedChanges;
-pub(super) use self::convert::Proposal;
+pub(super) use self::convert::NewEntries;
 pub(crate) use self::data_loss::{DataLoss, MUST_SKIP_AHEAD, take_won_term};
 use self::election::ElectionClock;
 pub(crate) use self::election::HeadStart;
@@ -133,13 +133,13 @@ impl Engine {
     }
 
     /// Appends entries as the leader. Returns the id of the first one, unless they are rejected.
-    pub(in crate::core) fn propose(&mut self, proposal: Proposal) -> Option<LogId> {
-        if !self.can_propose() || proposal.0.is_empty() {
+    pub(in crate::core) fn propose(&mut self, new_entries: NewEntries) -> Option<LogId> {
+        if !self.can_propose() || new_entries.0.is_empty() {
             return None;
         }
 
         let mut first = None;
-        self.guarded(|engine| first = engine.append(proposal));
+        self.guarded(|engine| first = engine.append(new_entries));
         first
     }
 
@@ -225,14 +225,14 @@ impl Engine {
     }
 
     /// Appends entries as the leader. Returns `None` if the engine rejects them.
-    fn append(&mut self, proposal: Proposal) -> Option<LogId> {
+    fn append(&mut self, new_entries: NewEntries) -> Option<LogId> {
         let raft = &self.raw.raft;
         let first = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
 
         let mut message = Message::default();
         message.msg_type = MessageType::MsgPropose;
         message.from = raft.id;
-        message.entries = proposal.0.into();
+        message.entries = new_entries.0.into();
         self.raw.step(message).ok()?;
 
         self.send_appends();

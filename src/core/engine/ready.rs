@@ -151,8 +151,8 @@ impl Engine {
         // Flow control drops the copies of a probing append that the follower may still
         // acknowledge.
         if message.kind == RaftKind::Append {
-            let is_admitted = self.admit_append(to, &message);
-            if !is_admitted {
+            let is_permitted = self.permit_append(to, &message);
+            if !is_permitted {
                 return;
             }
         }

@@ -38,7 +38,7 @@ impl Evidence {
 }
 
 impl HealthModel {
-    /// Records the response to a health probe of the tick `asked_at`. Returns `false` if the
+    /// Records the response to a health request of the tick `asked_at`. Returns `false` if the
     /// response to a later one has overtaken it.
     pub(crate) fn handle_answer(&mut self, from: RaftId, asked_at: Tick) -> bool {
         let Some(record) = self.record(from) else { return false };
@@ -113,14 +113,14 @@ impl HealthModel {
     }
 
     /// Returns the health of a member, and which tests it has passed from the tick `since` on:
-    /// responding to a health request (a probe), completing an fsync, and reaching other members.
+    /// responding to a health request, completing an fsync, and reaching other members.
     fn finding(&self, record: &Record, since: Tick) -> Finding {
         let raft_id = record.id.to_raft();
         let (report, _) = record.report.unwrap_or_default();
 
         // A time of `None` (never) is less than `Some(since)`.
-        let has_passed_probe = record.evidence.answered_at >= Some(since);
-        let has_responded = has_passed_probe && record.responded_at >= Some(since);
+        let has_answered = record.evidence.answered_at >= Some(since);
+        let has_responded = has_answered && record.responded_at >= Some(since);
         Finding {
             raft_id,
             health: self.of(raft_id),

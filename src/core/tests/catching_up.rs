@@ -69,7 +69,7 @@ fn replicated_entries_leave_memory() {
     let propose = |cluster: &mut Cluster, leader| {
         for _ in 0..30 {
             let command = vec![b'x'; 100_000].into();
-            cluster.node(leader).handle_proposal(EntryKind::Application, vec![command]);
+            cluster.node(leader).handle_entries(EntryKind::Application, vec![command]);
             cluster.settle();
         }
         cluster.tick(4);
@@ -224,7 +224,7 @@ fn reordered_messages_do_not_reduce_progress() {
             let peer = 1 + random(3);
             match random(40) {
                 0..=9 => drop(
-                    cluster.node(leader).handle_proposal(EntryKind::Application, vec!["x".into()]),
+                    cluster.node(leader).handle_entries(EntryKind::Application, vec!["x".into()]),
                 ),
                 10..=12 if peer != leader => cluster.node(leader).handle_unreachable(RaftId(peer)),
                 13..=15 => cluster.node(peer).handle_tick(),

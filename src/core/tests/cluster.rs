@@ -449,7 +449,7 @@ impl Cluster {
     pub(super) fn propose(&mut self, leader: u64, command: &'static str) -> LogId {
         let first = self
             .node(leader)
-            .handle_proposal(EntryKind::Application, vec![Bytes::from(command)])
+            .handle_entries(EntryKind::Application, vec![Bytes::from(command)])
             .unwrap();
         self.settle();
         first

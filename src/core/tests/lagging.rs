@@ -104,7 +104,7 @@ impl Schedule {
                 self.reads.push(self.committed.last_key_value().map_or(0, |(index, _)| *index));
             }
             _ => {
-                node.handle_proposal(EntryKind::Application, vec!["x".into()]);
+                node.handle_entries(EntryKind::Application, vec!["x".into()]);
             }
         }
     }

@@ -93,7 +93,7 @@ fn large_proposal_is_sent_at_once() {
     cluster.tick(4);
     cluster.sent.clear();
     let commands = vec![Bytes::from(vec![0; 100]); 50];
-    let first = cluster.node(leader).handle_proposal(EntryKind::Application, commands).unwrap();
+    let first = cluster.node(leader).handle_entries(EntryKind::Application, commands).unwrap();
     cluster.work();
     let to = leader % 3 + 1;
     let sent = cluster.sent.iter().filter(|(_, peer, _)| *peer == to);
@@ -112,7 +112,7 @@ fn append_size_is_limited() {
     cluster.isolated.insert(follower);
     for _ in 0..10 {
         let commands = vec![Bytes::from(vec![0; 100]); 10];
-        assert!(cluster.node(leader).handle_proposal(EntryKind::Application, commands).is_some());
+        assert!(cluster.node(leader).handle_entries(EntryKind::Application, commands).is_some());
         cluster.settle();
     }
     cluster.isolated.clear();

@@ -129,7 +129,7 @@ fn last_voter_learns_its_role_from_a_rejection() {
     let (_, append) = cluster.in_flight.pop_front().unwrap();
     cluster.node(other).handle_message(RaftId(leader), append.message);
     assert!(
-        cluster.node(leader).handle_proposal(EntryKind::Application, vec!["x".into()]).is_some()
+        cluster.node(leader).handle_entries(EntryKind::Application, vec!["x".into()]).is_some()
     );
     cluster.work();
     // The acknowledgement arrives, but later appends of the leader are lost.

@@ -88,7 +88,7 @@ fn command_interrupted_by_a_panic_keeps_its_position() {
     let leader = cluster.elect();
     cluster.node(leader).engine.panic_at_next_entry();
     let position =
-        cluster.node(leader).handle_proposal(EntryKind::Application, vec![Bytes::from("x")]);
+        cluster.node(leader).handle_entries(EntryKind::Application, vec![Bytes::from("x")]);
     assert!(matches!(cluster.node(leader).stop_reason(), Some(StopReason::Engine(_))));
     assert!(position.is_some());
 }

@@ -120,7 +120,7 @@ fn execute(cluster: &mut Cluster, words: &[&str], settles: bool) -> Vec<String> 
         ["propose", _, command, ref count @ ..] => {
             let count = count.first().map_or(1, |count| count.parse().unwrap());
             let commands = vec![command.to_owned().into(); count];
-            cluster.node(id()).handle_proposal(EntryKind::Application, commands).unwrap();
+            cluster.node(id()).handle_entries(EntryKind::Application, commands).unwrap();
         }
         ["change", _, ref how @ ..] => {
             let changed = cluster.node(id()).change(&change(how), ChangeOptions::default());

@@ -69,7 +69,7 @@ fn write(cluster: &mut Cluster, leader: u64, count: usize) {
     for number in 1..=count {
         let command = vec![0; 10_000].into();
         assert!(
-            cluster.node(leader).handle_proposal(EntryKind::Application, vec![command]).is_some()
+            cluster.node(leader).handle_entries(EntryKind::Application, vec![command]).is_some()
         );
         cluster.settle();
         if number % 10 == 0 {

@@ -7,7 +7,7 @@ use crate::transport::Rejection;
 /// Decides when commands may be forwarded again after the leader rejected some, because it is
 /// overloaded or transfers its leadership.
 ///
-/// The leader receives one request at a time as a probe. The pause between two probes doubles up to
+/// The leader receives one request at a time as a trial. The pause between two trials doubles up to
 /// [`MAX_PAUSE`]. Without it, a follower would resend all pending commands continuously, and this
 /// traffic alone would keep the leader overloaded.
 #[derive(Debug, Default)]
@@ -21,9 +21,9 @@ struct BackoffState {
     /// The limit that the leader has reached, if it is overloaded.
     limit: Option<usize>,
     pause: Duration,
-    next_probe: Instant,
-    /// The number of the last request that was sent as a probe.
-    probe: Option<u64>,
+    next_trial: Instant,
+    /// The number of the last request that was sent as a trial.
+    trial: Option<u64>,
 }
 
 impl Backoff {
@@ -31,7 +31,7 @@ impl Backoff {
     /// response.
     pub(super) fn allows(&self, now: Instant, is_pending: impl Fn(u64) -> bool) -> bool {
         let Some(state) = self.rejected else { return true };
-        state.next_probe <= now && !state.probe.is_some_and(is_pending)
+        state.next_trial <= now && !state.trial.is_some_and(is_pending)
     }
 
     /// Returns the limit that the leader has reached, if it is overloaded.
@@ -41,14 +41,14 @@ impl Backoff {
 
     pub(super) fn sent(&mut self, request: u64) {
         if let Some(state) = &mut self.rejected {
-            state.probe = Some(request);
+            state.trial = Some(request);
         }
     }
 
-    /// Handles an accepted request. Only a probe shows that the leader has capacity again: other
+    /// Handles an accepted request. Only a trial shows that the leader has capacity again: other
     /// requests may have been accepted before the first rejection.
     pub(crate) fn accepted(&mut self, request: u64) {
-        if self.rejected.is_some_and(|state| state.probe == Some(request)) {
+        if self.rejected.is_some_and(|state| state.trial == Some(request)) {
             self.rejected = None;
         }
     }
@@ -63,7 +63,7 @@ impl Backoff {
     ) {
         let pause = match self.rejected {
             None => tick,
-            Some(state) if state.probe == Some(request) => (2 * state.pause).min(MAX_PAUSE),
+            Some(state) if state.trial == Some(request) => (2 * state.pause).min(MAX_PAUSE),
             // This request was sent before the first rejection was known.
             Some(_) => return,
         };
@@ -72,9 +72,9 @@ impl Backoff {
             Rejection::Overloaded { limit } => Some(*limit),
             _ => None,
         };
-        self.rejected = Some(BackoffState { limit, pause, next_probe: now + pause, probe: None });
+        self.rejected = Some(BackoffState { limit, pause, next_trial: now + pause, trial: None });
     }
 }
 
-/// The maximum pause between two probes.
+/// The maximum pause between two trials.
 const MAX_PAUSE: Duration = Duration::from_secs(1);

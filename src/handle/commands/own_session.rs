@@ -72,7 +72,7 @@ impl OwnSession {
 
 async fn register(raft: Raft, state: Arc<Mutex<State>>) -> Registration {
     let result = raft
-        .register_admitted()
+        .register_with_pass()
         .await
         .map(|id| Arc::new(Registered { id, next: AtomicU64::new(1), unused: Mutex::default() }));
     *lock(&state) = State { session: result.clone().ok(), registration: None };

@@ -21,11 +21,11 @@ pub(super) struct Prepared<'a> {
     /// The kind of entry to propose. `None` if the commands need
     /// [`prepare_after_wait`](Raft::prepare_after_wait) first.
     pub(super) kind: Option<EntryKind>,
-    _pass: Admitted<'a>,
+    _pass: CallPass<'a>,
 }
 
 /// Counts a call as pending until it is dropped.
-pub(in crate::handle) struct Admitted<'a> {
+pub(in crate::handle) struct CallPass<'a> {
     _pass: Pass<'a>,
     _wait: WaitPermit<'a>,
 }
@@ -50,7 +50,7 @@ impl Raft {
         for (index, command) in commands.iter().enumerate() {
             self.check_command(kind, command).map_err(Refusal::at(index))?;
         }
-        let pass = self.admit()?;
+        let pass = self.begin_call()?;
 
         if self.must_await_envelopes() {
             return Ok(Prepared { kind: None, _pass: pass });
@@ -89,7 +89,7 @@ impl Raft {
     /// Counts a call as pending until the result is dropped. Returns an error if the node
     /// [drains](Self::run_until), if its state is outvoted, or if too many calls wait for a leader.
     #[inline]
-    pub(in crate::handle) fn admit(&self) -> Result<Admitted<'_>, Refusal> {
+    pub(in crate::handle) fn begin_call(&self) -> Result<CallPass<'_>, Refusal> {
         let Some(pass) = self.shared().commands.enter() else {
             return Err(ProposeError::from(self.stop_reason()).into());
         };
@@ -99,7 +99,7 @@ impl Raft {
         }
 
         match self.advise(self.shared().load.permit_wait().map_err(ProposeError::from)) {
-            Ok(wait) => Ok(Admitted { _pass: pass, _wait: wait }),
+            Ok(wait) => Ok(CallPass { _pass: pass, _wait: wait }),
             Err(error) => Err(Refusal { pause: Some(self.pause_before_refusal()), ..error.into() }),
         }
     }

@@ -29,14 +29,14 @@ impl Raft {
     /// See [`ProposeError`]. A retry is always safe.
     #[doc(alias("SyncGetSession"))]
     pub async fn register_session(&self) -> Result<SessionId, ProposeError> {
-        match self.admit() {
-            Ok(_pass) => self.register_admitted().await,
+        match self.begin_call() {
+            Ok(_pass) => self.register_with_pass().await,
             Err(refusal) => Err(refusal.into_error().await),
         }
     }
 
     /// Registers a session for a call that has passed [`admit`](Self::admit).
-    pub(super) async fn register_admitted(&self) -> Result<SessionId, ProposeError> {
+    pub(super) async fn register_with_pass(&self) -> Result<SessionId, ProposeError> {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());
         let entry = InternalEntry::RegisterSession { session, limits: self.handle.session_limits };

@@ -20,8 +20,8 @@ mod descriptors;
 pub(in crate::storage) mod fixtures;
 mod in_use;
 mod lookalikes;
+mod new_end;
 pub(in crate::storage) mod reads;
-mod replacement;
 mod snapshots;
 mod space;
 

@@ -5,7 +5,7 @@
 //!
 //! 1. The decoded value is encoded again. A stored field that is missing there is a *suspect*. It
 //!    may be innocent: it can have an alias, or the type can convert it.
-//! 2. `probe.rs` replaces the value of each suspect by a marker, and decodes the result. The field
+//! 2. `marker.rs` replaces the value of each suspect by a marker, and decodes the result. The field
 //!    is ignored if that has no effect.
 //!
 //! The second step is expensive, but only data from before a change of the type has suspects.
@@ -16,12 +16,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 mod fields;
-mod probe;
+mod marker;
 #[cfg(test)]
 mod tests;
 
 use self::fields::Step;
-use self::probe::Probe;
+use self::marker::MarkerTest;
 use super::format::{Format, Stored};
 use crate::state::machine::BoxError;
 
@@ -60,9 +60,9 @@ fn search<T: Serialize + DeserializeOwned>(
     let suspects = find_suspects(stored, kept, declared)?;
     drop(body);
 
-    let mut probe = Probe::new::<T>(stored, kept_shape);
+    let mut test = MarkerTest::new::<T>(stored, kept_shape);
     for level in suspects.into_values() {
-        let ignored = ignored_among(level.into_values().collect(), &mut probe)?;
+        let ignored = ignored_among(level.into_values().collect(), &mut test)?;
         if !ignored.is_empty() {
             return Ok(ignored);
         }
@@ -93,14 +93,14 @@ type Suspects<'a> = BTreeMap<usize, BTreeMap<u64, Suspect<'a>>>;
 /// Returns the paths of the first suspects that are ignored, each with another name.
 fn ignored_among(
     mut suspects: Vec<Suspect<'_>>,
-    probe: &mut Probe<'_>,
+    test: &mut MarkerTest<'_>,
 ) -> Result<Vec<String>, BoxError> {
     suspects.sort_by_key(|suspect| suspect.name_ends[0]);
 
     let mut ignored: Vec<Suspect<'_>> = Vec::new();
     for suspect in suspects {
         let is_new = ignored.iter().all(|known| known.name != suspect.name);
-        if is_new && ignored.len() < MAX_REPORTED && probe.ignores(&suspect)? {
+        if is_new && ignored.len() < MAX_REPORTED && test.ignores(&suspect)? {
             ignored.push(suspect);
         }
     }

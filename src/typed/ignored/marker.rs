@@ -9,7 +9,7 @@ use super::{Suspect, encode_again, fields};
 use crate::state::machine::BoxError;
 use crate::typed::format::{Format, Stored};
 
-pub(super) struct Probe<'a> {
+pub(super) struct MarkerTest<'a> {
     stored: Stored<'a>,
     /// The [shape](fields::shape) of the value that `stored` decodes to.
     kept_shape: u64,
@@ -21,7 +21,7 @@ pub(super) struct Probe<'a> {
 /// Decodes a value with the type, and encodes it again.
 type RoundTrip = fn(Stored<'_>) -> Result<(Format, Vec<u8>), BoxError>;
 
-impl<'a> Probe<'a> {
+impl<'a> MarkerTest<'a> {
     pub(super) fn new<T: Serialize + DeserializeOwned>(
         stored: Stored<'a>,
         kept_shape: u64,
