@@ -9,6 +9,10 @@
 //! replicas and opens or deletes some of them, until both agree. Creations, moves and removals
 //! therefore continue after a restart.
 
+// `placement` selects the servers and the preferred leader of each group. `reconcile.rs` makes the
+// local replicas match `catalog.rs`, and `settle.rs` the members of each group. `link` carries the
+// messages of all groups inside those of the catalog.
+
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
