@@ -29,8 +29,9 @@ pub(crate) struct NodeContext {
     pub(super) reporter: Reporter,
     pub(super) metrics: Metrics,
     pub(super) shutdown: Shutdown,
-    /// The first applied position that the state does not show yet. Only a feature sets it.
-    pub(super) unreadable_from: Option<u64>,
+    /// The first applied position that the state does not show yet. It is only set while the check
+    /// of a backup occupies the state machine.
+    pub(super) hidden_from: Option<u64>,
     /// What the witness has returned at the last tick.
     pub(super) witness_vote: WitnessVote,
 }
@@ -53,7 +54,7 @@ impl NodeContext {
     /// Returns the position up to which reads see the log. It is normally the last applied one.
     pub(super) fn readable(&self) -> u64 {
         let applied = self.core.applied().index;
-        self.unreadable_from.map_or(applied, |first| applied.min(first - 1))
+        self.hidden_from.map_or(applied, |first| applied.min(first - 1))
     }
 
     /// Returns whether this server is a voter, and knows of no removal.

@@ -134,7 +134,7 @@ impl Driver {
             }
 
             // Saving and sending the state.
-            JobDone::SnapshotTaken(result) => match features.claim_snapshot(plain, result) {
+            JobDone::SnapshotTaken(result) => match features.unless_first_snapshot(plain, result) {
                 Some(Ok(taken)) => plain.snapshots.taken(&mut plain.node, taken),
                 Some(Err(error)) => plain.snapshots.not_taken(&mut plain.node, error),
                 None => {}

@@ -16,7 +16,8 @@
 //! Everything else, such as the handling of overload and of full disks, is behind [`Features`]. The
 //! event loop tells it what has happened, and asks it for limits and permission. **To read plain
 //! Raft, assume that it always agrees**, as it does in a healthy cluster: commands are appended, a
-//! due snapshot begins (`Snapshots::start_due`), and a finished one compacts the log.
+//! due snapshot begins, and a finished one compacts the log. Also assume that the *fence* is open.
+//! It closes only on a server whose state differs from that of a quorum.
 //!
 //! Operations that many components have share a name: `expire` fails operations whose deadline has
 //! passed, `is_busy` says that ticks are needed, and `fail_all` fails all operations because the

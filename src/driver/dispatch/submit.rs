@@ -11,7 +11,7 @@ impl Driver {
         let Self { plain: Plain { node, commands, leadership, .. }, features } = self;
 
         // A leader cannot propose once its leadership transfer has begun.
-        leadership.begin_transfer(node, |node| features.append_last_entries(node));
+        leadership.begin_requested_transfer(node, |node| features.append_last_entries(node));
         if !node.core.can_propose() {
             let is_disk_full = features.refuses_appends();
             commands.forward(node, is_disk_full, |commands, node| features.admit(commands, node));
@@ -30,6 +30,9 @@ impl Driver {
     }
 
     /// Appends queued commands to the log of this leader, as far as limits and disk space permit.
+    ///
+    /// Plain Raft is `next_proposal` and `propose`. The features may limit, change or reject a
+    /// proposal, and put an entry with the time before it.
     fn append_queued(&mut self) {
         let Self { plain, features } = self;
         let mut permit = features.permit_proposals(plain);

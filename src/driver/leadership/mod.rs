@@ -183,7 +183,7 @@ impl Leadership {
     }
 
     /// Passes a transfer of this turn to the core, which appends nothing from then on.
-    pub(super) fn begin_transfer(
+    pub(super) fn begin_requested_transfer(
         &mut self,
         node: &mut NodeContext,
         append_last_entries: impl FnOnce(&mut NodeContext),

@@ -70,7 +70,7 @@ impl Database {
         } else if self.checkpoints_due > 0 && takes_checkpoints(node) {
             SnapshotNeed::Due
         } else {
-            SnapshotNeed::Scheduled
+            SnapshotNeed::Usual
         }
     }
 

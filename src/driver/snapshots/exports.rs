@@ -71,7 +71,7 @@ impl Snapshots {
         let avoids_file = lacks_space || self.exports.is_next_optional();
         let unknown_size = if avoids_file { UnknownSize::Count } else { UnknownSize::WriteFile };
 
-        let meta = self.schedule.start_export(node, log_id)?;
+        let meta = self.schedule.begin_capture(node, log_id)?;
         self.exports.capture_started();
         Some(ApplyTask::Export(meta, copies, unknown_size))
     }

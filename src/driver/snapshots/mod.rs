@@ -149,7 +149,7 @@ impl Snapshots {
         if self.schedule.must_wait(node.now) {
             return None;
         }
-        let meta = self.schedule.start_export(node, log_id)?;
+        let meta = self.schedule.begin_capture(node, log_id)?;
         self.claim_permit(node, meta)
     }
 
@@ -268,8 +268,8 @@ impl Snapshots {
         publish_snapshot_taken(node, newest);
     }
 
-    /// Passes a new snapshot to the core, which compacts the log. Returns the log id of the core's
-    /// newest snapshot afterwards.
+    /// Passes a new snapshot to the core, whose next write removes the old entries from the disk.
+    /// Returns the log id of the core's newest snapshot afterwards.
     fn adopt_and_compact_log(
         &mut self,
         node: &mut NodeContext,

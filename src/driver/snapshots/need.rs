@@ -10,5 +10,6 @@ pub(super) enum SnapshotNeed {
     Postponed(u64),
     /// A snapshot is needed at once, for example because a caller waits for it.
     Requested,
-    Scheduled,
+    /// The schedule alone decides.
+    Usual,
 }

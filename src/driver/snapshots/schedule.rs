@@ -1,4 +1,5 @@
-//! Decides when this server takes a snapshot.
+//! Decides when this server takes a snapshot. By default, one is due after a number of commands or
+//! bytes, and a large state waits longer. `Config::snapshot_after_entries` has the numbers.
 
 use std::time::{Duration, Instant};
 
@@ -104,8 +105,8 @@ impl SnapshotSchedule {
         Some(SnapshotMeta { log_id: applied, system, size_bytes: 0 })
     }
 
-    /// Describes the state at `log_id`, if it can be captured now.
-    pub(super) fn start_export(
+    /// Begins a capture of the state at `log_id` if that is possible now, and returns its metadata.
+    pub(super) fn begin_capture(
         &mut self,
         node: &NodeContext,
         log_id: LogId,

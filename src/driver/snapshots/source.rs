@@ -69,7 +69,7 @@ impl Source {
     pub(super) fn need(&self, node: &NodeContext) -> SnapshotNeed {
         match self {
             Self::Database(database) => database.need(node),
-            Self::Files(_) => SnapshotNeed::Scheduled,
+            Self::Files(_) => SnapshotNeed::Usual,
         }
     }
 

@@ -29,6 +29,7 @@ impl Snapshots {
                 continue;
             }
 
+            // A state in memory is normally sent from its file, and a database is streamed.
             // If a newer file has replaced `meta` in this turn, `meta` may be a checkpoint, too.
             let has_state = self.source.has_state_in_file(node);
             if has_state && node.core.snapshot() == Some(&meta) && !self.stays_corrupt() {

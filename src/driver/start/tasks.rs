@@ -178,7 +178,7 @@ fn connect(
         reporter: Reporter::default(),
         metrics: Metrics::new(&env),
         shutdown: Shutdown::default(),
-        unreadable_from: None,
+        hidden_from: None,
         witness_vote: WitnessVote::default(),
         core,
         env,

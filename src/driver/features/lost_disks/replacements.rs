@@ -1,9 +1,9 @@
 //! Decides when a voter that has lost its disk is replaced.
 //!
 //! Such a server restarts with an empty directory and a new id, and repeatedly requests to join.
-//! Its address still belongs to its old id. After a waiting time, the leader removes the old id,
-//! and the server joins like any new one. A removed id can never return, so each check here
-//! prevents the removal of a voter whose data may still exist, or is still needed.
+//! Its address still belongs to its old id. After `Config::replace_lost_after`, the leader removes
+//! the old id, and the server joins like any new one. A removed id can never return, so each check
+//! here prevents the removal of a voter whose data may still exist, or is still needed.
 //!
 //! The leader probes the other members, which confirm that the old voter is silent. The probe also
 //! carries the [`LostDiskStep`] for their status. `src/membership/lost_disk.rs` has the rules that

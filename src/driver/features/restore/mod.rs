@@ -5,8 +5,8 @@
 //! If the upload ends early, the old state stays. The alternative is a snapshot that the leader
 //! sends to all others. The leader would have to install it too, which the engine does not support.
 //!
-//! Before the last entry, all state machines check the parts, which may take minutes. Meanwhile,
-//! internal entries are applied, so that reads of the old state succeed.
+//! Before the last entry, all state machines check the parts, and may already load them. That may
+//! take minutes. Meanwhile, internal entries are applied, so that reads of the old state succeed.
 //!
 //! `src/handle/restore` *uploads* the backup, which means that it proposes the parts. This file is
 //! the part of the event loop. The state machine's task tracks the upload in `uploads.rs`, checks
@@ -14,6 +14,8 @@
 //!
 //! The leader cancels an upload that is idle for `Config::request_timeout`. A client that stalls
 //! while it sends the backup meets the timeout of the HTTP server (`src/http/server_config.rs`).
+//!
+//! `src/recovery/restore.rs` creates a new cluster from a backup instead.
 
 use std::time::{Duration, Instant};
 
@@ -154,8 +156,8 @@ impl Restore {
     /// from before the upload, which must be written to a file.
     pub(crate) fn handle_upload(&mut self, node: &mut NodeContext, event: &UploadEvent) -> bool {
         match *event {
-            UploadEvent::ChangeDeferred(position) => node.unreadable_from = Some(position),
-            UploadEvent::ChangesReported => node.unreadable_from = None,
+            UploadEvent::ChangeDeferred(position) => node.hidden_from = Some(position),
+            UploadEvent::ChangesReported => node.hidden_from = None,
             UploadEvent::CheckEnded => self.has_check_ended = true,
             UploadEvent::OldStateKept(upload) => self.old_state_upload = Some(upload),
         }

@@ -1,4 +1,5 @@
-//! Tracks the upload of a backup in the state machine's task.
+//! Tracks the upload of a backup in the state machine's task. It sees each part when that is
+//! applied, but keeps none: `backup.rs` reads them from the log again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

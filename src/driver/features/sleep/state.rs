@@ -1,4 +1,5 @@
-//! Decides when a node is idle and may sleep.
+//! Counts idle ticks, and tracks the attempts to sleep. `wiring/idle.rs` has the reasons to stay
+//! awake.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -109,7 +109,7 @@ impl Features {
 
     pub(crate) fn snapshot_loaded(&mut self, node: &mut NodeContext) {
         // The snapshot contains the membership changes that a restore has deferred.
-        node.unreadable_from = None;
+        node.hidden_from = None;
         self.comparisons.restored(node);
     }
 }

@@ -138,6 +138,8 @@ impl Features {
     }
 
     /// Returns why this leader accepts no commands now. It still accepts internal entries.
+    ///
+    /// A new error also needs its rows in `src/results/wire/mod.rs` and `src/http/status.rs`.
     pub(crate) fn check_commands(
         &self,
         plain: &Plain,

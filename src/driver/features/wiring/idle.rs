@@ -1,4 +1,4 @@
-//! Asks all features whether they need ticks, now or later, before an idle group sleeps.
+//! The reasons for an idle group to stay awake, or to wake up later.
 
 use std::time::Duration;
 

@@ -56,8 +56,8 @@ impl Features {
         start_first_write(plain, write);
     }
 
-    /// Takes the snapshot with which a new or recovered cluster begins. Returns any other one.
-    pub(crate) fn claim_snapshot(
+    /// Returns `result`, unless it is the snapshot with which a new or recovered cluster begins.
+    pub(crate) fn unless_first_snapshot(
         &mut self,
         plain: &mut Plain,
         result: SaveResult,
