@@ -53,13 +53,12 @@ pub(crate) use self::history::{committed_membership, membership_at};
 pub(crate) use self::output::{ChangeOutcome, ConfirmedRound, Outgoing};
 pub(crate) use self::promises::LeaseGrant;
 use self::promises::Leases;
-use self::snapshots::{SnapshotsReceived, Transfer};
+use self::snapshots::Transfer;
 pub(crate) use self::space::disk_bytes;
 pub(crate) use self::state::MemberProgress;
 use crate::common::id::{LogId, NodeId, RaftId};
 use crate::common::limits::Limits;
 use crate::common::position::{EntryIndex, Positions};
-use crate::common::version::Version;
 use crate::config::{Config, Ticks};
 use crate::storage::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::transport::RaftMessage;
@@ -70,7 +69,6 @@ use crate::transport::probe::Announcement;
 pub(crate) struct Core {
     engine: Engine,
     limits: Arc<Limits>,
-    supported_version: Version,
     max_append_bytes: u64,
     max_trailing_bytes: u64,
     /// The disk space for entries before a snapshot. It also limits what stays for followers.
@@ -84,8 +82,8 @@ pub(crate) struct Core {
     awaited_commit: u64,
     /// The snapshot that was last sent to each peer, until the peer has caught up.
     catching_up: BTreeMap<RaftId, Transfer>,
-    /// The members that have received a snapshot from this node.
-    snapshot_receivers: BTreeMap<RaftId, SnapshotsReceived>,
+    /// How many snapshots each member has received from this node.
+    snapshot_receivers: BTreeMap<RaftId, u64>,
     confirmations: Confirmations,
     leases: Leases,
     /// The changes of the voters that wait for evidence, the most recently attempted first.
@@ -124,7 +122,6 @@ impl Core {
         let mut core = Self {
             engine,
             limits: Arc::clone(&config.limits),
-            supported_version: config.version(),
             max_append_bytes: config.max_append_bytes,
             max_trailing_bytes: config.max_trailing_bytes,
             positions,

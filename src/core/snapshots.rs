@@ -15,13 +15,6 @@ pub(super) struct Transfer {
     pub(super) began: u64,
 }
 
-/// How many snapshots a member has received from this node.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum SnapshotsReceived {
-    One,
-    Several,
-}
-
 /// The entries up to which the settings let a log compaction go.
 #[derive(Clone, Copy)]
 struct CompactionBounds {
@@ -158,10 +151,7 @@ impl Core {
 
     /// Records that `peer` has received a snapshot, and forgets receivers that are no members.
     fn count_received_snapshot(&mut self, peer: RaftId) {
-        self.snapshot_receivers
-            .entry(peer)
-            .and_modify(|received| *received = SnapshotsReceived::Several)
-            .or_insert(SnapshotsReceived::One);
+        *self.snapshot_receivers.entry(peer).or_default() += 1;
 
         let membership = self.engine.membership();
         self.snapshot_receivers.retain(|id, _| membership.by_raft_id(*id).is_some());
@@ -222,7 +212,7 @@ impl Core {
         let min_matched = min.max(self.engine.log().base().index);
         self.snapshot_receivers
             .iter()
-            .filter(|(_, received)| **received == SnapshotsReceived::Several)
+            .filter(|(_, received)| **received > 1)
             .filter(|(peer, _)| self.responds(**peer))
             .filter_map(|(peer, _)| self.engine.progress(*peer))
             .map(|progress| progress.matched)

@@ -1,6 +1,5 @@
 //! Tracks which writes are durable, and what has to wait for them.
 
-use crate::common::id::RaftId;
 use crate::storage::HardState;
 
 /// The durability barriers.
@@ -11,8 +10,8 @@ use crate::storage::HardState;
 pub(super) struct Barriers {
     /// The newest `Ready` whose write is durable.
     durable: u64,
-    /// The term and the vote that were last submitted for writing.
-    submitted_vote: Vote,
+    /// The hard state with the term and the vote that were last submitted for writing.
+    submitted: HardState,
     /// The newest `Ready` that changed the term or the vote. Messages wait for it (W1).
     vote: u64,
     /// The newest `Ready` that replaced entries submitted earlier. No further entry counts as
@@ -27,7 +26,7 @@ pub(super) struct Barriers {
 
 impl Barriers {
     pub(super) fn new(recovered: HardState) -> Self {
-        Self { submitted_vote: Vote::of(recovered), ..Self::default() }
+        Self { submitted: recovered, ..Self::default() }
     }
 
     /// Records that the `Ready` with this number and all earlier ones are durable.
@@ -37,9 +36,8 @@ impl Barriers {
 
     /// Records the hard state of a `Ready`, which is a barrier if it changes the term or the vote.
     pub(super) fn note_hard_state(&mut self, number: u64, state: HardState) {
-        let vote = Vote::of(state);
-        if vote != self.submitted_vote {
-            self.submitted_vote = vote;
+        if state.term != self.submitted.term || state.vote != self.submitted.vote {
+            self.submitted = state;
             self.vote = number;
         }
     }
@@ -81,17 +79,5 @@ impl Barriers {
 
     pub(super) fn is_batches_start_durable(&self) -> bool {
         self.batches_start <= self.durable
-    }
-}
-
-#[derive(Default, PartialEq)]
-struct Vote {
-    term: u64,
-    candidate: Option<RaftId>,
-}
-
-impl Vote {
-    fn of(state: HardState) -> Self {
-        Self { term: state.term, candidate: RaftId::new(state.vote) }
     }
 }

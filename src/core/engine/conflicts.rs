@@ -54,8 +54,8 @@ impl Engine {
 
     /// Logs once in each term that this server ignores the leader, which may then commit nothing.
     pub(super) fn report_conflict(&mut self, term: u64, index: u64) {
-        if !self.terms.has_conflict(term) {
-            self.terms.note_conflict(term);
+        if self.terms.conflicting != Some(term) {
+            self.terms.conflicting = Some(term);
             tracing::warn!(
                 term,
                 index,

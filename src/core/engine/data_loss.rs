@@ -134,7 +134,7 @@ impl Engine {
             return None;
         }
 
-        self.terms.note_won(raft.term);
+        self.terms.won = Some(raft.term);
         Some(HardState { term: raft.term, vote: raft.vote, commit: raft.raft_log.committed })
     }
 

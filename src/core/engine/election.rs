@@ -29,7 +29,7 @@ pub(super) struct ElectionClock {
     /// The configured election timeout.
     election_ticks: usize,
     /// The number of campaigns started. It changes the random part of the election timeout.
-    campaigns: u64,
+    pub(super) campaigns: u64,
     /// The number of ticks that the engine still skips.
     paused_ticks: usize,
     backoff: ElectionBackoff,
@@ -51,20 +51,8 @@ impl ElectionClock {
         }
     }
 
-    pub(super) fn count_campaign(&mut self) {
-        self.campaigns += 1;
-    }
-
-    pub(super) fn campaigns(&self) -> u64 {
-        self.campaigns
-    }
-
     pub(super) fn election_ticks(&self) -> u64 {
         self.election_ticks as u64
-    }
-
-    fn randomized_timeout(&self, id: RaftId, term: u64) -> usize {
-        timeout_ticks(self.seed, id, term, self.campaigns, self.election_ticks)
     }
 }
 
@@ -159,7 +147,7 @@ impl Engine {
 
         // The engine resets its election timer when it begins a campaign.
         if self.is_campaigning() && self.raw.raft.election_elapsed == 0 {
-            self.clock.count_campaign();
+            self.clock.campaigns += 1;
         }
         self.campaign_early();
     }
@@ -260,10 +248,12 @@ impl Engine {
     /// Replaces the election timeout that the engine has drawn with the randomness of the operating
     /// system, so that runs are reproducible. The engine uses the timeout only in a tick.
     fn set_seeded_election_timeout(&mut self) {
-        let mut ticks = self.clock.randomized_timeout(self.raft_id(), self.raw.raft.term);
+        let ElectionClock { seed, campaigns, election_ticks, .. } = self.clock;
+        let term = self.raw.raft.term;
+        let mut ticks = timeout_ticks(seed, self.raft_id(), term, campaigns, election_ticks);
         if self.awaits_turns() {
             // Use only the second half of the range.
-            ticks = self.clock.election_ticks + ticks / 2;
+            ticks = election_ticks + ticks / 2;
         }
         self.raw.raft.set_randomized_election_timeout(ticks);
     }

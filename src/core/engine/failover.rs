@@ -385,7 +385,7 @@ impl Engine {
 
         // Repeated pre-votes count as one campaign.
         if vacancy.next_campaign.is_none() {
-            self.clock.count_campaign();
+            self.clock.campaigns += 1;
         }
         vacancy.next_campaign = Some(now + self.turn_ticks());
 

@@ -15,16 +15,12 @@ pub(super) struct FlowControl {
     trials: TrialAppends,
     windows: Windows,
     /// The last commit index that this leader has sent to all followers.
-    announced_commit: u64,
+    pub(super) announced_commit: u64,
 }
 
 impl FlowControl {
     pub(super) fn new(ticks: &Ticks) -> Self {
         Self { trials: TrialAppends::new(ticks), windows: Windows::default(), announced_commit: 0 }
-    }
-
-    pub(super) fn announced_commit(&self) -> u64 {
-        self.announced_commit
     }
 }
 

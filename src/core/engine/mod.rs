@@ -86,7 +86,7 @@ pub(crate) struct Engine {
     /// The effects that the driver has not executed yet.
     output: Output,
     /// The newest version of replicated data that this node can process.
-    supported_version: Version,
+    pub(super) supported_version: Version,
 
     /// Decides which ticks count, and when this server campaigns.
     clock: ElectionClock,
@@ -260,7 +260,7 @@ impl Engine {
         }
 
         if self.is_leader() {
-            self.terms.note_led(self.raw.raft.term);
+            self.terms.led = Some(self.raw.raft.term);
         }
         self.release_changes();
         self.raw.mut_store().start_fetches(&mut self.output.fetches);
@@ -286,6 +286,6 @@ impl Engine {
 
     /// Returns `false` after a stop, and while a snapshot is being installed.
     fn accepts_input(&self) -> bool {
-        self.stop_reason.is_none() && !self.snapshots.is_installing()
+        self.stop_reason.is_none() && !self.is_installing()
     }
 }

@@ -21,12 +21,6 @@ pub(super) struct Snapshots {
     outdated_sends: Vec<RaftId>,
 }
 
-impl Snapshots {
-    pub(super) fn is_installing(&self) -> bool {
-        self.installation.is_some()
-    }
-}
-
 /// A snapshot that waits for the write that resets the log.
 struct Installation {
     /// The output of the engine that has requested the installation.
@@ -39,7 +33,7 @@ impl Engine {
     pub(in crate::core) fn handle_snapshot(&mut self, from: RaftId, message: RaftMessage) {
         self.snapshots.staged.clone_from(&message.snapshot);
         self.step_checked(from, message);
-        if !self.snapshots.is_installing() {
+        if !self.is_installing() {
             self.snapshots.staged = None;
         }
     }
@@ -141,6 +135,10 @@ impl Engine {
     pub(in crate::core) fn handle_snapshot_sent(&mut self, peer: RaftId, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.guarded(|engine| engine.raw.report_snapshot(peer.0, status));
+    }
+
+    pub(crate) fn is_installing(&self) -> bool {
+        self.snapshots.installation.is_some()
     }
 
     /// Lets the driver send the snapshot that ends with the entry `index`, if it is the newest one.

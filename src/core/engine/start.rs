@@ -60,7 +60,7 @@ impl Engine {
             clock: ElectionClock::new(seed, &ticks, recovered.hard_state.term),
             failover: Failover::new(config.fast_elections),
             promises: Promises::new(config, ticks),
-            terms: LeaderTerms::new(won_term),
+            terms: LeaderTerms { won: won_term, ..LeaderTerms::default() },
             writes: Writes::new(recovered.last.index, Arc::clone(&config.limits)),
             barriers: Barriers::new(recovered.hard_state),
             apply: ApplyProgress::new(applied_index),

@@ -34,7 +34,7 @@ impl Engine {
         Status {
             stored: raft.raft_log.persisted,
             committed: raft.raft_log.committed,
-            announced: self.flow.announced_commit(),
+            announced: self.flow.announced_commit,
             history: &self.history,
             promises: &self.promises,
         }
@@ -68,11 +68,7 @@ impl Engine {
 
     /// Returns the number of elections that this node has started because it had no leader.
     pub(crate) fn elections(&self) -> u64 {
-        self.clock.campaigns()
-    }
-
-    pub(crate) fn is_installing(&self) -> bool {
-        self.snapshots.is_installing()
+        self.clock.campaigns
     }
 
     pub(crate) fn stop_reason(&self) -> Option<&StopReason> {
@@ -117,10 +113,7 @@ impl Engine {
     pub(crate) fn can_propose(&self) -> bool {
         let raft = &self.raw.raft;
         let is_member = raft.prs().get(raft.id).is_some();
-        self.is_leader()
-            && is_member
-            && raft.lead_transferee.is_none()
-            && !self.snapshots.is_installing()
+        self.is_leader() && is_member && raft.lead_transferee.is_none() && !self.is_installing()
     }
 
     /// Returns whether this node leads and has committed an entry of its own term. Only then does
@@ -132,7 +125,7 @@ impl Engine {
     /// Returns whether no write, installation, change, transfer or read is in progress.
     pub(in crate::core) fn is_idle(&self) -> bool {
         !self.is_writing()
-            && !self.snapshots.is_installing()
+            && !self.is_installing()
             && self.changes.is_empty()
             && self.output.changes.is_empty()
             && self.raw.raft.lead_transferee.is_none()

@@ -199,7 +199,7 @@ impl Engine {
 
         let committed = LogId { term: log.term(log.committed).ok()?, index: log.committed };
         let last = LogId { term: log.last_term(), index: log.last_index() };
-        Some(NonVoter { committed, last, led_term: self.terms.last_led() })
+        Some(NonVoter { committed, last, led_term: self.terms.led })
     }
 
     /// Returns the state of the engine, as far as the proxy needs it.
