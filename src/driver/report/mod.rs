@@ -13,7 +13,7 @@ mod peer_gauges;
 mod removals;
 pub(super) mod reporter;
 mod stalled;
-mod status;
+pub(super) mod status;
 pub(super) mod timings;
 
 use self::status::publish_status;

@@ -92,7 +92,7 @@ fn copy_leadership(
     }
 }
 
-fn copy_log_positions(core: &Core, node: &mut NodeState, status: &mut Status) {
+pub(crate) fn copy_log_positions(core: &Core, node: &mut NodeState, status: &mut Status) {
     status.positions = core.positions();
     status.base = core.base();
     status.last = core.last();

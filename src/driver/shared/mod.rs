@@ -197,10 +197,6 @@ impl SharedNode {
         }
     }
 
-    pub(super) fn with_companion(self, companion: Option<Arc<dyn Companion>>) -> Self {
-        Self { companion, ..self }
-    }
-
     /// Changes the settings of the running node, unless the result would be invalid.
     pub(crate) fn configure(&self, change: impl FnOnce(&mut Settings)) -> Result<(), ConfigError> {
         let _configuring = lock(&self.configuring);

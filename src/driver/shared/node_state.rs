@@ -90,15 +90,12 @@ impl NodeState {
         }
     }
 
-    /// Returns the state of a server whose core has just started.
+    /// Returns the state of a server whose core has just started, without the positions of its log.
     pub(in crate::driver) fn at_start(id: NodeId, cluster: ClusterId, core: &Core) -> Self {
         let mut state = Self {
             term: core.term(),
             membership: core.membership().clone(),
-            commit: core.commit(),
             applied: core.applied().index,
-            lag: core.lag(),
-            snapshot: core.snapshot().map_or_else(LogId::default, |meta| meta.log_id),
             ..Self::new(id, cluster)
         };
         state.update_joined();

@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::core::{Core, HeadStart, Start};
 use crate::driver::SharedNode;
 use crate::driver::features::lost_disks::foreign_database::spawn_removed;
+use crate::driver::report::status::copy_log_positions;
 use crate::driver::shared::budget::Budget;
 use crate::driver::shared::node_state::NodeState;
 use crate::driver::shared::status_cell::StatusCell;
@@ -128,16 +129,9 @@ fn are_listed_servers_voters(core: &Core, config: &Config) -> bool {
     peers.all(|address| core.membership().voters().any(|voter| voter.address == *address))
 }
 
-fn first_status(state: NodeState, core: &Core, now: Instant) -> Arc<StatusCell> {
-    let status = Status {
-        no_leader_since: Some(now),
-        base: core.base(),
-        last: core.last(),
-        log_bytes: core.log_bytes(),
-        snapshot_bytes: core.snapshot().map_or(0, |meta| meta.size_bytes),
-        positions: core.positions(),
-        ..Status::new(state.id)
-    };
+fn first_status(mut state: NodeState, core: &Core, now: Instant) -> Arc<StatusCell> {
+    let mut status = Status { no_leader_since: Some(now), ..Status::new(state.id) };
+    copy_log_positions(core, &mut state, &mut status);
     StatusCell::new(state, status)
 }
 
@@ -160,8 +154,9 @@ fn new_shared_node(
 
     let mut shared =
         SharedNode::new(&parts.config, local, status, snapshots, runtime, decoder, budget);
+    shared.companion.clone_from(&settings.companion);
     if let Some(host) = settings.server.host() {
         shared.load.leaderless_calls = Arc::clone(&host.leaderless_calls);
     }
-    Arc::new(shared.with_companion(settings.companion.clone()))
+    Arc::new(shared)
 }

@@ -278,8 +278,9 @@ impl StartAttempt<'_> {
             return Err(self.database_too_old(needed).await);
         }
         match read_failure.get() {
-            Some(read_failure) => Err(read_failure.root_cause(error)),
-            None => Err(error),
+            // The state machine is not at fault if it cannot decode a corrupt file.
+            Some(ReadFailure::Corrupt(corruption)) => Err(corruption.clone().into()),
+            Some(ReadFailure::MayBeTemporary) | None => Err(error),
         }
     }
 
@@ -462,17 +463,6 @@ fn replay_job(snapshot: LogId, applied: LogId, positions: Positions) -> ApplyJob
 enum ReadFailure {
     Corrupt(StorageError),
     MayBeTemporary,
-}
-
-impl ReadFailure {
-    /// Returns the error to report after this failure has led to `error`.
-    fn root_cause(&self, error: StartError) -> StartError {
-        match self {
-            // The state machine is not at fault if it cannot decode a corrupt file.
-            Self::Corrupt(corruption) => corruption.clone().into(),
-            Self::MayBeTemporary => error,
-        }
-    }
 }
 
 /// Receives the first failure of a file. The state machine reads the file, and its own error does

@@ -53,8 +53,11 @@ pub(super) async fn recover_stores(
     // data. A group of a multi-group server (`host`) leaves the mount check to that server.
     let is_group_of_host = settings.server.is_group();
     let log_directory = if is_group_of_host { None } else { parts.log.directory() };
-    if let Some(directory) = &log_directory {
-        check_not_replaced(&**directory).await?;
+    if let Some(directory) = &log_directory
+        && directory.is_replaced().await
+    {
+        // The snapshots on a disk that was mounted while the log was read belong to another server.
+        return Err(StorageError::replaced(&**directory).into());
     }
     settings.server.check_not_moved().await?;
 
@@ -139,15 +142,6 @@ pub(super) async fn prune_snapshots(
     let Some(newest) = &restored.snapshot else { return };
     let files_to_keep = restored.kind.files_to_keep(config.snapshots_to_keep);
     prune(store, shared, newest.log_id, files_to_keep).instrument(shared.span.clone()).await;
-}
-
-/// Returns an error if a disk was mounted over the directory while the log was read. The snapshots
-/// would then belong to another server.
-async fn check_not_replaced(log_directory: &dyn Files) -> Result<(), StorageError> {
-    if log_directory.is_replaced().await {
-        return Err(StorageError::replaced(log_directory));
-    }
-    Ok(())
 }
 
 /// Returns an error if this server has stopped with `DataLoss`, and was not recovered since.
