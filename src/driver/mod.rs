@@ -371,7 +371,8 @@ impl Driver {
         if let Some(batch) = self.features.first_write(&self.plain.node) {
             self.plain.log.initialize(batch);
         } else if let Some(job) = self.plain.node.core.take_write() {
-            self.plain.log.start_write(&self.plain.node, job);
+            self.plain.log.write(job, self.plain.node.now);
+            self.plain.node.shared.count(|counters| counters.log_writes += 1);
         }
     }
 

@@ -77,7 +77,7 @@ impl Plain {
             leadership: Leadership::default(),
             log,
             members: Members::new(&node),
-            reads: Reads::new(),
+            reads: Reads::default(),
             snapshots,
             event_loop,
             node,
@@ -179,7 +179,7 @@ impl Plain {
         commands.own.fail_all(reason);
         reads.fail_all(node, reason);
         leadership.fail_all(node, reason);
-        members.fail_all(reason);
+        members.changes.fail_all(reason);
         snapshots.fail_all(&reason.clone().into());
         for request in node.requests.fail_all() {
             request.respond(Err(Rejection::Unknown));

@@ -56,7 +56,7 @@ impl Driver {
             }
         }
         self.features.expire_joiners(node);
-        members.expire(node);
+        members.changes.expire(node);
 
         snapshots.expire_transfers(node);
         // A partly received snapshot is useless once the log has caught up with it, unless it

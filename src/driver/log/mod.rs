@@ -16,7 +16,7 @@ use super::job_done::JobDone;
 use super::jobs::spawn_job;
 use super::leadership::obstacle::Obstacle;
 use crate::common::position::EntryIndex;
-use crate::core::{Fetch, WriteJob};
+use crate::core::Fetch;
 use crate::results::event::EventKind;
 use crate::storage::{Entry, StorageError};
 
@@ -56,12 +56,6 @@ impl LogWriter {
 
     pub(super) fn stop_maintenance(&mut self) {
         self.maintenance = None;
-    }
-
-    /// Starts to write a job of the core. The writer must be idle.
-    pub(super) fn start_write(&mut self, node: &NodeContext, job: WriteJob) {
-        self.write(job, node.now);
-        node.shared.count(|counters| counters.log_writes += 1);
     }
 
     /// Starts to read the log entries that the core needs for lagging followers.
@@ -161,7 +155,7 @@ impl LogWriter {
     /// Returns what a stalled disk means for a leader.
     fn stall_obstacle(&self, node: &NodeContext) -> Obstacle {
         let hangs = |began| began + node.env.config.hang_timeout() <= node.now;
-        if self.oldest_read().is_some_and(hangs) {
+        if self.reader.oldest_read().is_some_and(hangs) {
             Obstacle::LogUnreadable
         } else {
             Obstacle::DiskStalled

@@ -33,7 +33,7 @@ pub(crate) struct LogWriter {
     last_sync: Duration,
     /// The earliest time for the next warning about a slow disk.
     pub(super) next_warning: Option<Instant>,
-    reader: Arc<TimedReader>,
+    pub(super) reader: Arc<TimedReader>,
     /// The beginning of the stalled write that the status shows.
     pub(super) reported_stall: Option<Instant>,
     pub(super) maintenance: Option<RunningMaintenance>,
@@ -196,10 +196,6 @@ impl LogWriter {
     pub(super) fn slowest_operation(&self, now: Instant) -> Option<DiskOperation> {
         let read = self.reader.oldest_read().map(DiskOperation::new);
         [self.current, read].into_iter().flatten().max_by_key(|operation| operation.delay(now))
-    }
-
-    pub(super) fn oldest_read(&self) -> Option<Instant> {
-        self.reader.oldest_read()
     }
 
     pub(crate) fn disk_state(&self, now: Instant) -> DiskState {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::common::error_chain::Chain;
 use crate::core::ChangeOutcome;
 use crate::driver::context::NodeContext;
-use crate::driver::responder::{ChangeResult, Completion, Responder};
+use crate::driver::responder::{ChangeResult, Responder};
 use crate::error::{NoLeader, StopReason};
 use crate::membership::{Intent, MembershipError};
 
@@ -66,11 +66,11 @@ impl MembershipChanges {
         }
     }
 
-    /// Handles the outcome of the pending change. Returns its result, unless the voters must
+    /// Handles the outcome of the pending change. Responds to its caller, unless the voters must
     /// confirm it first.
-    pub(crate) fn complete(&mut self, outcome: ChangeOutcome) -> Option<Completion> {
-        let change = self.pending.as_mut()?;
-        let ChangeStage::Commit { needs_confirmation } = change.stage else { return None };
+    pub(crate) fn complete(&mut self, node: &mut NodeContext, outcome: ChangeOutcome) {
+        let Some(change) = &mut self.pending else { return };
+        let ChangeStage::Commit { needs_confirmation } = change.stage else { return };
         let result = match outcome {
             ChangeOutcome::Done(membership) => Ok(*membership),
             ChangeOutcome::Superseded => Err(NoLeader::default().into()),
@@ -80,18 +80,18 @@ impl MembershipChanges {
         let has_caller = !matches!(change.responder, Responder::None);
         if needs_confirmation && has_caller && result.is_ok() {
             change.stage = ChangeStage::Confirmation(Box::new(result));
-            return None;
+            return;
         }
 
-        let change = self.pending.take()?;
-        Some(Completion::change(change.responder, result))
+        let Some(change) = self.pending.take() else { return };
+        node.respond(change.responder, result);
     }
 
-    /// Returns the result that waits for the voters, if they have confirmed the membership or the
+    /// Sends the result that waits for the voters, if they have confirmed the membership or the
     /// deadline has passed.
-    pub(crate) fn take_confirmed(&mut self, node: &NodeContext) -> Option<Completion> {
-        let change = self.pending.as_mut()?;
-        let ChangeStage::Confirmation(result) = &change.stage else { return None };
+    pub(crate) fn send_confirmed(&mut self, node: &mut NodeContext) {
+        let Some(change) = &mut self.pending else { return };
+        let ChangeStage::Confirmation(result) = &change.stage else { return };
 
         if !node.core.is_leader() {
             // A former leader can only receive the responses to its last messages.
@@ -106,18 +106,19 @@ impl MembershipChanges {
         } else if change.deadline <= node.now + margin {
             Err(MembershipError::Unconfirmed)
         } else {
-            return None;
+            return;
         };
 
-        let change = self.pending.take()?;
-        Some(Completion::change(change.responder, result))
+        let Some(change) = self.pending.take() else { return };
+        node.respond(change.responder, result);
     }
 
     /// Fails a change at its deadline. The core still tracks it, and rejects others until it is
     /// committed or lost.
-    pub(crate) fn expire(&mut self, now: Instant) -> Option<Completion> {
-        let change = self.pending.take_if(|change| change.deadline <= now)?;
-        Some(Completion::change(change.responder, Err(change.stage.error())))
+    pub(crate) fn expire(&mut self, node: &mut NodeContext) {
+        if let Some(change) = self.pending.take_if(|change| change.deadline <= node.now) {
+            node.respond(change.responder, Err(change.stage.error()));
+        }
     }
 
     /// Fails the change of a caller in this process, because the node stops.

@@ -22,7 +22,7 @@ use super::responder::{ChangeResult, Completion, Responder};
 use crate::common::id::NodeId;
 use crate::common::tick::duration_of_ticks;
 use crate::core::{ChangeOutcome, MemberProgress};
-use crate::error::{NoLeader, StopReason};
+use crate::error::NoLeader;
 use crate::membership::MembershipError::{AddressTaken, NameTaken};
 use crate::membership::{
     Change, ChangeOptions, ChangeRecord, Intent, Membership, MembershipError, ServerHealth,
@@ -33,7 +33,7 @@ use crate::transport::RequestBody;
 
 /// The component of the driver that changes the membership.
 pub(super) struct Members {
-    changes: MembershipChanges,
+    pub(super) changes: MembershipChanges,
     own_entry: OwnEntry,
 }
 
@@ -176,25 +176,10 @@ impl Members {
             node.publish();
         }
         for outcome in outcomes {
-            if let Some(completion) = self.changes.complete(outcome) {
-                node.complete(completion);
-            }
+            self.changes.complete(node, outcome);
         }
 
-        if let Some(completion) = self.changes.take_confirmed(node) {
-            node.complete(completion);
-        }
-    }
-
-    /// Handles the deadline of the pending change.
-    pub(super) fn expire(&mut self, node: &mut NodeContext) {
-        if let Some(completion) = self.changes.expire(node.now) {
-            node.complete(completion);
-        }
-    }
-
-    pub(super) fn fail_all(&mut self, reason: &StopReason) {
-        self.changes.fail_all(reason);
+        self.changes.send_confirmed(node);
     }
 
     /// Makes a change that the leader itself has decided on.

@@ -28,7 +28,7 @@ use crate::transport::{Rejection, Reply, RequestBody};
 /// such as rejected changes, wait too. Otherwise, a replaced leader that does not know its
 /// successor could contradict it: if it does not find a server that has just joined, an operator
 /// concludes that the server was removed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Reads {
     rounds: ReadRounds<Pending>,
     lease: Lease,
@@ -48,16 +48,6 @@ struct Pending {
 }
 
 impl Reads {
-    pub(super) fn new() -> Self {
-        Self {
-            rounds: ReadRounds::new(),
-            lease: Lease::default(),
-            leader_load: LeaderLoad::default(),
-            oldest_round: None,
-            oldest_round_ticks: 0,
-        }
-    }
-
     /// Sends a response once a read round has confirmed it: this server still leads or, for a read,
     /// knows what the leader has committed.
     pub(super) fn complete_when_confirmed(

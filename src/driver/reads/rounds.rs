@@ -28,8 +28,8 @@ pub(crate) struct RemovedRead<T> {
     pub(crate) was_confirmed: bool,
 }
 
-impl<T> ReadRounds<T> {
-    pub(crate) fn new() -> Self {
+impl<T> Default for ReadRounds<T> {
+    fn default() -> Self {
         Self {
             pending: Vec::new(),
             rounds: VecDeque::new(),
@@ -38,7 +38,9 @@ impl<T> ReadRounds<T> {
             count: 0,
         }
     }
+}
 
+impl<T> ReadRounds<T> {
     pub(crate) fn push(&mut self, caller: T) {
         self.pending.push(caller);
         self.count += 1;
@@ -171,7 +173,7 @@ mod tests {
     /// P28.
     #[test]
     fn read_never_joins_an_earlier_round() {
-        let mut reads = ReadRounds::new();
+        let mut reads = ReadRounds::default();
         assert_eq!(reads.begin(1), None);
         reads.push("a");
         assert_eq!(reads.begin(1), Some(1));
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn rounds_overlap() {
-        let mut reads = ReadRounds::new();
+        let mut reads = ReadRounds::default();
         let begin = |reads: &mut ReadRounds<_>, read| {
             reads.push(read);
             reads.begin(2)
@@ -219,7 +221,7 @@ mod tests {
 
     #[test]
     fn reads_are_counted_until_removed() {
-        let mut reads = ReadRounds::new();
+        let mut reads = ReadRounds::default();
         (1..=3).for_each(|n| reads.push(n));
         reads.begin(1);
         reads.push(4);

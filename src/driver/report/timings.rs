@@ -51,14 +51,11 @@ impl Timings {
         }
 
         // Record the latency of each committed command.
-        while let Some(batch) = self.uncommitted.front()
-            && batch.last_index <= commit
-        {
+        while let Some(batch) = self.uncommitted.pop_front_if(|batch| batch.last_index <= commit) {
             let latency = now.saturating_duration_since(batch.appended_at);
             self.commits += batch.commands;
             self.commit_time += latency * u32::try_from(batch.commands).unwrap_or(u32::MAX);
             metrics.commit_time.record_many(latency, batch.commands);
-            self.uncommitted.pop_front();
         }
     }
 

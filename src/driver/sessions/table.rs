@@ -85,9 +85,7 @@ impl SessionTable {
 
     /// Returns the encoded response to a command that was not accepted.
     pub(crate) fn response_to(&self, id: CommandId) -> Bytes {
-        let session = self.sessions.get(&id.session);
-        let is_applied = session.is_some_and(|session| session.applied.contains(id.number));
-        if !is_applied {
+        if !self.has_applied(id) {
             return Outcome::Expired.encode();
         }
 
@@ -108,7 +106,6 @@ impl SessionTable {
     }
 
     /// Returns whether a command has had its effect. Returns `false` for an unknown session.
-    #[cfg(all(feature = "storage-file", feature = "typed"))]
     pub(crate) fn has_applied(&self, id: CommandId) -> bool {
         self.sessions.get(&id.session).is_some_and(|session| session.applied.contains(id.number))
     }
