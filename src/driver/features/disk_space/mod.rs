@@ -57,16 +57,12 @@ use crate::transport::probe::{CleanupRequest, SpaceMessage};
 
 pub(crate) struct Space {
     claim: Claim,
-    /// See [`SnapshotUse`].
-    written_growth: Option<u64>,
-    /// See [`SnapshotUse`].
-    state_bytes: u64,
+    /// The space for snapshots at the last tick.
+    snapshots: SnapshotUse,
     /// Whether the log store has reported that it is full. Used if its free space is unknown.
     is_store_full: bool,
     /// Whether a snapshot can be expected to free space soon.
     can_take_snapshot: bool,
-    /// Whether several attempts have shown that the next snapshot does not fit.
-    is_snapshot_too_large: bool,
     /// During the upload of a backup: the size of the earlier entries that no snapshot has.
     unsaved_before_upload: Option<u64>,
     /// The time since which commands lack space that no compaction or other leader will provide.
@@ -84,11 +80,9 @@ impl Space {
     pub(crate) fn new(node: &NodeContext, snapshots: SnapshotUse) -> Self {
         Self {
             claim: Claim { snapshot_bytes: snapshots.needed_bytes, ..Claim::default() },
-            written_growth: snapshots.written_growth,
-            state_bytes: snapshots.state_bytes,
+            snapshots,
             is_store_full: false,
             can_take_snapshot: true,
-            is_snapshot_too_large: false,
             unsaved_before_upload: None,
             hopeless_since: None,
             plan: SpacePlan::default(),
@@ -206,11 +200,9 @@ impl Space {
     ) -> Pressure {
         // Update the space to reserve for the next snapshot.
         self.claim.snapshot_bytes = snapshots.needed_bytes;
-        self.written_growth = snapshots.written_growth;
-        self.state_bytes = snapshots.state_bytes;
+        self.snapshots = snapshots;
         let is_automatic = node.env.config.takes_snapshots();
         self.can_take_snapshot = is_automatic && !is_restoring && !snapshots.is_too_large;
-        self.is_snapshot_too_large = snapshots.is_too_large;
         let unsaved_bytes =
             self.unsaved_before_upload.unwrap_or_else(|| node.core.bytes_after_snapshot());
         self.unsaved_before_upload = is_restoring.then_some(unsaved_bytes);
@@ -223,7 +215,7 @@ impl Space {
         // negative number means that the reservation does not fit.
         let free_bytes = room.map_or(i64::MAX, |room| room.for_commands);
         node.shared.load.free_bytes.store(free_bytes, Ordering::Relaxed);
-        let reclaimable_bytes = self.reclaimable_bytes(node, room, snapshots);
+        let reclaimable_bytes = self.reclaimable_bytes(node, room);
         let free_after_compaction = free_bytes.saturating_add_unsigned(reclaimable_bytes);
 
         let had_shortage = self.plan.shortage.is_some();
@@ -352,7 +344,7 @@ impl Space {
 
     /// Returns whether a compaction will end a shortage. It needs a snapshot, which must fit.
     fn will_compact(&self, shortage: Shortage) -> bool {
-        shortage == Shortage::UntilCompaction && !self.is_snapshot_too_large
+        shortage == Shortage::UntilCompaction && !self.snapshots.is_too_large
     }
 
     /// Returns whether an operator has allowed a cleanup, and this leader has some of it left.
@@ -388,7 +380,7 @@ impl Space {
 
     /// Returns how often a command must fit: in the log, and perhaps in the next snapshot.
     fn copies(&self) -> u64 {
-        if self.written_growth.is_some() { 2 } else { 1 }
+        if self.snapshots.written_growth.is_some() { 2 } else { 1 }
     }
 
     fn current_claim(&self, node: &NodeContext) -> Claim {
@@ -403,22 +395,18 @@ impl Space {
 
         // A group whose followers are full must not keep the others from writing.
         let can_commit = core.is_leader() && followers::quorum_has_space(node, Leader::HasSpace);
+        let written_growth = self.snapshots.written_growth;
         Claim {
             snapshot_bytes: self.claim.snapshot_bytes,
             pending_bytes: core.pending_disk_bytes(),
-            unsaved_bytes: self.written_growth.map_or(0, |written| unsaved.saturating_sub(written)),
+            unsaved_bytes: written_growth.map_or(0, |written| unsaved.saturating_sub(written)),
             uncommitted_bytes: if can_commit { uncommitted } else { 0 },
             database_spare_bytes: database_spare_bytes(node),
         }
     }
 
     /// Returns the space that a new snapshot and a full compaction would free.
-    fn reclaimable_bytes(
-        &self,
-        node: &NodeContext,
-        room: Option<Room>,
-        snapshots: SnapshotUse,
-    ) -> u64 {
+    fn reclaimable_bytes(&self, node: &NodeContext, room: Option<Room>) -> u64 {
         let used_bytes = room.map_or(0, |room| room.log_bytes + room.unsaved_bytes);
         let mut log_bytes = used_bytes.saturating_add(self.claim.pending_bytes);
 
@@ -426,7 +414,7 @@ impl Space {
         if !node.env.config.takes_snapshots() {
             log_bytes = log_bytes.saturating_sub(node.core.bytes_after_snapshot());
         }
-        log_bytes.saturating_add(snapshots.older_bytes)
+        log_bytes.saturating_add(self.snapshots.older_bytes)
     }
 
     /// Counts a snapshot of the leader that did not fit like a refused entry. Otherwise, neither
@@ -516,7 +504,11 @@ impl Space {
         let usual_spare_bytes = if may_spare { spare_bytes(room) } else { 0 };
         let spare_bytes = catalog_spare_bytes(node).unwrap_or(usual_spare_bytes);
         let is_compacting = self.will_compact(shortage);
-        SpaceMessage::Full { is_compacting, spare_bytes, snapshot_bytes: self.state_bytes }
+        SpaceMessage::Full {
+            is_compacting,
+            spare_bytes,
+            snapshot_bytes: self.snapshots.state_bytes,
+        }
     }
 }
 
