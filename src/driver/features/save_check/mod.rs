@@ -21,19 +21,11 @@ pub(crate) struct StateTests {
     commands: u64,
     /// The number of commands before the last test, or `None` if there was none.
     commands_at_last_test: Option<u64>,
-    /// The result of the last test, once it has ended.
-    last_result: Arc<OnceLock<TestResult>>,
+    /// Whether the last test has passed. Empty while the test runs, and if it was cancelled.
+    has_passed: Arc<OnceLock<bool>>,
     is_large: bool,
     /// Whether the event loop knows that the state has lost stored data.
     pub(crate) has_reported_loss: bool,
-}
-
-#[derive(Debug)]
-enum TestResult {
-    /// The state has become too large for tests.
-    Cancelled,
-    Failed,
-    Passed,
 }
 
 impl StateTests {
@@ -63,12 +55,10 @@ impl StateTests {
             return false;
         }
 
-        match self.last_result.get() {
-            Some(TestResult::Failed) => self.commands > tested + tested / RETRY_DIVISOR,
-            Some(TestResult::Passed) => {
-                self.commands >= BACKOFF_FACTOR * tested && tested < LAST_TEST
-            }
-            Some(TestResult::Cancelled) | None => false,
+        match self.has_passed.get() {
+            Some(true) => self.commands >= BACKOFF_FACTOR * tested && tested < LAST_TEST,
+            Some(false) => self.commands > tested + tested / RETRY_DIVISOR,
+            None => false,
         }
     }
 
@@ -83,14 +73,14 @@ impl StateTests {
     ) {
         // The result goes to two places. This slot gets a summary, which decides when the next test
         // is due. The event loop gets the full outcome, in which `None` means a cancelled test.
-        let result_slot = Arc::new(OnceLock::new());
+        let has_passed = Arc::new(OnceLock::new());
         self.commands_at_last_test = Some(self.commands);
-        self.last_result = Arc::clone(&result_slot);
+        self.has_passed = Arc::clone(&has_passed);
 
         let state = match state {
             Ok(state) => state,
             Err(reason) => {
-                let _ = result_slot.set(TestResult::Failed);
+                let _ = has_passed.set(false);
                 shared.job_done(JobDone::StateTested(Some(Err(reason))));
                 return;
             }
@@ -99,12 +89,9 @@ impl StateTests {
         let job_shared = Arc::clone(shared);
         spawn_job(runtime, shared, async move {
             let outcome = write_and_decode(state, decoder, &job_shared).await;
-            let summary = match outcome {
-                Some(Ok(())) => TestResult::Passed,
-                Some(Err(_)) => TestResult::Failed,
-                None => TestResult::Cancelled,
-            };
-            let _ = result_slot.set(summary);
+            if let Some(result) = &outcome {
+                let _ = has_passed.set(result.is_ok());
+            }
             JobDone::StateTested(outcome)
         });
     }
