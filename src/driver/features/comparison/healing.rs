@@ -88,7 +88,8 @@ impl Healing {
         false
     }
 
-    pub(super) fn take_task(&mut self) -> Option<FeatureTask> {
+    /// Takes the task that writes the outvoted state to a file, if that is due.
+    pub(crate) fn take_task(&mut self) -> Option<FeatureTask> {
         let Step::MustKeep(since) = self.step else { return None };
         self.step = Step::Keeping;
         Some(FeatureTask::KeepState(since))
@@ -133,7 +134,7 @@ impl Healing {
         Some(permit)
     }
 
-    pub(super) fn restored(&mut self, node: &NodeContext) {
+    pub(super) fn end_pause(&mut self, node: &NodeContext) {
         self.paused_until = None;
         node.shared.fence.set_paused_at(None);
     }
@@ -160,8 +161,7 @@ impl Healing {
     /// Lets the state machine continue, unless a snapshot is arriving. The state would overtake it.
     fn resume(&mut self, node: &NodeContext) {
         if let Some(_permit) = node.shared.reception.permit.try_lock() {
-            self.paused_until = None;
-            node.shared.fence.set_paused_at(None);
+            self.end_pause(node);
         }
     }
 }

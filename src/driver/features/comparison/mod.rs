@@ -34,7 +34,7 @@ use crate::common::version::Version;
 use crate::driver::commands::caller::{Presence, ProposeCaller};
 use crate::driver::comparison_record::{ComparisonRecord, Plan, Report};
 use crate::driver::context::NodeContext;
-use crate::driver::features::events::{ComparisonEvent, FeatureTask};
+use crate::driver::features::events::ComparisonEvent;
 use crate::driver::internal_entry::InternalEntry;
 use crate::driver::responder::Responder;
 use crate::storage::EntryKind;
@@ -89,7 +89,7 @@ impl Comparisons {
     /// Records that the state machine has loaded the state of another server.
     pub(crate) fn restored(&mut self, node: &NodeContext) {
         self.schedule.request(node.now);
-        self.healing.restored(node);
+        self.healing.end_pause(node);
     }
 
     /// Handles a result of the state machine's task.
@@ -112,7 +112,7 @@ impl Comparisons {
                     self.own_report = None;
                 }
                 self.schedule.recorded(node.now, self.record.cost);
-                self.published.changed();
+                self.published.is_outdated = true;
                 self.publish(node);
             }
             ComparisonEvent::Skipped(report) => {
@@ -153,11 +153,6 @@ impl Comparisons {
             None => return None,
         };
         Some((entry.encode(), internal_caller(node)?))
-    }
-
-    /// Takes the task that writes the outvoted state to a file, if that is due.
-    pub(crate) fn take_task(&mut self) -> Option<FeatureTask> {
-        self.healing.take_task()
     }
 
     /// Handles a request for the state of this leader, or the offer of the leader. Returns the
@@ -226,7 +221,7 @@ impl Comparisons {
     pub(crate) fn is_busy(&self, node: &NodeContext) -> bool {
         self.own_report.is_some()
             || self.schedule.is_computing()
-            || self.published.is_pending()
+            || self.published.is_outdated
             || self.record.fenced_since().is_some()
             || self.is_due(node, true)
     }

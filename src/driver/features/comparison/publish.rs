@@ -11,7 +11,7 @@ use crate::results::event::EventKind;
 #[derive(Default)]
 pub(super) struct Published {
     /// Whether the record has changed since the status was updated.
-    is_outdated: bool,
+    pub(super) is_outdated: bool,
     /// The index of the membership for which the status was updated.
     membership_index: u64,
     /// The comparison in which this process takes part, until it is counted.
@@ -26,10 +26,6 @@ impl Published {
     pub(super) fn took_part(&mut self, at: u64) {
         self.uncounted = Some(at);
         self.without_difference = Some(at);
-    }
-
-    pub(super) fn changed(&mut self) {
-        self.is_outdated = true;
     }
 
     /// Publishes `record` if it has changed, and its findings are final.
@@ -69,10 +65,6 @@ impl Published {
             true
         });
         difference
-    }
-
-    pub(super) fn is_pending(&self) -> bool {
-        self.is_outdated
     }
 
     fn count(&mut self, node: &NodeContext, record: &ComparisonRecord) {

@@ -61,7 +61,7 @@ impl Applier {
         // result. A state machine that has accepted the backup may load it without reading it
         // again.
         let mut machine = self.machine.lock().await;
-        let is_accepted = self.features.uploads.accepted().is(upload.id);
+        let is_accepted = self.features.uploads.accepted.is(upload.id);
 
         // The backup begins with the sessions, and the state machine reads the rest.
         let restored = match read_sessions(&mut parts).await {
@@ -97,7 +97,7 @@ impl Applier {
         // An earlier check may hold the lock. It ends soon, because its upload has ended.
         let mut machine = self.machine.lock_owned().await;
         // This shared cell tells the later restore which upload has passed the validation.
-        let accepted = self.features.uploads.accepted().clone();
+        let accepted = self.features.uploads.accepted.clone();
         accepted.set(None);
 
         self.node.spawn_job(async move {

@@ -173,14 +173,16 @@ impl Restore {
         self.upload_checks.pop().map(FeatureTask::CheckUpload)
     }
 
-    /// Ends the upload of a state whose sender has failed. An open upload prevents snapshots.
+    /// Ends the upload of a state whose sender has failed. An open upload prevents snapshots. Call
+    /// this once per tick.
     pub(crate) fn cancel_upload(&mut self, node: &mut NodeContext) {
-        if !node.core.can_serve() {
+        if !node.core.can_serve() || self.applied.is_none() {
             return;
         }
 
-        let has_timed_out = self.must_cancel(node.now, node.env.config.request_timeout);
-        if has_timed_out {
+        let cancel_at = *self.cancel_at.get_or_insert(node.now + node.env.config.request_timeout);
+        if node.now >= cancel_at {
+            self.cancel_at = None;
             node.append_internal(&InternalEntry::Cancel { upload: None });
         }
     }
@@ -222,21 +224,6 @@ impl Restore {
 
     pub(crate) fn is_busy(&self) -> bool {
         self.is_running() || !self.upload_checks.is_empty()
-    }
-
-    /// Returns whether the leader must end an upload, because its sender has failed. Call this once
-    /// per tick.
-    fn must_cancel(&mut self, now: Instant, timeout: Duration) -> bool {
-        if self.applied.is_none() {
-            return false;
-        }
-
-        let cancel_at = *self.cancel_at.get_or_insert(now + timeout);
-        if now < cancel_at {
-            return false;
-        }
-        self.cancel_at = None;
-        true
     }
 }
 

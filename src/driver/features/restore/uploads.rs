@@ -14,7 +14,7 @@ use crate::state::machine::Snapshot;
 pub(crate) struct Uploads {
     /// The state that is being uploaded through the log.
     current: Option<Upload>,
-    accepted: AcceptedUpload,
+    pub(super) accepted: AcceptedUpload,
     /// Whether the current job has applied the last entry of an upload.
     has_ended: bool,
 }
@@ -74,10 +74,6 @@ impl Uploads {
     /// Returns the number and the first entry of the upload whose parts have been applied.
     pub(crate) fn progress(&self) -> Option<(u64, EntryIndex)> {
         self.current().map(|upload| (upload.id, upload.first))
-    }
-
-    pub(crate) fn accepted(&self) -> &AcceptedUpload {
-        &self.accepted
     }
 
     pub(crate) fn is_active(&self) -> bool {

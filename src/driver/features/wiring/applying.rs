@@ -29,7 +29,7 @@ impl Features {
         }
 
         // An outvoted server keeps its state in a file, unless the check of a backup may delay it.
-        if self.restore.is_running() { None } else { self.comparisons.take_task() }
+        if self.restore.is_running() { None } else { self.comparisons.healing.take_task() }
     }
 
     /// Returns `false` while an outvoted server waits for another state.
