@@ -70,7 +70,6 @@ use self::versions::FirstActivation;
 use self::witness::Witnessing;
 use super::comparison_record::ComparisonRecord;
 use super::context::NodeContext;
-use super::report::reporter::Source;
 use super::snapshots::Snapshots;
 use crate::common::id::LogId;
 use crate::runtime::Files;
@@ -116,19 +115,15 @@ impl Features {
         task: &TaskFeatures,
         found: Found,
     ) -> Self {
-        // If this server has rejoined under a new id and still keeps its old data, the status lists
-        // it among the lost disks.
         let directory = Directory::new(node, found.log_directory);
-        node.report_lost_disks(Source::Directory, directory.lost_disks(node));
+        directory.report(node);
 
         // If the replay has ended amid the upload of a backup, a snapshot would compact its first
         // entries.
         let mut restore = Restore::default();
         restore.set_applied(task.uploads.progress(), node.now);
 
-        let NodeContext { core, env, now, shared, .. } = &*node;
-        let has_history = core.last().index > FIRST_LOG_ID.index;
-        let cluster = shared.local().cluster;
+        let has_history = node.core.last().index > FIRST_LOG_ID.index;
         Self {
             autopilot: Autopilot::default(),
             backpressure: Backpressure::new(node),
@@ -140,17 +135,10 @@ impl Features {
             ),
             directory,
             first_activation: FirstActivation::NoLeader,
-            forming: Forming::new(
-                cluster,
-                found.database_without_log,
-                found.permit,
-                core,
-                env,
-                *now,
-            ),
+            forming: Forming::new(node, found.database_without_log, found.permit),
             health: HealthExchange::default(),
-            join_gate: JoinGate::new(*now),
-            leader_watch: LeaderWatch::new(*now),
+            join_gate: JoinGate::new(node.now),
+            leader_watch: LeaderWatch::new(node.now),
             log_time: LogClock::default(),
             reclaim: Reclaim::new(node),
             relief: Relief::new(node),
@@ -158,7 +146,7 @@ impl Features {
             restore,
             scrubber: Scrubber::new(node),
             skip_ahead: SkipAhead::new(node),
-            sleep: Sleep::new(env.incarnation),
+            sleep: Sleep::new(node.env.incarnation),
             space: Space::new(node, snapshots.disk_use(node)),
             witness: found.witness,
         }

@@ -68,10 +68,8 @@ impl JoinGate {
         }
 
         let policy = &node.env.config.join_policy;
-        match policy.check_secret(node.env.group, request.id, member, proof.as_ref()) {
-            Ok(()) => Ok(()),
-            Err(rejection) => Err(Some(self.reject(node, member, rejection))),
-        }
+        let checked = policy.check_secret(node.env.group, request.id, member, proof.as_ref());
+        checked.map_err(|rejection| Some(self.reject(node, member, rejection)))
     }
 
     /// Checks whether the application permits `member` to join. The leader calls this for a request
@@ -81,10 +79,8 @@ impl JoinGate {
         node: &NodeContext,
         member: &Member,
     ) -> Result<(), Rejection> {
-        match node.env.config.join_policy.check_approval(member) {
-            Ok(()) => Ok(()),
-            Err(rejection) => Err(self.reject(node, member, rejection)),
-        }
+        let checked = node.env.config.join_policy.check_approval(member);
+        checked.map_err(|rejection| self.reject(node, member, rejection))
     }
 
     /// Records the request `number` to a joining server, which must respond before it is added.

@@ -40,6 +40,7 @@ pub(crate) mod state;
 
 use self::discovery::{NO_ROUND, redact_membership, request_introduction};
 use self::first_members::{check_first_members, cluster_of};
+use self::gate::JoinGate;
 use self::state::{CatchingUp, Forming, Founding, LogWrite, Phase};
 use crate::common::error_chain::Chain;
 use crate::common::id::{ClusterId, LogId};
@@ -61,13 +62,6 @@ pub(crate) enum FirstWrite {
     Log(Box<WriteBatch>),
     /// A snapshot of the empty state.
     Snapshot(SnapshotMeta),
-}
-
-/// The response to a server that looks for a cluster.
-pub(crate) struct DiscoveryResponse {
-    pub(crate) reply: Reply,
-    /// Whether the join policy must approve that server before it receives the reply.
-    pub(crate) needs_approval: bool,
 }
 
 impl Forming {
@@ -533,16 +527,22 @@ impl Forming {
     ///
     /// The id of the cluster is a secret: a host that knows it can send requests like a member.
     /// Only members and servers that may join receive it.
-    pub(crate) fn introduce(&self, node: &NodeContext, sender: &Member) -> DiscoveryResponse {
+    pub(crate) fn introduce(
+        &self,
+        node: &NodeContext,
+        gate: &mut JoinGate,
+        sender: &Member,
+    ) -> Result<Reply, Rejection> {
         let mut cluster = self.known_cluster(node);
-        let mut needs_approval = false;
         if let Some(Cluster { membership, .. }) = &mut cluster {
             redact_membership(node, membership, sender.id);
 
             // A member at its known address needs no approval. It must learn that it has lost its
             // disk, even if no new server may join.
             let entry = membership.member(sender.id);
-            needs_approval = entry.is_none_or(|member| member.address != sender.address);
+            if entry.is_none_or(|member| member.address != sender.address) {
+                gate.check_approval(node, sender)?;
+            }
         }
 
         let addresses = self.seed_addresses_to_report(node);
@@ -553,8 +553,7 @@ impl Forming {
         let fingerprint = node.env.first_fingerprint.filter(|_| is_comparable);
 
         let introduction = Introduction { id: node.env.id, addresses, cluster, fingerprint };
-        let reply = Reply::Introduced { introduction: introduction.encode() };
-        DiscoveryResponse { reply, needs_approval }
+        Ok(Reply::Introduced { introduction: introduction.encode() })
     }
 
     /// Returns the seed addresses (`Config::cluster`), or none if this server must not form a

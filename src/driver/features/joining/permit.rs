@@ -44,6 +44,7 @@ impl PermitSettings {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Permit {
     is_required: bool,
     /// `None` if this server has no place for a permit, or no further use for it.
@@ -58,14 +59,7 @@ pub(crate) struct Permit {
 
 impl Permit {
     pub(crate) fn new(PermitSettings { is_required, file }: PermitSettings) -> Self {
-        Self {
-            is_required,
-            file,
-            exists: false,
-            check: None,
-            next_check: None,
-            next_deletion: None,
-        }
+        Self { is_required, file, ..Self::default() }
     }
 
     /// Looks for the permit while this server has no cluster, and deletes it afterwards.

@@ -114,14 +114,26 @@ impl Forming {
             Err(rejection) => rejection,
         };
 
-        match JoinFailure::new(&rejection, node.env.id) {
-            JoinFailure::Final(error) => self.handle_final_rejection(node, &rejection, error),
-            // The requests continue, and the error is reported at the deadline.
-            JoinFailure::Temporary(error) => {
-                joining.last_error = Some(error);
-                None
+        let error = match rejection {
+            Rejection::NotApproved => JoinError::NotApproved,
+            Rejection::WrongSecret => JoinError::WrongSecret,
+            _ => {
+                let source = MembershipError::from_rejection(&rejection);
+                let may_retry = source.retry() == Retry::Automatic;
+                let error = match source {
+                    MembershipError::NoLeader(error) => error.into(),
+                    source => JoinError::Rejected { id: node.env.id, source },
+                };
+
+                // The requests continue, and the error is reported at the deadline.
+                if may_retry {
+                    joining.last_error = Some(error);
+                    return None;
+                }
+                error
             }
-        }
+        };
+        self.handle_final_rejection(node, &rejection, error)
     }
 
     /// Ends the attempt to join with `error`. Returns the write of a new id, if one is needed.
@@ -183,30 +195,5 @@ impl Forming {
             Responder::None => self.report_join_error(node, Some(error)),
             caller => caller.fail(error),
         }
-    }
-}
-
-/// Why a cluster has rejected a request to join.
-enum JoinFailure {
-    /// The attempt to join ends with this error.
-    Final(JoinError),
-    /// The server retries until its deadline.
-    Temporary(JoinError),
-}
-
-impl JoinFailure {
-    fn new(rejection: &Rejection, own_id: NodeId) -> Self {
-        let source = match rejection {
-            Rejection::NotApproved => return Self::Final(JoinError::NotApproved),
-            Rejection::WrongSecret => return Self::Final(JoinError::WrongSecret),
-            _ => MembershipError::from_rejection(rejection),
-        };
-
-        let may_retry = source.retry() == Retry::Automatic;
-        let error = match source {
-            MembershipError::NoLeader(error) => error.into(),
-            source => JoinError::Rejected { id: own_id, source },
-        };
-        if may_retry { Self::Temporary(error) } else { Self::Final(error) }
     }
 }

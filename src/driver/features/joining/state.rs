@@ -7,8 +7,7 @@ use super::only_voter::OnlyVoter;
 use super::permit::Permit;
 use crate::common::id::{ClusterId, LogId};
 use crate::config::Config;
-use crate::core::Core;
-use crate::driver::env::Env;
+use crate::driver::context::NodeContext;
 use crate::driver::responder::{BootstrapResult, JoinResult, Responder};
 use crate::membership::{Cluster, Decision, Formation, FormationProblem, Introduction};
 use crate::results::operations::JoinError;
@@ -126,16 +125,15 @@ pub(super) struct Search {
 }
 
 impl Forming {
-    /// Returns the state in which a server starts. `cluster` is nil if it has none yet.
-    /// `state_without_log` is the last applied log id of a database whose Raft log is lost.
+    /// Returns the state in which a server starts. `state_without_log` is the last applied log id
+    /// of a database whose Raft log is lost.
     pub(crate) fn new(
-        cluster: ClusterId,
+        node: &NodeContext,
         state_without_log: Option<LogId>,
         permit: Permit,
-        core: &Core,
-        env: &Env,
-        now: Instant,
     ) -> Self {
+        let NodeContext { ref core, ref env, now, .. } = *node;
+        let cluster = node.shared.local().cluster;
         let knows_members = core.membership().members().next().is_some();
         let state = if cluster.is_nil() {
             Phase::Searching

@@ -73,18 +73,23 @@ impl LogClock {
         }
     }
 
-    /// Returns the entry that advances the time of the sessions, if it is due.
-    pub(crate) fn session_entry(&mut self, node: &NodeContext) -> Option<InternalEntry> {
-        let step = self.sessions.take_after(node.now, Duration::MAX)?;
-        Some(InternalEntry::AdvanceTime { step })
+    /// Lets a leader append the time that has passed. Call this once per tick.
+    pub(crate) fn append_time(&mut self, node: &mut NodeContext, is_uploading: bool) {
+        if !node.core.can_serve() {
+            return;
+        }
+
+        if let Some(step) = self.sessions.take_after(node.now, Duration::MAX) {
+            node.append_internal(&InternalEntry::AdvanceTime { step });
+        }
+        if let Some(entry) = self.state_entry(node, is_uploading) {
+            node.append_internal(&entry);
+            self.last_call = Some(node.core.last().index);
+        }
     }
 
     /// Returns the entry that advances the time of the state, if it is due.
-    pub(crate) fn state_entry(
-        &mut self,
-        node: &NodeContext,
-        is_uploading: bool,
-    ) -> Option<InternalEntry> {
+    fn state_entry(&mut self, node: &NodeContext, is_uploading: bool) -> Option<InternalEntry> {
         if self.warn_at.is_some_and(|warn_at| node.now >= warn_at) {
             self.warn_at = Some(node.now + WARNING_INTERVAL);
             if let Some(reason) = node.core.membership().explain_stopped_clock() {
@@ -102,11 +107,6 @@ impl LogClock {
 
         let step = self.state.take_after(node.now, self.max_wait(MAX_INTERVAL_AWAKE))?;
         Some(InternalEntry::AdvanceStateTime { step, may_expire: true })
-    }
-
-    /// Records the position of the last [`state_entry`](Self::state_entry) in the log.
-    pub(crate) fn state_entry_appended(&mut self, position: u64) {
-        self.last_call = Some(position);
     }
 
     /// Returns the entry that must precede the commands that this leader has received so far.

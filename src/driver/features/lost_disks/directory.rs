@@ -17,6 +17,7 @@ use crate::driver::context::NodeContext;
 use crate::driver::features::events::{Deletion, FeatureResult};
 use crate::driver::job_done::JobDone;
 use crate::driver::jobs::spawn_job;
+use crate::driver::report::reporter::Source;
 use crate::driver::server_env::Groups;
 use crate::error::StopReason;
 use crate::membership::{LostDisk, LostDiskStep};
@@ -56,24 +57,26 @@ impl Directory {
         }
     }
 
-    /// Runs the checks that are due. Returns an error if the node must stop.
-    pub(crate) fn tick(&mut self, node: &NodeContext) -> Result<(), StorageError> {
-        let mount_result = self.check_mount(node);
+    /// Runs the checks that are due.
+    pub(crate) fn tick(&mut self, node: &mut NodeContext) {
+        if let Err(error) = self.check_mount(node) {
+            node.shutdown.fail(error.into());
+        }
         self.check_old_data(node);
-        mount_result
     }
 
-    /// Handles the result of [`delete_old_data`]. Returns the event to report, if there is one.
+    /// Handles the result of [`delete_old_data`].
     pub(crate) fn old_data_deleted(
         &mut self,
-        node: &NodeContext,
+        node: &mut NodeContext,
         result: Result<Deletion, StorageError>,
-    ) -> Option<EventKind> {
+    ) {
         self.old_data = OldData::Kept(node.now + DELETION_RETRY_DELAY);
         match result {
             Ok(Deletion::Done) => {
                 self.old_data = OldData::None;
-                return Some(EventKind::OldDataDeleted);
+                self.report(node);
+                node.shared.record(EventKind::OldDataDeleted);
             }
             Ok(Deletion::Postponed) => {}
             Err(error) => tracing::warn!(
@@ -81,16 +84,16 @@ impl Directory {
                 "cannot delete the old data in the directory `replaced`"
             ),
         }
-        None
     }
 
-    /// Returns the entry of the status for this server, as long as it keeps old data.
-    pub(crate) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
-        if matches!(self.old_data, OldData::None) {
-            return Vec::new();
+    /// Lists this server among the lost disks in the status, as long as it keeps old data.
+    pub(crate) fn report(&self, node: &mut NodeContext) {
+        let mut lost_disks = Vec::new();
+        if !matches!(self.old_data, OldData::None) {
+            let server = node.env.member().label();
+            lost_disks.push(LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None });
         }
-        let server = node.env.member().label();
-        vec![LostDisk { server, step: LostDiskStep::KeepsOldData, old_id: None }]
+        node.report_lost_disks(Source::Directory, lost_disks);
     }
 
     /// Turns the clean shutdown of a removed server into an error if its directory was replaced.

@@ -17,6 +17,7 @@ use crate::common::tick::{Tick, duration_of_ticks};
 use crate::common::version::Version;
 use crate::core::witness::WitnessVote;
 use crate::driver::context::NodeContext;
+use crate::driver::report::reporter::Source;
 use crate::membership::{LostDisk, LostDiskStep, Member};
 use crate::transport::probe::ReplacementMessage;
 
@@ -188,13 +189,13 @@ impl PendingReplacements {
     /// Handles a message about the member `old`, which seems to have lost its disk.
     ///
     /// Before the leader removes that member, it asks the others for how long they have not heard
-    /// from it. Returns the response to send back, if any.
+    /// from it.
     pub(crate) fn handle_message(
         &mut self,
-        node: &NodeContext,
+        node: &mut NodeContext,
         from: NodeId,
         message: ReplacementMessage,
-    ) -> Option<ReplacementMessage> {
+    ) {
         let membership = node.core.membership();
         match message {
             ReplacementMessage::Request { old, asked_at, step }
@@ -204,7 +205,7 @@ impl PendingReplacements {
                 let received_at = node.core.now();
                 self.reported_steps.insert(old, ReportedStep { step, received_at });
 
-                Some(silence_response(node, old, asked_at))
+                node.send_probe(from, silence_response(node, old, asked_at));
             }
             ReplacementMessage::Response { old, asked_at, silent_for, has_failed_replica }
                 if membership.member(from).is_some() =>
@@ -213,16 +214,14 @@ impl PendingReplacements {
                     let report = SilenceReport { asked_at, silent_for, has_failed_replica };
                     replacement.add_report(from, report, node.core.now());
                 }
-                None
             }
             // Ignore requests about non-members, and responses from non-members.
-            ReplacementMessage::Request { .. } | ReplacementMessage::Response { .. } => None,
+            ReplacementMessage::Request { .. } | ReplacementMessage::Response { .. } => {}
         }
     }
 
-    /// Drops outdated requests and reports. Returns the probes that are due, each with the old
-    /// voter that it concerns. The caller sends each probe to all other members.
-    pub(crate) fn tick(&mut self, node: &NodeContext) -> Vec<(NodeId, ReplacementMessage)> {
+    /// Drops outdated requests and reports, sends the probes that are due, and updates the status.
+    pub(crate) fn tick(&mut self, node: &mut NodeContext) {
         let now = node.core.now();
         let election_ticks = node.env.ticks.election as u64;
 
@@ -232,19 +231,19 @@ impl PendingReplacements {
             is_recent && !node.core.is_leader() && node.core.membership().member(*old).is_some()
         });
 
-        let mut probes = Vec::new();
         for (&old, request) in &mut self.requests {
             if request.last_probe_at.is_none_or(|sent_at| now - sent_at >= election_ticks) {
                 request.last_probe_at = Some(now);
                 let probe = ReplacementMessage::Request { old, asked_at: now, step: request.step };
-                probes.push((old, probe));
+                node.send_probes(probe, |member| member.id != old);
             }
         }
-        probes
+
+        node.report_lost_disks(Source::Members, self.lost_disks(node));
     }
 
     /// Returns what each server without data waits for.
-    pub(crate) fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
+    fn lost_disks(&self, node: &NodeContext) -> Vec<LostDisk> {
         let membership = node.core.membership();
         let requested = self.requests.iter().map(|(old, request)| (old, request.step));
         let reported = self.reported_steps.iter().map(|(old, report)| (old, report.step));

@@ -7,13 +7,12 @@ use crate::common::id::NodeId;
 use crate::driver::apply::task::ApplyTask;
 use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
+use crate::driver::features::joining::FirstWrite;
 use crate::driver::features::joining::gate::Joiner;
 use crate::driver::features::joining::joiners::{self, JoinStep};
 use crate::driver::features::joining::state::Forming;
-use crate::driver::features::joining::{DiscoveryResponse, FirstWrite};
 use crate::driver::features::skip_ahead::remove_snapshots_before;
 use crate::driver::plain::Plain;
-use crate::driver::report::reporter::Source;
 use crate::driver::snapshots::results::{SaveError, TakenSnapshot};
 use crate::membership::Member;
 use crate::storage::WriteBatch;
@@ -134,10 +133,8 @@ impl Features {
     pub(crate) fn introduce(&mut self, node: &mut NodeContext, id: RequestId, sender: Member) {
         self.forming.note_searcher(node, &sender.address);
 
-        let DiscoveryResponse { reply, needs_approval } = self.forming.introduce(node, &sender);
-        let approved =
-            if needs_approval { self.join_gate.check_approval(node, &sender) } else { Ok(()) };
-        node.network.respond_to_joiner(id, sender.address, approved.map(|()| reply));
+        let response = self.forming.introduce(node, &mut self.join_gate, &sender);
+        node.network.respond_to_joiner(id, sender.address, response);
     }
 
     /// Handles a request to join on the leader.
@@ -177,10 +174,7 @@ impl Features {
     pub(crate) fn expire_joiners(&mut self, node: &mut NodeContext) {
         self.join_gate.expire(node);
 
-        for (old, probe) in self.replacements.tick(node) {
-            node.send_probes(probe, |member| member.id != old);
-        }
-        node.report_lost_disks(Source::Members, self.replacements.lost_disks(node));
+        self.replacements.tick(node);
     }
 
     fn add_joiner(&mut self, plain: &mut Plain, joiner: Joiner) {

@@ -58,16 +58,12 @@ impl Features {
             Probe::Health(message) => {
                 self.health.handle_message(node, from.to_raft(), message, log.disk_state(node.now));
             }
-            Probe::Replacement(message) => {
-                if let Some(response) = self.replacements.handle_message(node, from, message) {
-                    node.send_probe(from, response);
-                }
-            }
+            Probe::Replacement(message) => self.replacements.handle_message(node, from, message),
             Probe::Shutdown(message) => self.handle_shutdown_probe(node, from, message),
             Probe::Sleep(message) => self.handle_sleep_message(plain, from, message),
             Probe::Space(message) => self.space.handle_message(node, from, message),
             Probe::StoreTest(message) => self.witness.peer_test.handle_message(node, from, message),
-            Probe::Witness(message) => self.witness.handle_message(node, from, message),
+            Probe::Witness(message) => self.witness.sharing.handle_message(node, from, message),
             // The plain driver handles these.
             Probe::Applied(_) | Probe::Forwarding(_) | Probe::Query(_) | Probe::Removal(_) => {}
         }

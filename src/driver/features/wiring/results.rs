@@ -1,15 +1,10 @@
 //! Passes the results of jobs to the features that have started them.
 
 use crate::common::id::LogId;
-use crate::driver::context::NodeContext;
 use crate::driver::features::Features;
-use crate::driver::features::events::{
-    ComparisonEvent, Deletion, FeatureResult, PruneError, UploadEvent,
-};
+use crate::driver::features::events::{ComparisonEvent, FeatureResult, PruneError, UploadEvent};
 use crate::driver::job_done::JobDone;
 use crate::driver::plain::Plain;
-use crate::driver::report::reporter::Source;
-use crate::storage::StorageError;
 
 impl Features {
     pub(crate) fn handle_result(&mut self, plain: &mut Plain, result: FeatureResult) {
@@ -23,7 +18,7 @@ impl Features {
                 // A new report is proposed in the same turn.
                 self.propose_for_comparison(plain);
             }
-            FeatureResult::OldDataDeleted(result) => self.handle_old_data_deleted(node, result),
+            FeatureResult::OldDataDeleted(result) => self.directory.old_data_deleted(node, result),
             FeatureResult::Pruned(kept, result) => self.handle_pruned(plain, kept, result),
             FeatureResult::Scrubbed(corrupt) => {
                 if !corrupt.is_empty() {
@@ -39,17 +34,6 @@ impl Features {
                 // Reads may have waited for the check of the backup.
                 plain.send_confirmed();
             }
-        }
-    }
-
-    fn handle_old_data_deleted(
-        &mut self,
-        node: &mut NodeContext,
-        result: Result<Deletion, StorageError>,
-    ) {
-        if let Some(event) = self.directory.old_data_deleted(node, result) {
-            node.report_lost_disks(Source::Directory, self.directory.lost_disks(node));
-            node.shared.record(event);
         }
     }
 

@@ -41,9 +41,7 @@ impl Features {
     }
 
     pub(crate) fn check_directory(&mut self, node: &mut NodeContext) {
-        if let Err(error) = self.directory.tick(node) {
-            node.shutdown.fail(error.into());
-        }
+        self.directory.tick(node);
     }
 
     /// Starts what a leader does without a call: changes of the members, the leader, the version
@@ -67,7 +65,7 @@ impl Features {
         plain.node.witness_vote = self.witness.vote_availability(&plain.node);
 
         self.restore.cancel_upload(&mut plain.node);
-        self.append_time(&mut plain.node);
+        self.log_time.append_time(&mut plain.node, self.restore.is_running());
         self.compare_states(plain);
     }
 
@@ -98,21 +96,6 @@ impl Features {
 
         let next = leadership.prefer_leader(node, must_stay);
         plain.pass(next);
-    }
-
-    /// Lets a leader append the time that has passed.
-    fn append_time(&mut self, node: &mut NodeContext) {
-        if !node.core.can_serve() {
-            return;
-        }
-
-        if let Some(entry) = self.log_time.session_entry(node) {
-            node.append_internal(&entry);
-        }
-        if let Some(entry) = self.log_time.state_entry(node, self.restore.is_running()) {
-            node.append_internal(&entry);
-            self.log_time.state_entry_appended(node.core.last().index);
-        }
     }
 
     /// Begins comparisons, and continues the healing of this server.

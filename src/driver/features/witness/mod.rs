@@ -41,13 +41,12 @@ use self::operation::{
 };
 use self::peer_check::PeerTest;
 use self::sharing::Sharing;
-use crate::common::id::{NodeId, RaftId};
+use crate::common::id::RaftId;
 use crate::common::tick::Tick;
 use crate::core::witness::{Operation, Outcome, State};
 use crate::driver::context::NodeContext;
 use crate::driver::next::Next;
 use crate::membership::WitnessStatus;
-use crate::transport::probe::WitnessMessage;
 
 /// The component of the driver that uses the store of the witness.
 #[derive(Default)]
@@ -69,7 +68,7 @@ pub(crate) struct Witnessing {
     /// The time since which this leader commits without the other server.
     solo_since: Option<SystemTime>,
     exchange: Exchange,
-    sharing: Sharing,
+    pub(crate) sharing: Sharing,
     pub(crate) peer_test: PeerTest,
 }
 
@@ -195,15 +194,6 @@ impl Witnessing {
             _ => None,
         };
         self.sharing.report(node, witness, nonce, self.is_ready());
-    }
-
-    pub(crate) fn handle_message(
-        &mut self,
-        node: &mut NodeContext,
-        from: NodeId,
-        message: WitnessMessage,
-    ) {
-        self.sharing.handle_message(node, from, message, check_ticks(node));
     }
 
     /// Returns whether the status remains `Ready` until the leader's pending operation has ended.
@@ -344,23 +334,17 @@ impl Witnessing {
 
     /// Remembers the number of a record that was read or written, to recognize older copies later.
     fn note_record_number(&mut self, purpose: Purpose, outcome: &Outcome) {
-        match purpose {
-            Purpose::ProxyWrite { witness, number } => {
-                if matches!(outcome, Outcome::Replaced) {
-                    self.numbers.note(witness, number);
-                }
+        match (purpose, outcome) {
+            (Purpose::ProxyWrite { witness, number }, Outcome::Replaced) => {
+                self.numbers.note(witness, number);
             }
-            Purpose::FindNonce { witness, .. }
-            | Purpose::HealthRead(witness)
-            | Purpose::ProxyRead(witness) => {
-                if let Outcome::Read(record, _) = outcome {
-                    self.numbers.note(witness, record.number);
-                }
-            }
-            Purpose::Create(_)
-            | Purpose::RereadSuccessor(_)
-            | Purpose::Retire(_)
-            | Purpose::Test => {}
+            (
+                Purpose::FindNonce { witness, .. }
+                | Purpose::HealthRead(witness)
+                | Purpose::ProxyRead(witness),
+                Outcome::Read(record, _),
+            ) => self.numbers.note(witness, record.number),
+            _ => {}
         }
     }
 

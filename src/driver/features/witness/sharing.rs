@@ -4,6 +4,7 @@
 //! it. This finds a directory that is not mounted, a copy of the store, and a missing setting.
 
 use super::numbers::FIRST;
+use super::operation::check_ticks;
 use crate::common::id::{NodeId, RaftId};
 use crate::common::tick::Tick;
 use crate::driver::context::NodeContext;
@@ -11,7 +12,7 @@ use crate::membership::Role;
 use crate::transport::probe::WitnessMessage;
 
 #[derive(Debug, Default)]
-pub(super) struct Sharing {
+pub(crate) struct Sharing {
     /// The last report of this leader, and its tick.
     sent_report: Option<(WitnessMessage, Tick)>,
     /// The last response to a report of this leader.
@@ -76,13 +77,12 @@ impl Sharing {
     /// Handles a message of the check that both servers see the same witness (tiebreaker) object.
     ///
     /// The leader reports a nonce that it has written to the object. The follower reads the object,
-    /// and responds whether it has found the nonce. `check_ticks` is the interval of that check.
-    pub(super) fn handle_message(
+    /// and responds whether it has found the nonce.
+    pub(crate) fn handle_message(
         &mut self,
         node: &mut NodeContext,
         from: NodeId,
         message: WitnessMessage,
-        check_ticks: u64,
     ) {
         match message {
             WitnessMessage::Found { witness, is_found } => {
@@ -96,7 +96,7 @@ impl Sharing {
                 self.received_report =
                     Some(ReceivedReport { received_at: node.core.now(), is_ready });
                 match nonce {
-                    Some(nonce) => self.look_for_nonce(node, witness, nonce, check_ticks),
+                    Some(nonce) => self.look_for_nonce(node, witness, nonce),
                     // Learners get no nonce, nor does a voter unless the record is in sync.
                     None => self.nonce_to_find = None,
                 }
@@ -105,20 +105,14 @@ impl Sharing {
     }
 
     /// Schedules a read of the object, or responds to the leader at once if the result is known.
-    fn look_for_nonce(
-        &mut self,
-        node: &mut NodeContext,
-        witness: RaftId,
-        nonce: u64,
-        check_ticks: u64,
-    ) {
+    fn look_for_nonce(&mut self, node: &mut NodeContext, witness: RaftId, nonce: u64) {
         // A recent successful read is enough even if the nonce has changed, which saves a read
         // after each election and resync. The exception is a read of the object's initial record
         // (`FIRST`): a server recognizes an old copy of the object by its lower record number, so
         // it must have seen a later record.
         let is_found = self.found_record.is_some_and(|record| {
             let is_still_valid =
-                record.number > FIRST && node.core.now() - record.tick < check_ticks;
+                record.number > FIRST && node.core.now() - record.tick < check_ticks(node);
             record.witness == witness && (record.nonce == nonce || is_still_valid)
         });
 
