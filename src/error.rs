@@ -27,7 +27,7 @@ pub enum StopReason {
     /// This server has lost data that it had acknowledged, it has commands that a quorum has lost,
     /// or it has met another leader of its own term (split brain). The text says which. The node
     /// deletes nothing, and does not start again until an operator has [reset or recovered
-    /// it](crate::guide::tasks::recover).
+    /// it](crate::guide::quorum_loss).
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The consensus engine returned an error or panicked. This is a bug.
@@ -137,7 +137,7 @@ const UNINITIALIZED: &str = "; this server is not part of a cluster: \
 const LASTING: &str = "; there has been none for a minute. \
                        Check the other servers and their logs. \
                        If the quorum is lost permanently, see \
-                       kontiki::guide::tasks::recover";
+                       kontiki::guide::quorum_loss";
 
 /// This server was removed from the cluster and rejects all requests. The request had no effect.
 ///

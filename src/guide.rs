@@ -1,6 +1,6 @@
-//! How to use kontiki, one page for each task.
+//! How to use kontiki.
 //!
-//! Start with the [tutorial](service). The [front page](crate#guide) lists the pages by topic.
+//! Start with the [tutorial](tutorial). The [front page](crate#guide) lists the pages by topic.
 
 /// Includes pages of `docs/guide`. A page defines its links to other pages and to the API with
 /// relative paths, which work in the repository. The definitions in `guide/links.md` come first,
@@ -14,67 +14,50 @@ macro_rules! pages {
 }
 
 pages! {
+    backups => "backups.md",
     choosing => "choosing.md",
-    clusters => "clusters.md",
+    deployment => "deployment.md",
     errors => "errors.md",
-    existing_program => "existing_program.md",
+    existing_applications => "existing_applications.md",
     failover => "failover.md",
-    faq => "faq.md",
-    from_hashicorp_raft => "from_hashicorp_raft.md",
-    from_openraft => "from_openraft.md",
+    full_disk => "full_disk.md",
     glossary => "glossary.md",
     groups => "groups.md",
     guarantees => "guarantees.md",
     installation => "installation.md",
-    known_issues => "known_issues.md",
-    leader_election => "leader_election.md",
+    leader_jobs => "leader_jobs.md",
     lost_disks => "lost_disks.md",
+    membership => "membership.md",
+    migrating => "migrating.md",
     monitoring => "monitoring.md",
-    operating => "operating.md",
+    new_cluster => "new_cluster.md",
     operator_api => "../operator-api.md",
     overload => "overload.md",
     own_database => "own_database.md",
-    production => "production.md",
+    quorum_loss => "quorum_loss.md",
     reads => "reads.md",
-    runtimes => "runtimes.md",
+    runtimes_and_http => "runtimes_and_http.md",
     security => "security.md",
-    service => "service.md",
     sizing => "sizing.md",
-    smol => "smol.md",
-    stack => "stack.md",
+    skip_command => "skip_command.md",
     state_machines => "state_machines.md",
+    status_and_restarts => "status_and_restarts.md",
     time => "time.md",
     transports => "transports.md",
     troubleshooting => "troubleshooting.md",
-    write_transport => "write_transport.md",
-    writes => "writes.md",
+    tutorial => "tutorial.md",
+    undo_migration => "undo_migration.md",
+    upgrades => "upgrades.md",
     witness => "witness.md",
+    writes => "writes.md",
 }
 
 // `tests/guide` tests the code of these pages, because it runs for seconds, or needs SQLite or the
 // simulator.
 #[cfg(not(doctest))]
 pages! {
-    changes => "changes.md",
-    databases => "databases.md",
     divergence => "divergence.md",
-    simulator => "simulator.md",
+    sqlite => "sqlite.md",
+    subscriptions => "subscriptions.md",
     testing => "testing.md",
-}
-
-/// The tasks of operators, one page for each.
-pub mod tasks {
-    pages! {
-        add_server => "tasks/add.md",
-        back_up => "tasks/back_up.md",
-        full_disk => "tasks/full_disk.md",
-        move_server => "tasks/move.md",
-        recover => "tasks/recover.md",
-        remove_server => "tasks/remove.md",
-        replace_server => "tasks/replace.md",
-        restore => "tasks/restore.md",
-        skip_command => "tasks/skip_command.md",
-        undo_migration => "tasks/undo_migration.md",
-        upgrade => "tasks/upgrade.md",
-    }
 }

@@ -406,7 +406,7 @@ fn paths_in_docs_and_comments_exist() {
     let exists_in = |folder: &Path, path: &str| root.join(folder).join(path).exists();
     let exists = |path: &str| exists_in(Path::new(""), path);
     // The tutorial and its sequels name the files of the reader's project.
-    let tutorial = ["service.md", "stack.md", "write_transport.md"];
+    let tutorial = ["runtimes_and_http.md", "transports.md", "tutorial.md"];
     let project = ["examples/tutorial", "examples/tutorial/src"].map(Path::new);
     let is_in_project = |path: &str| project.iter().any(|folder| exists_in(folder, path));
     each(sources(&["docs", "README.md", "tests/tools/README.md"], ".md"), |page, text| {
@@ -454,7 +454,7 @@ fn each_pitfall_has_a_test_or_a_reason() {
     let mut code = sources(&["cli", "sqlite", "src", "tests", "transports"], ".rs");
     code.extend(sources(&["src/core/tests"], ".txt"));
     let tested: BTreeSet<usize> = code.iter().flat_map(|(_, text)| named_pitfalls(text)).collect();
-    each(sources(&["docs"], "docs/pitfalls.md"), |_, text| bad_pitfalls(text, &tested));
+    each(sources(&["tests"], "tests/pitfalls.md"), |_, text| bad_pitfalls(text, &tested));
     let named = named_pitfalls("/// P2, P3: a reason.\n#[test]\nfn good() {}\n// P1\n");
     assert_eq!(named, BTreeSet::from([2, 3]));
     let page = "| P1 | x |\n| P2 | x |\n| P2 | x | y |\n";

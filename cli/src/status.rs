@@ -178,7 +178,7 @@ fn print_text(status: &Status) {
         println!("{name} has corrupt files: do not restart it before it has replaced them");
     }
     if status.servers.iter().any(|server| server.problem.as_deref() == Some("has a full disk")) {
-        println!("A disk is full: see kontiki::guide::tasks::full_disk");
+        println!("A disk is full: see kontiki::guide::full_disk");
     }
     for lost in &status.lost_disks {
         println!("Lost disk: {}", lost.text);

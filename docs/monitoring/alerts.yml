@@ -80,13 +80,13 @@ groups:
         expr: raft_disk_isLow == 1
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.node }} is nearly full. Enlarge it before commands are rejected. See docs/guide/tasks/full_disk.md."
+          summary: "The disk of {{ $labels.node }} is nearly full. Enlarge it before commands are rejected. See docs/guide/full_disk.md."
       - alert: RaftDiskFull
         expr: raft_disk_isFull == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.node }} is full, so it stores no commands. See docs/guide/tasks/full_disk.md."
+          summary: "The disk of {{ $labels.node }} is full, so it stores no commands. See docs/guide/full_disk.md."
       - alert: RaftCorruptionFound
         expr: increase(raft_scrub_corruptFiles[1h]) > 0
         labels: { severity: warning }

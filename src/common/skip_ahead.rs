@@ -2,7 +2,7 @@
 //!
 //! The old cluster may have continued after a backup, or after the log of a surviving server.
 //! Clients may have seen its later positions and terms as versions or fencing tokens, so the new
-//! cluster must not use them again. `docs/guide/tasks/restore.md` states these numbers.
+//! cluster must not use them again. `docs/guide/backups.md` states these numbers.
 
 #[cfg(feature = "backup")]
 use std::time::Duration;

@@ -86,7 +86,7 @@ pub struct Config {
     /// otherwise form a second cluster. For a cluster of one server, use
     /// [`Builder::single_server`](crate::Builder::single_server) instead.
     pub cluster: Vec<String>,
-    /// The path of the [permit](crate::guide::clusters#the-permit) with which the servers of
+    /// The path of the [permit](crate::guide::new_cluster#the-permit) with which the servers of
     /// [`cluster`](Self::cluster) form a new one. Default: `new-cluster` in the data directory.
     ///
     /// Set it if this server has its own stores and no data directory. The file must be on the

@@ -1,5 +1,5 @@
 //! Tests of the core alone. Nodes, network and disks are simulated step by step. Comments name
-//! pitfalls with their numbers in `docs/pitfalls.md`, such as P2. Tests that need only inputs,
+//! pitfalls with their numbers in `tests/pitfalls.md`, such as P2. Tests that need only inputs,
 //! messages and state are text files; `src/core/tests/script.rs` explains them.
 
 mod batches;

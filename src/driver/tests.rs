@@ -1,5 +1,5 @@
 //! Tests of the driver on the simulated runtime. Each test decides when messages and calls arrive.
-//! Comments name pitfalls with their numbers in `docs/pitfalls.md`, such as P12.
+//! Comments name pitfalls with their numbers in `tests/pitfalls.md`, such as P12.
 
 mod atomic_batches;
 mod autopilot;

@@ -168,7 +168,7 @@ impl<H> Builder<H> {
     }
 
     /// Sets the addresses of the servers that form the cluster; see [`Config::cluster`]. Beyond
-    /// loopback, they do so only with a one-time [permit](crate::guide::clusters#the-permit).
+    /// loopback, they do so only with a one-time [permit](crate::guide::new_cluster#the-permit).
     #[must_use]
     #[doc(alias("BootstrapCluster", "initialize"))]
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {

@@ -25,7 +25,7 @@ impl Host {
     /// **The state of groups that exist already is replaced**, so repeat the call if it was
     /// interrupted, but not after the groups were used.
     ///
-    /// Each group [skips ahead](crate::guide::tasks::restore#fencing-tokens) of the positions and
+    /// Each group [skips ahead](crate::guide::backups#fencing-tokens) of the positions and
     /// terms that the old cluster may have used. For this, a group that the application has created
     /// before is created again, which stops its handles.
     ///

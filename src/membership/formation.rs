@@ -196,7 +196,7 @@ pub enum FormationProblem {
     )]
     JoinsOnly,
     /// No listed server has a cluster, and this one has no
-    /// [permit](crate::guide::clusters#the-permit) to form a new one.
+    /// [permit](crate::guide::new_cluster#the-permit) to form a new one.
     #[error(
         "no listed server has data; if this cluster has existed, mount the volumes or restore a \
          backup; only if it is new, {}",

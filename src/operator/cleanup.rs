@@ -45,4 +45,4 @@ impl OperatorApi {
 const DEFAULT_DURATION: Duration = Duration::from_secs(600);
 const NO_RESPONSE: &str = "the leader does not respond to the request for a cleanup; retry";
 const NOTHING_GRANTED: &str = "no quorum has space for a cleanup; retry in a minute, and then \
-    enlarge the disks or replace the servers; see kontiki::guide::tasks::full_disk";
+    enlarge the disks or replace the servers; see kontiki::guide::full_disk";

@@ -63,7 +63,7 @@ fn has_shared_segment(log: &Path) -> io::Result<bool> {
 /// Moves the data of a stopped server to a new directory inside the data directory, and returns
 /// that directory. The server can then join any cluster under a new id, or form one. The old data
 /// that [`join_again`](super::join_again()) has kept moves, too. A
-/// [permit](crate::guide::clusters#the-permit) is deleted.
+/// [permit](crate::guide::new_cluster#the-permit) is deleted.
 ///
 /// After a crash, the next call or the next start of the server completes the move.
 ///

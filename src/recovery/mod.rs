@@ -370,7 +370,7 @@ impl StoppedServer {
     /// It treats its whole log as committed. Use a new random id ([`ClusterId::from_random`]), so
     /// that the servers of the old cluster cannot connect.
     ///
-    /// The new cluster [skips ahead](crate::guide::tasks::restore#fencing-tokens) of the positions
+    /// The new cluster [skips ahead](crate::guide::backups#fencing-tokens) of the positions
     /// and terms that the old one may have used. For this, the server applies its log and takes a
     /// snapshot at its next start, before it leads.
     ///

@@ -19,7 +19,7 @@ use crate::storage::{
 /// voter of a new cluster with a random id. Other servers can join it.
 ///
 /// The stores must be empty, and [`open_stores`] opens those of a data directory. Start the server
-/// on them afterwards. The new cluster [skips ahead](crate::guide::tasks::restore#fencing-tokens)
+/// on them afterwards. The new cluster [skips ahead](crate::guide::backups#fencing-tokens)
 /// of the positions and terms that the old one may have used since the backup.
 ///
 /// If the new cluster replaces one with a witness, use [`OldWitness`](super::OldWitness) instead.

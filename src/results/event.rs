@@ -236,7 +236,7 @@ pub enum EventKind {
     },
     /// No corrupt file is left, so the server can restart.
     CorruptionHealed,
-    /// The [restore](crate::guide::tasks::restore) of a backup has reached another step.
+    /// The [restore](crate::guide::backups) of a backup has reached another step.
     Restore(RestoreStep),
 }
 

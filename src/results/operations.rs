@@ -400,9 +400,9 @@ pub enum ProposeError {
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// The command was not appended, because this server or a quorum has
-    /// [no space](crate::guide::tasks::full_disk) for it. Commands succeed again when
+    /// [no space](crate::guide::full_disk) for it. Commands succeed again when
     /// there is space.
-    #[error("the disk is full; see kontiki::guide::tasks::full_disk")]
+    #[error("the disk is full; see kontiki::guide::full_disk")]
     StorageFull,
     /// Another leader replaced the command in the log before it was committed.
     #[error("superseded by another leader's entry")]

@@ -1,7 +1,7 @@
 //! An HTTP service on the runtime of a node: the routes of the application, the operator API, the
 //! console, probes and metrics on one port.
 //!
-//! It needs no web framework, and works on every runtime. The [tutorial](crate::guide::service)
+//! It needs no web framework, and works on every runtime. The [tutorial](crate::guide::tutorial)
 //! has a complete program on smol.
 //!
 //! ```no_run

@@ -73,7 +73,7 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns whether the server at `address` runs on this machine, and only this machine can
     /// reach this transport. Such servers form a cluster without a
-    /// [permit](crate::guide::clusters#the-permit).
+    /// [permit](crate::guide::new_cluster#the-permit).
     ///
     /// The default implementation returns whether `address` is a loopback address. A transport
     /// within one process returns `true`. A wrapper should forward the call.

@@ -95,7 +95,7 @@ impl<E: Clone + Send + Sync + 'static> Publisher<E> {
     /// [`MissingEvents`](crate::SubscriptionError::MissingEvents); see
     /// [`Node::subscribe`](super::Node::subscribe).
     ///
-    /// After a [disaster recovery](crate::guide::tasks::recover), the stored position gets
+    /// After a [disaster recovery](crate::guide::quorum_loss), the stored position gets
     /// that error until the next command. To avoid this, call [`Raft::ensure_linearizable`] before
     /// the read, and use its result if that is higher.
     ///

@@ -16,7 +16,7 @@ use crate::state::time::LogTime;
 ///
 /// Unlike a [`State`], it may contain what cannot be cloned or stored, such as channels. Start a
 /// node with [`Replicated::new`], and propose the calls that change the value. [The
-/// guide](crate::guide::existing_program) has an example.
+/// guide](crate::guide::existing_applications) has an example.
 ///
 /// # Implementing
 ///

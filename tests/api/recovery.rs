@@ -31,7 +31,7 @@ pub(crate) async fn survivor_forms_a_new_cluster(mut cluster: Cluster) {
     assert!(matches!(error, ProposeError::NoLeader(error) if !error.is_lasting), "{error}");
     cluster.pause(60_000).await;
     let error = raft.propose("\"x\"").await.unwrap_err();
-    assert!(error.to_string().contains("guide::tasks::recover"), "{error}");
+    assert!(error.to_string().contains("guide::quorum_loss"), "{error}");
 
     recover(&mut cluster, survivor).await;
     let leader = cluster.leader().await;

@@ -39,7 +39,7 @@ fn missing_addresses_are_explained() {
 fn guide_contains_the_program() {
     let (_, program) =
         include_str!("../../examples/leader_election.rs").split_once("\nuse ").unwrap();
-    assert!(include_str!("../../docs/guide/leader_election.md").contains(program));
+    assert!(include_str!("../../docs/guide/leader_jobs.md").contains(program));
 }
 
 /// Waits until a server runs the job. Returns its position in `servers`, and its term.

@@ -1,16 +1,12 @@
 //! Tests the code of the pages that `src/guide.rs` leaves out of the library's documentation tests.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/guide/changes.md")]
-mod changes {}
+#[doc = include_str!("../../docs/guide/sqlite.md")]
+mod sqlite {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/guide/databases.md")]
-mod databases {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/guide/simulator.md")]
-mod simulator {}
+#[doc = include_str!("../../docs/guide/subscriptions.md")]
+mod subscriptions {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guide/testing.md")]

@@ -85,9 +85,9 @@ fn relative_links_work() {
     assert_eq!(broken_links(Path::new("docs/page.md"), page), broken);
 }
 
-/// Returns the file of a page, for a label such as `tasks::add_server#anchor`.
+/// Returns the file of a page, for a label such as `membership#anchor`.
 fn file_of(label: &str) -> Option<PathBuf> {
-    let name = label.split('#').next()?.trim_start_matches("tasks::");
+    let name = label.split('#').next()?;
     let guide = include_str!("../../src/guide.rs");
     let file = guide.split_once(&format!(" {name} => \""))?.1.split('"').next()?;
     Some(resolve(Path::new("docs/guide/README.md"), file))

@@ -125,7 +125,7 @@ fn print_lost_groups(lost: &[StoppedGroup], members: &Membership) {
         println!("  {}", describe(group, members));
     }
     println!("If another server still has its disk, save these groups before you reset it.");
-    println!("The page kontiki::guide::tasks::recover of the documentation explains how.");
+    println!("The page kontiki::guide::quorum_loss of the documentation explains how.");
 }
 
 async fn print_data_loss(host: &StoppedHost, group: &StoppedGroup) -> Result<(), Box<dyn Error>> {

@@ -14,7 +14,7 @@ use kontiki_transport_memory::Network;
 
 use crate::with_runtime;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/operating.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/status_and_restarts.md");
 const IDS: [&str; 3] = [
     "3f1c9a52-7d04-4e0b-9a6e-5b8f0c2d7e11",
     "8a40d7c6-12fb-4b57-8c3d-e95f6a1b0d22",

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use crate::with_runtime;
 
-const PAGE: &str = include_str!("../../../docs/guide/tasks/undo_migration.md");
+const PAGE: &str = include_str!("../../../docs/guide/undo_migration.md");
 const USERS: &str = "CREATE TABLE users (active); INSERT INTO users VALUES (1), (1), (0)";
 const HARMFUL: &str = "DELETE FROM users WHERE active";
 const CORRECT: &str = "DELETE FROM users WHERE NOT active";

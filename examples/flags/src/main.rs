@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The directory `deploy` has the files for Docker, systemd and Kubernetes, and
-//! `docs/guide/production.md` explains them.
+//! `docs/guide/deployment.md` explains them.
 
 mod connections;
 mod routes;

@@ -1,4 +1,4 @@
-//! A reservation service on smol. `docs/guide/smol.md` in kontiki's repository explains it.
+//! A reservation service on smol. `docs/guide/runtimes_and_http.md` in kontiki's repository explains it.
 
 mod state;
 

@@ -151,7 +151,7 @@ impl Drop for SpaceWait {
 const FILE_ADVICE: &str = "raise the limit on open files, accept fewer clients, or check the \
     permissions of the temporary directory";
 const SPACE_ADVICE: &str = "free space on its volume or in the temporary directory, see \
-    kontiki::guide::tasks::full_disk";
+    kontiki::guide::full_disk";
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Without more space, failing attempts get at most this part of the time.

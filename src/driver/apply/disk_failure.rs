@@ -37,7 +37,7 @@ pub(crate) fn is_disk_failure(error: &(dyn Error + 'static)) -> bool {
 pub(crate) fn disk_failed(problem: &str) -> StopReason {
     let text = format!(
         "{problem}; free space or repair the disk, and start again (only if all servers stop here \
-         although their disks are healthy, see kontiki::guide::tasks::skip_command)"
+         although their disks are healthy, see kontiki::guide::skip_command)"
     );
     StorageError::Other(Arc::from(BoxError::from(text))).into()
 }

@@ -75,7 +75,7 @@ pub struct Status {
     pub snapshot_error: Option<String>,
     /// The last [comparison](crate::guide::divergence) of the members' states, if there was one.
     pub comparison: Option<Comparison>,
-    /// The reason why the next [migration](crate::guide::databases#migrations) of the database has
+    /// The reason why the next [migration](crate::guide::sqlite#migrations) of the database has
     /// failed or is refused. The old schema stays in service.
     pub migration_error: Option<String>,
     /// What the next migration of the database waits for, such as the end of a rolling upgrade.
@@ -86,7 +86,7 @@ pub struct Status {
     /// The work with which the state machine is busy, if it may take any time. A database names a
     /// running migration, or its wait for disk space. Commands wait in the meantime.
     pub busy_with: Option<String>,
-    /// How far the latest [restore](crate::guide::tasks::restore) of a backup has come. `None` if
+    /// How far the latest [restore](crate::guide::backups) of a backup has come. `None` if
     /// this server has seen none since its start.
     pub restore: Option<RestoreStep>,
     /// The command from which the state machine has not returned for
@@ -315,11 +315,11 @@ impl fmt::Display for DiskSpace {
             Self::Enough => "the disk has enough space again",
             Self::Full => {
                 "the disk is full, so this server stores no commands until it has space; \
-                 see kontiki::guide::tasks::full_disk"
+                 see kontiki::guide::full_disk"
             }
             Self::Low => {
                 "the disk is nearly full; enlarge it, or delete data; \
-                 see kontiki::guide::tasks::full_disk"
+                 see kontiki::guide::full_disk"
             }
         })
     }

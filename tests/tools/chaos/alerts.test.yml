@@ -145,14 +145,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: db, group: "0", node: a }
             exp_annotations:
-              summary: "The disk of a is nearly full. Enlarge it before commands are rejected. See docs/guide/tasks/full_disk.md."
+              summary: "The disk of a is nearly full. Enlarge it before commands are rejected. See docs/guide/full_disk.md."
       - { eval_time: 4m, alertname: RaftDiskFull }
       - eval_time: 20m
         alertname: RaftDiskFull
         exp_alerts:
           - exp_labels: { severity: critical, job: db, group: "0", node: a }
             exp_annotations:
-              summary: "The disk of a is full, so it stores no commands. See docs/guide/tasks/full_disk.md."
+              summary: "The disk of a is full, so it stores no commands. See docs/guide/full_disk.md."
       - { eval_time: 4m, alertname: RaftCorruptionFound }
       - eval_time: 20m
         alertname: RaftCorruptionFound

@@ -4,7 +4,7 @@
 //! connections out of the messages. Above them, it uses [`TcpTransport`], which works with every
 //! kind of stream: limits, timeouts and counters are the same as with TCP.
 //!
-//! The page `guide::write_transport` in the documentation of `kontiki` has an example.
+//! The page `guide::transports` in the documentation of `kontiki` has an example.
 
 #[cfg(all(doctest, feature = "tls"))]
 #[doc = include_str!("../README.md")]

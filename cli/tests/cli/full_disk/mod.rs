@@ -13,7 +13,7 @@ use crate::fragile::Server;
 use crate::ports::reserve_address;
 use crate::skip::with_timeout;
 
-const PAGE: &str = include_str!("../../../../docs/guide/tasks/full_disk.md");
+const PAGE: &str = include_str!("../../../../docs/guide/full_disk.md");
 
 #[test]
 fn data_is_deleted_after_a_wasted_allowance() {

@@ -43,7 +43,7 @@ pub(crate) fn with_timeout(test: impl Future<Output = ()>) {
 
 #[test]
 fn guide_names_each_file() {
-    let page = std::fs::read_to_string(repository().join("docs/guide/production.md")).unwrap();
+    let page = std::fs::read_to_string(repository().join("docs/guide/deployment.md")).unwrap();
     for file in std::fs::read_dir(repository().join("examples/flags/deploy")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         assert!(page.contains(&format!("deploy/{name}")), "{name} is not in the guide");

@@ -108,7 +108,7 @@ async fn check_refusal(launch: &Launch, reason: &str) {
 
 /// Returns the directory in which the guide creates the permit.
 fn directory_of_the_guide() -> String {
-    let page = std::fs::read_to_string(repository().join("docs/guide/production.md")).unwrap();
+    let page = std::fs::read_to_string(repository().join("docs/guide/deployment.md")).unwrap();
     let command = "kubectl exec flags-0 -- kontiki data init ";
     page.lines().find_map(|line| line.strip_prefix(command)).unwrap().to_owned()
 }

@@ -109,8 +109,8 @@ fn with_timeout(test: impl Future<Output = ()>) {
 /// The reader's files, by path.
 type Files = BTreeMap<&'static str, String>;
 
-const TUTORIAL: &str = include_str!("../../../../docs/guide/service.md");
-const STACK: &str = include_str!("../../../../docs/guide/stack.md");
+const TUTORIAL: &str = include_str!("../../../../docs/guide/tutorial.md");
+const STACK: &str = include_str!("../../../../docs/guide/runtimes_and_http.md");
 
 const FIRST_ROUTES: &str = include_str!("../../earlier/routes.rs");
 const FIRST_STATE: &str = include_str!("../../earlier/state.rs");

@@ -1,4 +1,4 @@
-//! The transports of `docs/guide/write_transport.md`, with the tests that the page shows.
+//! The transports of `docs/guide/transports.md`, with the tests that the page shows.
 
 #![cfg(unix)]
 
