@@ -1,6 +1,166 @@
-//! The environment of a node: an async runtime with tasks, time and randomness ([`Runtime`]),
-//! sockets ([`Net`]) and a disk ([`Files`]). These are separate traits, so that an environment
-//! without sockets or a disk implements only some of them.
+//! The environment of a node: an async runtime, sockets and a disk.
+//!
+//! Adapters for tokio, smol and async-std are included, with the features `runtime-tokio`,
+//! `runtime-smol` and `runtime-async-std`. The [guide](crate::guide::runtimes_and_http) shows how
+//! to use them. A node runs its own tasks and timers, so you call no `tick`. One executor thread is
+//! enough, but states and futures must be `Send`.
+//!
+//! # Writing an adapter
+//!
+//! | trait | provides | needed by |
+//! |---|---|---|
+//! | [`Runtime`] | tasks, time, randomness | every node |
+//! | [`Net`] | sockets | `Node::builder`, which passes them to the transport and the HTTP server |
+//! | [`Files`] | a disk | the durable log and snapshots |
+//!
+//! An adapter for another runtime implements `Runtime` and `Net` on the same type. It needs no
+//! `Files` of its own, because `OsFiles` works with every runtime. If your transport brings its own
+//! sockets, and you use neither kontiki's HTTP server nor its client, `dial` and `listen` may
+//! return `ErrorKind::Unsupported`.
+//!
+//! The traits need no feature of kontiki, but `OsFiles` and `Runtime::directory` need
+//! `storage-file`. All traits are object-safe, so an adapter is a value that can contain, for
+//! example, the handle of an executor.
+//!
+//! # Example
+//!
+//! This is a complete adapter for smol. `main` runs the conformance tests of a runtime, and starts
+//! a node. The adapter needs `smol = "2"`, `futures = "0.3"` and `async-trait = "0.1"`.
+//!
+//! ```
+//! use std::future::Future;
+//! use std::io;
+//! use std::pin::Pin;
+//! use std::sync::Arc;
+//! use std::task::{Context, Poll};
+//! use std::time::Instant;
+//!
+//! use futures::channel::oneshot;
+//! use kontiki::Node;
+//! use kontiki::runtime::{BoxFuture, BoxStream, Listener, Net, Runtime, Timer, boxed_stream};
+//! use kontiki_conformance::{self as conformance, Fixture, RuntimeFixture};
+//! use kontiki_transport_tcp::Tcp;
+//! use smol::net::{TcpListener, TcpStream};
+//!
+//! #[derive(Debug)]
+//! struct SmolRuntime;
+//!
+//! impl Runtime for SmolRuntime {
+//!     fn spawn(&self, task: BoxFuture<'static>) {
+//!         // Without `detach`, dropping the handle would cancel the task.
+//!         smol::spawn(task).detach();
+//!     }
+//!
+//!     fn now(&self) -> Instant {
+//!         Instant::now()
+//!     }
+//!
+//!     fn timer(&self, deadline: Instant) -> Pin<Box<dyn Timer>> {
+//!         Box::pin(SmolTimer(smol::Timer::at(deadline)))
+//!     }
+//!
+//!     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static> {
+//!         let (done, end) = oneshot::channel::<()>();
+//!         smol::unblock(move || {
+//!             // Dropped after the work, or when it panics. Both complete the future.
+//!             let _done = done;
+//!             work();
+//!         })
+//!         .detach();
+//!         Box::pin(async move {
+//!             let _ = end.await;
+//!         })
+//!     }
+//! }
+//!
+//! struct SmolTimer(smol::Timer);
+//!
+//! impl Timer for SmolTimer {
+//!     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
+//!         self.0.set_at(deadline);
+//!     }
+//! }
+//!
+//! impl Future for SmolTimer {
+//!     type Output = ();
+//!
+//!     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+//!         Pin::new(&mut self.0).poll(cx).map(drop)
+//!     }
+//! }
+//!
+//! #[async_trait::async_trait]
+//! impl Net for SmolRuntime {
+//!     async fn dial(&self, address: &str) -> io::Result<BoxStream> {
+//!         let stream = TcpStream::connect(address).await?;
+//!         stream.set_nodelay(true)?;
+//!         Ok(boxed_stream(stream))
+//!     }
+//!
+//!     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+//!         Ok(Box::new(SmolListener(TcpListener::bind(address).await?)))
+//!     }
+//! }
+//!
+//! struct SmolListener(TcpListener);
+//!
+//! #[async_trait::async_trait]
+//! impl Listener for SmolListener {
+//!     async fn accept(&mut self) -> io::Result<(BoxStream, String)> {
+//!         let (stream, peer) = self.0.accept().await?;
+//!         stream.set_nodelay(true)?;
+//!         Ok((boxed_stream(stream), peer.to_string()))
+//!     }
+//!
+//!     fn local_address(&self) -> io::Result<String> {
+//!         Ok(self.0.local_addr()?.to_string())
+//!     }
+//! }
+//!
+//! /// Provides the adapter to the conformance tests.
+//! struct SmolFixture;
+//!
+//! impl Fixture for SmolFixture {}
+//!
+//! impl RuntimeFixture for SmolFixture {
+//!     fn runtime(&self) -> Arc<dyn Runtime> {
+//!         Arc::new(SmolRuntime)
+//!     }
+//! }
+//!
+//! fn main() -> Result<(), kontiki::Error> {
+//!     for case in conformance::runtime::CASES {
+//!         conformance::run_case(conformance::runtime::CASES, case.name(), Arc::new(SmolFixture));
+//!     }
+//!
+//!     smol::block_on(async {
+//!         let node = Node::builder(SmolRuntime, ())
+//!             .in_memory()
+//!             .transport(Tcp::listen("127.0.0.1:0"))
+//!             .single_server()
+//!             .start()
+//!             .await?;
+//!         node.propose(&()).await?;
+//!         Ok(node.shutdown().await?)
+//!     })
+//! }
+//! ```
+//!
+//! For production, also enable keep-alive on the sockets, for example with the crate `socket2`.
+//! Implement [`Net::lookup`] and [`Net::connect`], and return `true` from
+//! [`Net::connects_to_kernel`]. Otherwise, a leader whose machine loses power or its network is
+//! replaced only after the election timeout.
+//!
+//! # Testing an adapter
+//!
+//! Add `kontiki-conformance` to your dev-dependencies. Its macros create a `#[test]` for each
+//! requirement, and a failure prints the requirement and its violation. For the example, call
+//! `kontiki_conformance::runtime_tests!(SmolFixture)`. Sockets need a `NetFixture` and
+//! `net_tests!`, in another module. `files_tests!` tests an implementation of `Files`, but without
+//! crashes.
+//!
+//! Implement `Fixture::run` only if your runtime must poll the tests itself. If futures can be
+//! polled both inside and outside your runtime, create the tests once for each case.
 
 use std::fmt::Debug;
 use std::future::poll_fn;
@@ -68,21 +228,31 @@ pub type BoxFuture<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 ///
 /// # Implementing
 ///
-/// Most runtimes need about 40 lines. The [guide](crate::guide::runtimes) has an example. The crate
-/// `kontiki-conformance` tests an implementation. No method may block, except the work passed to
-/// `spawn_blocking`. Every method may be called from any thread, including threads that do not
-/// belong to the runtime.
+/// Most runtimes need about 40 lines; the [module](crate::runtime) has an example and explains how
+/// to test it. The default implementations suit every runtime except simulated ones.
+///
+/// No method may block, except the work passed to `spawn_blocking`. Every method may be called from
+/// any thread, including threads that do not belong to the runtime.
 #[doc(alias("AsyncRuntime"))]
 pub trait Runtime: Debug + Send + Sync + 'static {
-    /// Runs `task` to completion in the background. Must not poll the task within this call, and
-    /// must not cancel it while the runtime exists.
+    /// Runs `task` to completion in the background.
+    ///
+    /// - This call must not poll the task, because the caller may hold a lock that the task needs.
+    /// - The task must not be cancelled while the runtime exists.
+    /// - The task can be woken from any thread, even while it is being polled, and must then be
+    ///   polled again. A task that always wakes itself must not starve others.
+    /// - When the task has finished or panicked, everything that it owns must be dropped, because
+    ///   that is how other components detect a panic. A panic must not end other tasks.
+    ///
+    /// A node has a few tasks, and a transport has one or two for each connection. Most are
+    /// long-lived and mostly idle.
     fn spawn(&self, task: BoxFuture<'static>);
 
-    /// Returns the current time of the monotonic clock.
+    /// Returns the current time of a clock that is monotonic across all threads.
     fn now(&self) -> Instant;
 
     /// Returns a timer that completes at `deadline`, or immediately if `deadline` has passed. It
-    /// must never complete early.
+    /// must never complete early. A deadline can be centuries away.
     fn timer(&self, deadline: Instant) -> Pin<Box<dyn Timer>>;
 
     /// Runs `work` on a thread that may block. The work starts immediately, before the future is
@@ -163,9 +333,10 @@ impl<R: Runtime + ?Sized> Runtime for Arc<R> {
     }
 }
 
-/// A timer that can be reset.
+/// A timer that can be reset. It must wake the task that polled it last.
 pub trait Timer: Future<Output = ()> + Send {
-    /// Changes the deadline, even if the timer has completed.
+    /// Changes the deadline, even if the timer has completed. A task that waits for the timer must
+    /// be woken at the new deadline, without another poll.
     fn reset(self: Pin<&mut Self>, deadline: Instant);
 }
 

@@ -19,20 +19,46 @@ use super::BoxFuture;
 ///
 /// # Implementing
 ///
-/// `dial` and `listen` are sufficient. The other methods are the steps of `dial`, for a
-/// [`Connector`](super::Connector), which limits the time of each step. Implement `lookup` and
-/// `connect` if an address can be a name that stands for several others, and `handshake` if the
-/// sockets encrypt the connections of other sockets. The [guide](crate::guide::runtimes) has more.
+/// Implement `dial`, `listen` and a [`Listener`]. Their connections must follow the rules of
+/// [`Stream`]; [`boxed_stream`] converts those of other libraries. The
+/// [guide](crate::guide::transports) implements and tests a `Net` for Unix sockets.
+///
+/// The other methods are the steps of `dial`, for a [`Connector`](super::Connector), which limits
+/// the time of each step:
+///
+/// - Implement `lookup` and `connect` if an address can be a name that stands for several others.
+///   The connector then tries these addresses with a short delay between them. Without the two
+///   methods, the lookup counts towards the timeout of the attempt.
+/// - Implement `handshake` if the sockets layer a protocol such as TLS over other sockets. Such
+///   sockets pass `lookup` and `connect` on to the inner ones, call the inner `handshake` first,
+///   and then perform their own. Their `dial` does the same in one step.
+///
+/// # Unix sockets
+///
+/// - An address is a path of at most about 100 bytes, so the `listen_address` of a test fixture
+///   must return a new path each time.
+/// - The system's `connect` blocks while the backlog of the listener is full. A non-blocking
+///   `connect` fails in this case, and no event reports when to retry. Call it where blocking is
+///   allowed.
+/// - The file of a socket remains after its listener is closed. If you remove the file when the
+///   listener is dropped, do so before you close the socket. Later, the file may belong to another
+///   listener.
+/// - There is no Nagle's algorithm to disable, and no keep-alive.
 #[async_trait]
 #[doc(alias("StreamLayer"))]
 pub trait Net: Debug + Send + Sync + 'static {
     /// Connects to `address`. The connection must not delay small writes (`TCP_NODELAY`).
+    ///
+    /// Must fail with [`io::ErrorKind::ConnectionRefused`] if there is no listener at the address.
     async fn dial(&self, address: &str) -> io::Result<BoxStream>;
 
     /// Listens on `address`. Port 0 selects a free port.
+    ///
+    /// Must fail with [`io::ErrorKind::AddrInUse`] if the address is in use.
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>>;
 
-    /// Returns the addresses for which `address` stands, the preferred one first.
+    /// Returns the addresses for which `address` stands, the preferred one first. For `host:port`,
+    /// call [`lookup_host`](super::lookup_host).
     ///
     /// The default implementation returns only `address`.
     async fn lookup(&self, address: &str) -> io::Result<Vec<String>> {
@@ -58,11 +84,11 @@ pub trait Net: Debug + Send + Sync + 'static {
     }
 
     /// Returns whether the kernel of the peer completes [`connect`](Self::connect), even while its
-    /// process is frozen. That holds for TCP, and lets a transport notice a
-    /// [vanished machine](crate::guide::failover) early.
+    /// process is frozen. That holds for TCP, and lets a transport
+    /// [notice early](crate::guide::failover) that a machine has lost power or its network.
     ///
     /// The default implementation returns `false`. Sockets that forward `connect` should forward
-    /// this call, too, unless clients share the port: a kernel with a full queue is silent.
+    /// this call, too, unless clients share the port: a kernel with a full queue does not respond.
     fn connects_to_kernel(&self) -> bool {
         false
     }
@@ -116,12 +142,15 @@ impl<N: Net + ?Sized> Net for Arc<N> {
     }
 }
 
-/// Accepts connections. Dropping the listener frees the address.
+/// Accepts connections. Dropping the listener must free the address, even while an `accept` is
+/// pending.
 #[async_trait]
 pub trait Listener: Send {
-    /// Waits for a connection. Returns it with the address of the peer.
+    /// Waits for a connection. Returns it with the address of the peer, or with any text if the
+    /// peer has no address.
     ///
-    /// An error affects only one connection. The caller may call `accept` again.
+    /// An error affects only one connection. The caller may call `accept` again. Dropping the
+    /// future must not lose a connection.
     ///
     /// This method must not wait for data from the peer, because one silent peer would then block
     /// all others. Use [`handshake`](Self::handshake) for that.
@@ -148,11 +177,22 @@ pub trait Listener: Send {
     }
 }
 
-/// A connection that transfers bytes in order. `poll_close` closes the writing direction. Dropping
-/// the stream closes both.
+/// A connection that transfers bytes in order, or fails.
 ///
-/// A stream may buffer a limited amount of written data until `poll_flush` or `poll_close`. kontiki
-/// flushes all data that the peer must receive.
+/// # Implementing
+///
+/// - A stream may buffer a limited amount of written data until `poll_flush` or `poll_close`.
+///   kontiki flushes all data that the peer must receive. Flushed data must be sent immediately, so
+///   disable Nagle's algorithm.
+/// - Enable keep-alive, so that the system detects peers that have become unreachable.
+/// - A writer must wait if the peer does not read. Two tasks can use the two directions, so each
+///   direction needs its own waker.
+/// - `poll_close` must close only the writing direction, so that the peer can read the remaining
+///   data and continue to write. Dropping the stream closes both directions.
+/// - `poll_close` can be called twice, even after the peer has closed the connection. If the
+///   socket's `shutdown` then returns `NotConnected`, return `Ok`.
+/// - Implement `poll_write_vectored` if your sockets support it. Otherwise, each part of a message
+///   is sent in a packet of its own, which is also the case with `tokio_util::compat`.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Returns the name that the peer has proved, for example with a certificate. It is known after
     /// the first read.
@@ -172,13 +212,15 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     }
 }
 
-/// Converts a connection of another library.
+/// Converts a connection of another library, which must follow the rules of [`Stream`]. For a
+/// connection of tokio, apply `tokio_util::compat` first.
 ///
 /// The connection's `poll_close` must close the writing direction, so that the peer reads the end
 /// of the stream. The sockets of smol do that. **The `TcpStream` and `UnixStream` of async-std only
-/// flush**, so the peer would wait for the end until a timeout. Wrap such a socket in a type whose
-/// `poll_close` calls `shutdown(Shutdown::Write)`, and treats the error `NotConnected` as success.
-/// kontiki's own adapter for async-std already does this for TCP.
+/// flush**, so the peer would wait for the end until a timeout. In both `dial` and `accept`, wrap
+/// such a socket in a type whose `poll_close` calls `shutdown(Shutdown::Write)`, as
+/// `examples/tutorial/tests/transports/closing.rs` in kontiki's repository does. kontiki's own
+/// adapter for async-std already does this for TCP.
 ///
 /// ```
 /// use kontiki::runtime::{BoxStream, boxed_stream};

@@ -4,6 +4,9 @@
 //! payload, the kind (one byte), the CRC-32C of these nine bytes, and the payload. The length is
 //! checked before memory is allocated. Without the second checksum, a corrupt length would make the
 //! reader treat megabytes of later messages as part of this payload.
+//!
+//! With a blocking socket, set its read timeout, and call
+//! `block_on(read_frame(&mut AllowStdIo::new(&socket), max_bytes))` with the helpers of `futures`.
 
 use std::io;
 

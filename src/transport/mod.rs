@@ -1,5 +1,42 @@
 //! Communication between servers. A [`Transport`] sends messages and delivers received messages to
 //! an [`Inbox`].
+//!
+//! The [guide](crate::guide::transports) helps to choose a ready-made transport, and to run one
+//! over your own sockets or a broker. Implement `Transport` only if neither is possible. The two
+//! traits have the contract of each method, and this page has the rules that concern the whole
+//! transport.
+//!
+//! Use a [`Runtime`] for tasks and timers. Your transport then works on all runtimes, and also in
+//! the simulator, where a timeout of one minute takes no real time.
+//!
+//! # Encoding
+//!
+//! A [`Message`] is opaque, apart from its sender and receiver. Convert it with [`Message::encode`]
+//! and [`Message::decode`], and ids with `to_bytes` and `from_bytes`. `decode` does not detect all
+//! corruption, so a stream of bytes should use the checksummed frames of the module `frame`, which
+//! needs the feature `transport-stream`.
+//!
+//! # Network connections
+//!
+//! - **Start with a handshake** that contains the cluster, the group, the connecting server and the
+//!   expected server. Before it reads anything else, the listener must reject a peer that expects
+//!   another server, or that [`Inbox::accepts`] rejects.
+//! - **Authenticate the peers** if unknown hosts can connect, because the ids of servers and
+//!   clusters are not secrets. The simplest way is the [`Net`] that `kontiki::tls::Tls::wrap`
+//!   returns. Both sides must then call [`Inbox::is_name_of`]; kontiki cannot check that for you.
+//! - **Use a timeout for every operation**: connecting, the handshake, the rest of a partially
+//!   received message, every write, the next part of a stream, and its result. If a peer stops
+//!   reading, close the connection and report the peer as unreachable. Between two messages, a peer
+//!   can be silent for any time.
+//! - **Monitor idle connections.** When the peer closes a connection, close it on this side, too.
+//!   Otherwise, it keeps its file descriptor until the next message.
+//! - **Limit sizes and numbers.** Check a length before you allocate memory, and limit the number
+//!   of everything that you keep, for example incoming connections.
+//! - **Protect everything with a checksum**, including handshakes and results. The checksum of TCP
+//!   is weak, and does not detect errors in proxies.
+//! - **Close only the connection on which an error occurred**, and no other.
+//! - **Free the port** when the transport is dropped. If a task does that later, implement
+//!   [`Transport::closed`].
 
 use std::io;
 use std::sync::Arc;
@@ -41,18 +78,21 @@ pub use crate::error::DecodeError;
 ///
 /// # Implementing
 ///
-/// - [`send`](Self::send) queues or drops a message and reports which. The event loop of the node
-///   calls it, and the same task sends heartbeats. A slow peer must never block it.
-/// - Each call contains the address of the peer. A transport does not keep a list of servers.
-/// - Deliver received messages to the [`Inbox`] of their group.
-/// - Messages may be lost, delayed, duplicated and reordered. They must not be corrupted, so verify
-///   a checksum.
-/// - Deliver no messages from a server that [`Inbox::accepts`] rejects.
-///
-/// The [guide](crate::guide::transports) explains each step. `kontiki-conformance` tests an
+/// `attach`, `send`, `send_stream` and `detach` are required. The [module](crate::transport) has
+/// the rules for encoding and for network connections, and `kontiki-conformance` tests an
 /// implementation.
+///
+/// - Each call contains the address of the peer. A transport does not keep a list of servers.
+/// - Several groups can share one transport. Deliver received messages to the [`Inbox`] of their
+///   group.
+/// - Messages may be lost, delayed, duplicated and reordered, but must not be corrupted.
+///
+/// A slight reordering costs nothing, because a follower keeps an append that has overtaken another
+/// one for one [`tick`](crate::Config::tick). If an append is lost or comes later, the leader
+/// resends all appends after it, and keeps fewer of them in flight for a while.
 #[async_trait]
 #[doc(alias("ITransport", "NetworkTransport", "RaftNetwork", "RaftNetworkFactory"))]
+#[doc(alias("RaftNetworkV2"))]
 pub trait Transport: Send + Sync + 'static {
     /// Checks, before a node starts, that the node can use this transport: other servers must be
     /// able to reach `address`, the advertised address (possibly empty), and messages of
@@ -66,6 +106,14 @@ pub trait Transport: Send + Sync + 'static {
     /// if there is no limit. A leader keeps the size of unacknowledged appends to a follower below
     /// half of that value: if an append is dropped as [`Full`](TransportError::Full), the follower
     /// rejects all later ones.
+    ///
+    /// The default implementation suits a transport whose messages and queues have no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TransportError::BadAddress`] for an address such as `0.0.0.0`, and
+    /// [`TransportError::TooLarge`] if the transport cannot carry `message_bytes`. With the default
+    /// configuration, that is slightly more than 4 MiB, so a limit of 16 MiB is suitable.
     fn check(&self, address: &str, message_bytes: u64) -> Result<u64, TransportError> {
         let _ = (address, message_bytes);
         Ok(u64::MAX)
@@ -87,19 +135,49 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Queues `message` for `peer`, or drops it and returns an error.
     ///
-    /// If queued messages are lost together with their connection, the transport reports this with
-    /// [`Inbox::unreachable`], once per lost connection.
+    /// This method must never block, because the task that calls it also sends the node's
+    /// heartbeats. Each peer therefore needs its own queue, with a limit in bytes and in messages,
+    /// and a task that empties it.
+    ///
+    /// - Send the messages of the consensus engine, for which [`Message::summary`] returns `Some`,
+    ///   before all others, and reserve a part of the queue for them. Otherwise, acknowledgements
+    ///   wait behind megabytes of forwarded commands, and the leader steps down.
+    /// - If a connection fails while messages are queued, drop them, and call
+    ///   [`Inbox::unreachable`] once. The leader then sends single probes instead of all entries.
+    ///   If `send` already knows of the failure, it can return [`TransportError::Unreachable`]
+    ///   instead.
+    /// - Reconnect automatically, at the latest for the next message, even after
+    ///   [`disconnect`](Self::disconnect).
+    /// - Limit the number of queues for peers without an [id](Peer::id), and close idle ones. Any
+    ///   host can cause responses to such peers, each at a different address, and `disconnect` is
+    ///   never called for them.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the message was dropped. After [`TransportError::TooLarge`], the
+    /// transport must continue to send later messages.
     fn send(&self, peer: &Peer, message: Message) -> Result<(), TransportError>;
 
-    /// Sends `head` and all of `body` to `peer`, separately from other messages. Returns after the
-    /// receiver has accepted or rejected the stream.
+    /// Sends `head` and all of `body` to `peer`, and returns after the receiver has accepted or
+    /// rejected the stream. A stream carries a snapshot, which can have gigabytes.
     ///
-    /// This method must return even if the peer stops reading, because the node sends the peer no
-    /// other stream until then.
+    /// - Only a positive result of the receiver's [`Inbox::receive_stream`] counts as success. If
+    ///   the result arrives early, stop sending.
+    /// - Messages to the same peer must not wait for a stream, so use a separate connection or
+    ///   channel. Several streams can be active at once.
+    /// - Read only as much of `body` as the receiver can accept. The conformance tests allow 16 MiB
+    ///   of read-ahead.
+    /// - If `body` fails, the connection breaks, or this future is dropped, reading must **fail**
+    ///   at the receiver, so that it never treats an incomplete stream as complete. Send an
+    ///   explicit end marker, because a broken connection looks like a closed one.
+    /// - This method must return even if the peer stops reading, because the node sends the peer no
+    ///   other stream until then.
     ///
-    /// If `body` fails, the connection breaks, or this future is dropped, reading must fail at the
-    /// receiver, so that it never treats an incomplete stream as complete. Buffer only a small part
-    /// of `body`.
+    /// # Errors
+    ///
+    /// Returns the receiver's rejection as [`TransportError::Rejected`]. Returns another error if
+    /// the peer is unreachable, is the wrong server, belongs to another cluster, lacks the group,
+    /// or sends no result before the timeout.
     async fn send_stream(
         &self,
         peer: &Peer,
@@ -115,7 +193,7 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Tests whether the machine of `peer` still responds. A voter calls this while its leader
     /// misses heartbeats, and drops the future when a message arrives. If a quorum finds that the
-    /// machine has vanished, it [elects another leader](crate::guide::failover) at once.
+    /// machine is unreachable, it [elects another leader](crate::guide::failover) at once.
     ///
     /// A test should take the timeout `patience` and a few round trips. Many groups may call this
     /// at the same time, and should share one test.
@@ -127,8 +205,9 @@ pub trait Transport: Send + Sync + 'static {
         MachineState::Unknown
     }
 
-    /// Returns counters and the state of the connections, for metrics. The default implementation
-    /// returns none.
+    /// Returns counters and the state of the connections, for metrics and for
+    /// [`Raft::transport_stats`](crate::Raft::transport_stats). The default implementation returns
+    /// none.
     fn stats(&self) -> TransportStats {
         TransportStats::default()
     }
@@ -136,7 +215,13 @@ pub trait Transport: Send + Sync + 'static {
     /// Undoes [`attach`](Self::attach) and aborts the streams of the group in both directions.
     ///
     /// When this method returns, no task of the group is running, the inbox has been dropped, and
-    /// no more messages are delivered.
+    /// no more messages are delivered. Other groups are not affected, and the group can be attached
+    /// again. If the group is not attached, the method returns immediately.
+    ///
+    /// Streams that make no progress must end, too: [`send_stream`](Self::send_stream) returns
+    /// [`TransportError::Detached`], and the reader on the other side fails. The future of
+    /// `send_stream` owns a reference to the inbox. The library always polls or drops this future,
+    /// so `detach` can wake it and wait until it has ended.
     async fn detach(&self, group: GroupId);
 
     /// Returns a future that completes when this transport has been dropped, and its port is free.
@@ -272,8 +357,11 @@ pub trait Inbox: Send + Sync + 'static {
     /// cluster id changes when an uninitialized server joins.
     fn local(&self) -> Local;
 
-    /// Delivers a message. Messages for another cluster, group or server are dropped and counted.
-    /// Messages are also dropped while the node is overloaded.
+    /// Queues a message for the node, and returns immediately. Messages for another cluster, group
+    /// or server are dropped and counted. Messages are also dropped while the node is overloaded.
+    ///
+    /// Before each call, the transport must check the checksum, the group and
+    /// [`accepts`](Self::accepts), and that the sender is the peer to which the connection belongs.
     fn deliver(&self, message: Message);
 
     /// Reports that the last messages to `peer` may not have arrived.
@@ -293,7 +381,12 @@ pub trait Inbox: Send + Sync + 'static {
     /// leader, so repeat the call after each such failure. This call is optional.
     fn out_of_descriptors(&self);
 
-    /// Delivers a stream. Returns after the whole stream has been received or rejected.
+    /// Delivers a stream. Returns after the whole stream has been received or rejected. The
+    /// transport must send the result back to the sender.
+    ///
+    /// `body` must not block, because any task can poll it. Without an async runtime, call this
+    /// method with `block_on` in one thread for each stream, and let another thread feed `body`
+    /// through a bounded channel.
     async fn receive_stream(&self, head: Message, body: ByteReader) -> Result<(), StreamRejected>;
 
     /// Returns whether the server `node` of `cluster` may connect. It may if it belongs to the same
@@ -315,9 +408,13 @@ pub trait Inbox: Send + Sync + 'static {
     /// Reports that `by` responded with [`Admission::Removed`] when this server connected to it.
     /// Has no effect unless `by` is a member of the cluster.
     ///
-    /// Call it only for connections that this server opened to a [`Peer`] with this id. A peer
-    /// without an id may be an unknown host. Treat the same response from such a peer as a failed
-    /// handshake.
+    /// The cluster sends nothing to a removed server, which learns of its removal only in this way.
+    /// The listening side sends the fields of [`Removed`] back in the handshake, and the connecting
+    /// side passes them to [`Removed::new`]. The connection then works normally.
+    ///
+    /// Call this method only for connections that this server opened to a [`Peer`] with this id.
+    /// Otherwise, any host could stop a member. Treat the same response from a peer without an id
+    /// as a failed handshake.
     fn removed(&self, by: NodeId, removed: Removed);
 }
 
@@ -352,8 +449,8 @@ pub struct Peer {
     /// The id of the server. A transport must not send to a server with another id.
     ///
     /// `None` accepts any server. A joining server sends its requests to such peers, and members
-    /// send rejections to them. The transport must not disclose the cluster id to a peer without an
-    /// id.
+    /// send rejections to them. A peer without an id may be an unknown host, so the transport must
+    /// not disclose the cluster id to it: send [`ClusterId::NIL`] in the handshake.
     pub id: Option<NodeId>,
     /// The address, in the format of the transport.
     pub address: String,
@@ -415,7 +512,8 @@ pub enum StreamRejected {
     /// The receiver does not need the stream. Do not retry.
     #[error("the receiver does not need the stream")]
     NotNeeded,
-    /// The receiver has kept the beginning of this stream from an earlier attempt.
+    /// The receiver has kept the beginning of this stream from an earlier attempt. The next stream
+    /// resumes after these bytes.
     #[error("the receiver already has the first {} bytes", .0.bytes)]
     Partial(ReceivedPart),
     /// The receiver has stopped.

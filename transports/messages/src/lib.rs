@@ -38,6 +38,7 @@ use self::net::MessageNet;
 /// - Messages may be duplicated, and each may be overtaken by up to four others.
 /// - Both methods are called concurrently. A message that waits in `send` delays only other
 ///   messages of the same connection.
+/// - With a broker, the queue of a topic should hold at least 64 messages.
 /// - A panic counts as an error. Lasting errors appear in the log and the status of the node.
 /// - The carrier must not corrupt messages or send them to others.
 /// - The carrier must receive only at the address of its server. With a loopback address, kontiki

@@ -6,6 +6,9 @@
 //! in the queue of a peer are dropped and reported, and the consensus engine resends them.
 //! `docs/formats.md` in kontiki's repository describes the protocol.
 //!
+//! The transport reconnects automatically, with a backoff of up to two seconds. A panic in a
+//! [`Net`] or in its connections is logged, and counts as an error of that connection.
+//!
 //! # Security
 //!
 //! A host that reaches the peer port can read and change the state. Beyond loopback, a server

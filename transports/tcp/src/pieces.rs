@@ -4,6 +4,9 @@
 //! ones, heartbeats still pass, so the leader stays, but no command after a large one ever commits.
 //! The refusal can be any error, or silence. The only evidence is therefore that connections end
 //! after a large write, again and again.
+//!
+//! If two connections in a row end after a large write, the transport writes pieces of a quarter of
+//! that size, down to 512 bytes. It tries large writes again after ten minutes.
 
 use std::time::{Duration, Instant};
 
