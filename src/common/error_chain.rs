@@ -9,6 +9,9 @@ use super::escape::Escaped;
 ///
 /// The errors of this library print only their own message. For example, a node with a full disk
 /// stops because "writing the log failed". The cause is the [`source`](Error::source) of the error.
+/// `{:#}` of the crate `anyhow` also prints the causes. So does `{:?}` of
+/// [`kontiki::Error`](crate::Error), which makes it a good error type for `main`. The `Debug`
+/// output of `ProposeError` and `ReadError` also names the variant.
 ///
 /// The result is one line. Control characters are escaped, so that a name or a stored value in an
 /// error cannot control a terminal or forge a line of a log.

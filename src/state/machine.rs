@@ -165,6 +165,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies committed commands in order. Returns one response for each, in the same order.
     ///
+    /// A database can store the whole batch in one transaction. The batch never contains Raft's own
+    /// entries, such as the empty entry of a new leader.
+    ///
     /// Call [`Command::started`] before each command, so that a failure names it.
     async fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<Bytes>, BoxError>;
 
@@ -223,7 +226,10 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Captures the current state. This must be fast, because no command is applied in the
-    /// meantime. The node writes the captured state later, concurrently with `apply`.
+    /// meantime. The node writes the captured state later, in the background.
+    ///
+    /// `apply`, `snapshot` and `restore` never overlap. But the captured state may be written
+    /// during `apply` or `restore`, so neither may change the data that it reads.
     ///
     /// The node logs a warning after the first call that takes 100 ms or more.
     async fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, BoxError>;

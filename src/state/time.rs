@@ -17,6 +17,20 @@ use super::applying::{self, Applying};
 /// no [deadline](crate::StateMachine::next_deadline). [The guide](crate::guide::time) has the
 /// details.
 ///
+/// # The interval
+///
+/// A new leader continues the clock from the last time in the log, so a leader failure loses the
+/// time since that entry. To bound this loss, an idle leader appends the time periodically. The
+/// interval is a tenth of the time until the next deadline, but at least a second and at most a
+/// minute. A quiesced group of a `Host` uses up to an hour.
+///
+/// For a new leader, the interval begins at ten seconds at most, and then doubles. A distant
+/// deadline therefore expires even if each leader fails after a short time.
+///
+/// While there is a deadline, one small entry precedes each batch of commands, and the leader
+/// appends one in each interval. Each of these entries ends a call of `apply`, so a database
+/// commits more transactions. States without deadlines have no such cost.
+///
 /// # Examples
 ///
 /// ```

@@ -44,6 +44,26 @@
 //! assert_eq!(count.load(Ordering::Relaxed), 1);
 //! # BoxResult::Ok(())
 //! ```
+//!
+//! # Wrapping a typed state
+//!
+//! `Node::builder` creates its state machine itself, so a wrapped `Node` needs three steps:
+//!
+//! 1. Call `typed::machine` with the initial state. It returns the state machine and a handle for
+//!    reading the state.
+//! 2. Wrap the state machine and pass it to `Raft::builder`. You must set
+//!    [`Config::application_version`](crate::Config::application_version) to the `VERSION` of your
+//!    `State`.
+//! 3. Pass the started `Raft` and the handle to `Node::new`.
+//!
+//! The wrapper sees commands and responses as encoded bytes.
+//!
+//! # Wrapping without this module
+//!
+//! A wrapper that implements [`StateMachine`] directly must forward all methods, also those with a
+//! default. Without `sync`, for example, the node writes full snapshots of a database, and without
+//! `next_deadline`, nothing expires. Put `#[deny(clippy::missing_trait_methods)]` on such an
+//! `impl`, and on a direct wrapper of a `BlockingStateMachine`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -10,6 +10,11 @@
 //! [`Node::wait_until`] waits until the state satisfies a condition. A state that implements
 //! [`Publish`] notifies subscribers of each change.
 //!
+//! kontiki enables two features of `serde_json` to read stored JSON, and Cargo applies them to your
+//! whole application. `float_roundtrip` makes every floating-point number decode to exactly the
+//! value that was encoded, which takes more time. `unbounded_depth` adds a method that lifts the
+//! limit on nesting; your own calls keep the limit.
+//!
 //! ```
 //! use kontiki::typed::{self, State};
 //!
@@ -86,18 +91,30 @@ use crate::state::time::LogTime;
 
 /// A replicated state that typed commands change.
 ///
-/// `apply` must be deterministic; see [`StateMachine`]. For a snapshot, the node clones or encodes
-/// the state, whichever is quicker. Commands and linearizable reads wait meanwhile, so give a large
-/// state a cheap `Clone`, for example with a
+/// `apply` must be deterministic; see [`StateMachine`]. It runs on every server, and runs again
+/// when a server replays its log after a restart. It must therefore have no side effects, such as
+/// sending mail.
+///
+/// Commands, responses and the state keep their values when they are stored, within [the limits of
+/// serde](crate::guide::state_machines#stored-values).
+///
+/// # Snapshots
+///
+/// For a snapshot, the node encodes a state of up to 1 MiB directly. It clones a larger one, unless
+/// it has measured that encoding is quicker, as for a `BTreeMap` of strings. Commands and
+/// linearizable reads wait meanwhile, so give a large state a cheap `Clone`, for example with a
 /// [persistent map](crate::guide::state_machines#large-states). Separate threads clone, encode and
 /// decode the state, so that this does not block other tasks. These threads have no context of the
 /// async runtime, which only `apply`, `expire` and `membership_changed` may use.
 ///
-/// `apply` runs on every server, and runs again when a server replays its log after a restart. It
-/// must therefore have no side effects, such as sending mail.
+/// The node tests its state after the first commands. These tests find a state that cannot be
+/// decoded. They also find a `Clone` that shares mutable data, such as an `Arc<Mutex<_>>`, if the
+/// first commands change that data. Such a state is always encoded.
 ///
-/// Commands, responses and the state keep their values when they are stored, within
-/// [the limits of serde](crate::guide::state_machines#stored-values).
+/// The node also decodes each snapshot before it commits the file. Setting
+/// [`check_snapshots`](crate::Config::check_snapshots) to `false` saves that CPU time. An
+/// unreadable snapshot can then be the only copy of the state, and recovery requires a release of
+/// your application that can decode it.
 #[doc(alias("FSM", "IStateMachine", "RaftTypeConfig", "declare_raft_types"))]
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A change of the state.
@@ -115,11 +132,29 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// The stored fields of the state and of commands that this release drops on purpose.
     ///
-    /// A server does not start if it would ignore any other stored field, because its next snapshot
-    /// would replace the only copy. `"owner"` matches each field with that name, and
-    /// `"Claim.owner"` only those directly inside a field or variant `Claim`. A release that drops
-    /// a field of the state needs a higher [`VERSION`](Self::VERSION), or its state would
-    /// [differ](crate::guide::divergence) from that of the old servers.
+    /// `"owner"` matches each field with that name, and `"Claim.owner"` only those directly inside
+    /// a field or variant `Claim`. A release that drops a field of the state needs a higher
+    /// [`VERSION`](Self::VERSION), or its state would [differ](crate::guide::divergence) from that
+    /// of the old servers.
+    ///
+    /// # Other ignored fields
+    ///
+    /// If a server ignored any other stored field, its next snapshot would replace the only copy.
+    /// The node therefore looks for such fields in commands and snapshots, also inside of tagged
+    /// and flattened types:
+    ///
+    /// - A server that is starting or joining stops before it serves, and names the field. Its data
+    ///   is unchanged.
+    /// - The restore of a backup with such a field is rejected.
+    /// - A serving server that receives the field in a command or snapshot continues, because one
+    ///   command could otherwise stop a quorum. It names the field in its log output and in
+    ///   [`snapshot_error`](crate::Status::snapshot_error), and keeps its last snapshot. Its state
+    ///   lacks the data until you restart it with a release that knows the field.
+    ///
+    /// A field is also ignored without an error if it is null, or if a release with a higher
+    /// `VERSION` has written it. The second rule permits rolling upgrades and their rollback. In a
+    /// large collection of a tagged enum, an `alias` in one variant can hide an ignored field with
+    /// the same name in another.
     const DROPPED_FIELDS: &'static [&'static str] = &[];
 
     /// Spares a state that overrides [`encode`](Self::encode) the compilation of the default
@@ -176,6 +211,10 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// Receives the membership that is in force from this position on; see
     /// [`StateMachine::membership_changed`]. It can [publish](Publish) events.
+    ///
+    /// To add this method to a deployed application, increase [`VERSION`](Self::VERSION), and
+    /// ignore memberships whose `version().application` is lower. Servers with the old release did
+    /// not see these memberships, so the states would otherwise diverge.
     fn membership_changed(&mut self, _at: LogId, _membership: &Membership) {}
 
     /// Rebuilds derived data that is not stored, such as an index with `#[serde(skip)]`.
@@ -198,6 +237,10 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// For another format, override this method and [`decode`](Self::decode). All servers of a
     /// cluster must then use the same format, and the node cannot notice values that it changes or
     /// fields that it ignores. For JSON, only this method is necessary.
+    ///
+    /// Until [data version](crate::guide::upgrades#data-versions) 10 is active, servers write JSON
+    /// or MessagePack instead of CBOR, whichever keeps the value. If both would change it, a
+    /// command gets [`NotYet`](crate::ProposeError::NotYet), and a state gets no snapshot.
     ///
     /// # Errors
     ///

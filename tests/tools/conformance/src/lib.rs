@@ -56,10 +56,6 @@
     reason = "rustdoc shows the macros at the crate root, where these names are not in scope"
 )]
 
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
-
 use std::any::Any;
 use std::cell::RefCell;
 use std::fmt;

@@ -47,6 +47,7 @@ mod deadlines;
 ///     }
 ///
 ///     fn command(&self, number: u64) -> Bytes {
+///         // A typed state also reads JSON. Cover all variants.
 ///         number.wrapping_mul(number).to_string().into()
 ///     }
 /// }

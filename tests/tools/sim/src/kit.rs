@@ -1,6 +1,9 @@
 //! Tests your own [`StateMachine`] with the long runs that test kontiki itself, and compares the
 //! responses of all replicas. `examples/own_state_machine.rs` has a complete example. For a typed
 //! state, [`Simulation`](crate::Simulation) is faster, and also compares the states.
+//!
+//! Unlike `Simulation`, these runs also have failing disks and membership changes, and restore
+//! backups. They forward each call of kontiki to your state machine.
 
 use std::fmt;
 use std::ops::Range;
@@ -56,8 +59,9 @@ impl std::error::Error for Failure {}
 /// virtual time. For a state in a database, use [`check_database`].
 ///
 /// If the state machine has a [`companion`](StateMachine::companion), every server runs it, and its
-/// envelopes reach [`StateMachine::apply_envelopes`]. Such runs have no rolling upgrades. To find
-/// the companion, this function first creates a state machine that never starts.
+/// envelopes reach [`StateMachine::apply_envelopes`]. Such runs have no rolling upgrades, and
+/// expect that the companion proposes nothing while the cluster is idle. To find the companion,
+/// this function first creates a state machine that never starts.
 ///
 /// Servers on which no caller waits for the responses apply some commands with
 /// [`StateMachine::apply_without_responses`].
@@ -84,9 +88,10 @@ pub fn check(workload: Arc<dyn Workload>, seeds: Range<u64>) -> Result<Vec<Repor
 /// Like [`check`], for a state machine with [`sync`](StateMachine::sync). `open` opens it in a
 /// directory, which is empty at first.
 ///
-/// Each server keeps its real database through crashes, writes checkpoints, and sends its state
-/// directly from the database. Servers also lose their log or their database. A simulated crash
-/// closes the database regularly, so use `database_tests!` of `kontiki-conformance` for kills.
+/// Each server keeps its real database through crashes, writes checkpoints, checks the owner, and
+/// sends its state directly from the database. Servers also lose their log or their database. A
+/// simulated crash closes the database cleanly, so use `database_tests!` of `kontiki-conformance`
+/// for kills.
 ///
 /// # Errors
 ///

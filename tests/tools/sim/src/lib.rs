@@ -3,7 +3,7 @@
 //! be repeated.
 //!
 //! [`Simulation`] tests a typed [`State`](kontiki::State), and [`kit`] any
-//! [`StateMachine`](kontiki::StateMachine). The page `simulator` of kontiki's guide explains both.
+//! [`StateMachine`](kontiki::StateMachine). The page `testing` of kontiki's guide explains both.
 
 // The hidden items test kontiki itself, and are not part of the API.
 //

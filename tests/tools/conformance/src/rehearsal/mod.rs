@@ -26,37 +26,111 @@ use self::recording::{Reader, Writer};
 use self::release::Release;
 pub use self::reverse::ReverseRehearsal;
 
-/// Tests whether a new release of a program applies the commands of a data directory like the old
-/// release. If it does not, the replicas become different during a rolling upgrade.
+/// Tests whether a new release of an application applies the commands of a data directory like the
+/// old release. If it does not, the replicas diverge during a rolling upgrade.
 ///
 /// Call [`record`](Self::record) in the old release, and [`compare`](Self::compare) in the new one.
-/// [`ReverseRehearsal`] tests the other direction.
+/// [`ReverseRehearsal`] tests the other direction: that the old release reads what the new one
+/// sends.
 ///
-/// Both calls begin with the oldest snapshot for which the log has all later commands, and end with
-/// the last command that the server knows to be committed.
+/// # A dry run in both directions
 ///
-/// They work on a temporary copy of the directory, and open no connections. The directory must not
-/// change during or between the calls, so use a copy of the data of a stopped server. They need
-/// memory for a few copies of the state, but not for the log, and they block their thread while
-/// they use files.
+/// Add these functions to both releases, with `kontiki-conformance` as a dev-dependency. Mark each
+/// of the last four as a test with `#[test]` and `#[ignore]`. The state and its responses need
+/// `Debug` and `PartialEq`. With tokio, use `#[tokio::test]` and `Tokio::current()` instead of
+/// smol.
 ///
 /// ```no_run
-/// # #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-/// # struct Sum(u64);
-/// # impl kontiki::State for Sum { type Command = u64; type Response = ();
-/// #     fn apply(&mut self, _: kontiki::LogId, add: u64) { self.0 += add; } }
-/// # async fn example() -> Result<(), kontiki_conformance::RehearsalError> {
-/// use kontiki::runtime::Smol;
-/// use kontiki_conformance::Rehearsal;
+/// use kontiki_conformance::{Rehearsal, RehearsalError, ReverseRehearsal};
 ///
-/// let rehearsal = Rehearsal::new(Smol::new(), Sum::default(), "/srv/copy-of-data");
-/// // In the old release:
-/// rehearsal.record("/srv/old.rehearsal").await?;
-/// // In the new release:
-/// println!("{}", rehearsal.compare("/srv/old.rehearsal").await?);
-/// # Ok(())
-/// # }
+/// /// Stands for the state of your application.
+/// #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+/// struct Stock(u64);
+///
+/// impl kontiki::State for Stock {
+///     type Command = u64;
+///     type Response = ();
+///
+///     fn apply(&mut self, _at: kontiki::LogId, add: u64) {
+///         self.0 += add;
+///     }
+/// }
+///
+/// fn forward() -> Rehearsal {
+///     Rehearsal::new(kontiki::runtime::Smol::new(), Stock::default(), "/srv/rehearsal/data")
+/// }
+///
+/// fn reverse() -> ReverseRehearsal<Stock> {
+///     // A directory that both releases share. `begin` creates it.
+///     ReverseRehearsal::new(Stock::default(), "/srv/rehearsal/new")
+/// }
+///
+/// // Return every variant of this release, and every optional field with and without a value.
+/// fn command(rng: &mut kontiki_conformance::Rng) -> u64 {
+///     rng.u64(..100)
+/// }
+///
+/// fn record_old_release() -> Result<(), RehearsalError> {
+///     println!("recorded {}", smol::block_on(forward().record("/srv/rehearsal/old"))?);
+///     reverse().begin(command)
+/// }
+///
+/// fn send_from_new_release() -> Result<(), RehearsalError> {
+///     reverse().send(command)
+/// }
+///
+/// fn echo_in_old_release() -> Result<(), RehearsalError> {
+///     reverse().echo()
+/// }
+///
+/// fn compare_new_release() -> Result<(), RehearsalError> {
+///     println!("compared {}", smol::block_on(forward().compare("/srv/rehearsal/old"))?);
+///     println!("the old release has read {}", reverse().compare()?);
+///     Ok(())
+/// }
 /// ```
+///
+/// 1. Stop a follower, copy its data directory to `/srv/rehearsal/data`, and start it again. A copy
+///    from a running server may be inconsistent, unless it is a snapshot of the file system.
+/// 2. In the source of the old release, run `cargo test record_old_release -- --ignored
+///    --nocapture`. It does not replace an existing recording.
+/// 3. In the source of the new release, run `cargo test send_from_new_release -- --ignored`.
+/// 4. In the source of the old release, run `cargo test echo_in_old_release -- --ignored`.
+/// 5. In the source of the new release, run `cargo test compare_new_release -- --ignored
+///    --nocapture`.
+///
+/// The last step prints how many commands it has compared, or fails with the first difference:
+///
+/// ```text
+/// the state at 2:12292 differs: `items.tea` has `0` instead of `-2`;
+/// it was equal before the command `["tea",-7]`
+/// ```
+///
+/// A stored command or snapshot that the new release cannot decode, or of which it would ignore a
+/// field, is an error too. After a fix, delete the recording, and repeat steps 2 to 5.
+///
+/// The reverse direction needs no data directory, so CI can run it alone: omit step 1, and the two
+/// lines with `forward()`.
+///
+/// For the data of a `Host`, call [`groups`](Self::groups), with one recording for each kind of
+/// groups. For a [`StateMachine`], or a state without `PartialEq`, use
+/// [`state_machine`](Self::state_machine).
+///
+/// # Limits
+///
+/// A rehearsal begins with the oldest snapshot for which the log has all later commands, and ends
+/// with the last command that the server knew to be committed. It fails if there are no such
+/// commands, and cannot see kinds of commands that this log does not contain. To cover more, raise
+/// [`snapshots_to_keep`](kontiki::Config::snapshots_to_keep) some time before. A database with
+/// checkpoints is not supported, because a rehearsal starts from a full snapshot.
+///
+/// A state of up to 1 KiB is compared after each command, a state of 100 KiB after every 100
+/// commands, and every state after the last one.
+///
+/// `record` and `compare` work on a temporary copy of the directory, and open no connections. The
+/// directory must not change during or between the calls. They need disk space for the copy, and
+/// memory for a few copies of the state, but not for the log. They block their thread while they
+/// use files. The recording contains your commands and states, so protect it like the data.
 #[derive(Clone)]
 pub struct Rehearsal {
     runtime: Arc<dyn Runtime>,

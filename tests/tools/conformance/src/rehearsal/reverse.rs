@@ -19,7 +19,8 @@ use super::{RehearsalError, Rehearsed};
 use crate::panic_text;
 
 /// Tests whether the old release of an application reads, without loss, everything that the new
-/// release would send to it during a rolling upgrade. It finds a forgotten [`State::needs`].
+/// release would send to it during a rolling upgrade. It finds a forgotten [`State::needs`]
+/// and a changed type. It supports only a typed [`State`].
 ///
 /// If an old server cannot decode a command, it stops. If it drops a field that it does not know,
 /// the replicas diverge. The test has four steps, which share a directory:
@@ -44,6 +45,14 @@ use crate::panic_text;
 /// rehearsal.echo()?; // In the old release.
 /// rehearsal.compare()?; // In the new release.
 /// # Ok::<(), kontiki_conformance::RehearsalError>(())
+/// ```
+///
+/// [`Rehearsal`](super::Rehearsal) shows how to run the steps as tests. A failure looks like this:
+///
+/// ```text
+/// `needs` permits the command `{"Book":{"seat":7,"meal":"fish"}}` at version 1, but the old
+/// release changes it: `Book.meal` has `null` instead of `"fish"`; let `State::needs` return 2 for
+/// such a command
 /// ```
 #[derive(Clone)]
 pub struct ReverseRehearsal<S> {

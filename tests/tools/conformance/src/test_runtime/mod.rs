@@ -45,11 +45,55 @@ use self::task::Tracked;
 /// }));
 /// ```
 ///
-/// The code under test must get its tasks, timers, time and sockets from this runtime. The clock
-/// does not wait for other threads and processes, so these need generous timeouts.
+/// The code under test must get its tasks, timers and time from this runtime. It may have its own
+/// sockets. The clock does not wait for other threads or processes, such as a broker, and cannot
+/// delay the timers of another library. Set the timeouts of such components to a minute or more.
 ///
 /// A task that is always busy cannot stop the clock forever. The clock then runs at a hundredth of
 /// the real speed, and after a minute at the real speed.
+///
+/// # In a fixture
+///
+/// For the tests of a transport, the fixture wraps each case in [`run`](Self::run):
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use kontiki::runtime::{BoxFuture, Runtime, Smol};
+/// use kontiki::transport::Bind as _;
+/// use kontiki_conformance::{self as conformance, Fixture, Server, TestRuntime};
+/// use kontiki_conformance::{TransportFixture, Violation};
+/// use kontiki_transport_tcp::Tcp;
+///
+/// struct Network(TestRuntime);
+///
+/// impl Fixture for Network {
+///     fn run(&self, case: BoxFuture<'static>) -> Result<(), Violation> {
+///         conformance::block_on(self.0.run(case))
+///     }
+/// }
+///
+/// #[async_trait::async_trait]
+/// impl TransportFixture for Network {
+///     fn runtime(&self) -> Arc<dyn Runtime> {
+///         Arc::new(self.0.clone())
+///     }
+///
+///     async fn server(&self) -> Server {
+///         let settings = Box::new(Tcp::listen("127.0.0.1:0")); // Your transport.
+///         let bound = settings.bind(self.runtime(), Arc::new(self.0.clone())).await;
+///         let bound = bound.expect("there is a free port");
+///         Server { transport: bound.transport, address: bound.address }
+///     }
+///
+///     fn unreachable_address(&self) -> String {
+///         "127.0.0.1:9".to_owned()
+///     }
+/// }
+///
+/// let fixture = Arc::new(Network(TestRuntime::new(Smol::new())));
+/// conformance::run_case(conformance::transport::CASES, "message_arrives_unchanged", fixture);
+/// ```
 #[derive(Clone)]
 pub struct TestRuntime {
     clock: Arc<Clock>,

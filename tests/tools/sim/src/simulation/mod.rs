@@ -36,6 +36,42 @@ use crate::run::run_briefly;
 /// assert!(summary.crashes > 0);
 /// # Ok::<(), kontiki_sim::SimulationError>(())
 /// ```
+///
+/// # Faults
+///
+/// Three clients send commands to random servers. Each seed has these faults, in random order and
+/// with random durations:
+///
+/// - The leader loses power, and may lose the data written since the last fsync.
+/// - A server loses power just after it has acknowledged commands.
+/// - All servers lose power at once.
+/// - A server is shut down and started again.
+/// - A network partition isolates the leader, and another one isolates a random server.
+///
+/// A fault is skipped if its server is down, or if it needs a leader and there is none. In
+/// addition, up to 2 % of the messages are lost, and up to 2 % arrive twice. Servers take a
+/// snapshot after 10 to 30 commands, so that they often restore one. In half of the seeds, clients
+/// retry commands in sessions. [`rounds`](Self::rounds) repeats the faults in each cluster.
+///
+/// If the state has deadlines, its clock jumps to the next deadline after every 24 commands, and to
+/// each remaining deadline at the end of the run.
+///
+/// # Speed
+///
+/// A seed has about 250 commands in 11 virtual seconds. In a debug build, seeds run much faster
+/// with these lines in the `Cargo.toml` of your workspace:
+///
+/// ```toml
+/// [profile.dev.package]
+/// kontiki = { opt-level = 1 }
+/// kontiki-sim = { opt-level = 1 }
+/// raft = { opt-level = 1 }
+/// bytes = { opt-level = 1 }
+/// ```
+///
+/// The first build then takes minutes longer, so the settings pay off only if you run many seeds.
+/// Each server clones or compares the state after each command, so a large initial state makes the
+/// runs slower.
 #[derive(Clone)]
 pub struct Simulation<S: State> {
     initial: S,
