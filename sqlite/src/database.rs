@@ -29,6 +29,12 @@ use crate::{Comparison, Error, Options, position, schema};
 /// A replicated SQLite database. Clones refer to the same database.
 ///
 /// Its commands and responses are bytes. [`Sqlite`](crate::Sqlite) adds types and async reads.
+///
+/// Use this type directly to encode commands yourself, or to run many groups. [`open`](Self::open)
+/// takes a function that receives each command as bytes, and must follow the rules of a typed
+/// [`Command`](crate::Command). Pass [`machine`](Self::machine) to [`Raft::builder`] or to a
+/// `Host`, and each response to [`response`](crate::response()). In a `Host`, use one file for each
+/// replica, named after the replica's id.
 #[derive(Clone)]
 pub struct Database {
     pub(crate) files: Arc<DatabaseFiles>,
@@ -188,7 +194,7 @@ impl Database {
     }
 
     /// Writes the content to a new plain SQLite file. It has all commands that were acknowledged
-    /// before this call.
+    /// before this call. It has the `user_version`, but no history of migrations.
     ///
     /// # Errors
     ///
@@ -210,8 +216,9 @@ impl Database {
     /// unchanged. A copy of it first gets the migrations after its `user_version`.
     ///
     /// The file passes through the log like a [restored backup](kontiki::Raft::restore), and all
-    /// sessions expire. Other servers may reject commands for a moment after this call. For a large
-    /// file, start a single server with a copy of it instead.
+    /// sessions expire. Commands fail with [`StateReplaced`](kontiki::ProposeError::StateReplaced)
+    /// until the server that receives them has finished the import, which may be a moment after
+    /// this call. For a large file, start a single server with a copy of it instead.
     ///
     /// # Errors
     ///

@@ -33,8 +33,9 @@
 //! ```
 //!
 //! [`Sqlite`] has typed commands and async reads. [`Database`] is the layer below it, for commands
-//! in bytes and for servers with many groups. The page `databases` of kontiki's guide describes
-//! what commands must guarantee, and the limits.
+//! in bytes and for servers with many groups. [`Command`] and [`Options::migrations`] have the
+//! rules for SQL. The page `sqlite` of kontiki's guide describes the whole workflow, and the
+//! limits.
 //!
 //! The feature `bundled`, which is on by default, compiles SQLite from source. Without it, all
 //! servers must have the same version of SQLite, which must be 3.51.3 or newer: earlier ones have

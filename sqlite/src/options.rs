@@ -40,6 +40,16 @@ type OnConnect = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
 
 impl Options {
     /// Creates the default settings for the file at `path`. Each server needs its own file.
+    ///
+    /// kontiki never overwrites a file that has tables but has never belonged to a cluster:
+    ///
+    /// - A single server with an empty data directory replicates the file's content.
+    /// - A server that is to bootstrap a cluster together with others refuses to start, because
+    ///   their files could differ.
+    /// - A server that joins a cluster renames the file to `NAME.kept-1`, and logs a warning.
+    ///
+    /// A server with a list of servers queries them to distinguish the last two cases. Their
+    /// cluster must respond within five election timeouts.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
@@ -58,13 +68,41 @@ impl Options {
     /// Sets the SQL scripts that create and change the schema. They are numbered from 1, and a new
     /// release only appends to them. `PRAGMA user_version` has the number of the last one that has
     /// run. A server does not start if its script for a successful migration has changed, unless
-    /// the release [declares](Self::replaces_migration) that change.
+    /// the release [declares](Self::replaces_migration) that change. For a database without a
+    /// history of migrations, the cluster records the list on which all members agree.
     ///
     /// The number of migrations is the [version of the application](kontiki::Version). Each
     /// migration runs once for the cluster, in the background, when all servers have a release that
-    /// contains it. It runs in one transaction, and begins with the setting of
-    /// [`foreign_keys`](Self::foreign_keys), which `PRAGMA foreign_keys` changes. Rebuilding a
-    /// table never deletes the rows that refer to that table.
+    /// contains it. It runs in one transaction.
+    ///
+    /// A script must fit in [`max_command_bytes`](kontiki::Config::max_command_bytes). Otherwise,
+    /// the first upgraded server refuses to start, while you can still roll it back.
+    ///
+    /// # SQL in migrations
+    ///
+    /// - Temporary tables are permitted.
+    /// - `BEGIN`, `COMMIT`, `VACUUM`, and pragmas such as `journal_mode` are ignored.
+    /// - A script fails if it leaves a table, view or trigger that needs a missing function. If an
+    ///   earlier release of the application has created such an object, the server only warns, so
+    ///   that a migration can drop it.
+    ///
+    /// # Foreign keys
+    ///
+    /// A migration enforces foreign keys as plain SQLite does, with `CASCADE`, `SET NULL`, `SET
+    /// DEFAULT` and `RESTRICT`. Each script begins with the setting of
+    /// [`foreign_keys`](Self::foreign_keys), and `PRAGMA foreign_keys` changes it for the rest of
+    /// the script. The pragma takes effect even after `BEGIN`, where plain SQLite ignores it.
+    ///
+    /// A script fails if it leaves a new violation behind, even with the pragma off, unless you set
+    /// `foreign_keys(false)`. Deferred keys are checked at the end of the script. To copy rows that
+    /// already violate a key, turn the pragma off.
+    ///
+    /// Unlike in plain SQLite, the `DROP TABLE` of a
+    /// [rebuild](https://sqlite.org/lang_altertable.html#otheralter) keeps the rows that refer to
+    /// the table. A drop counts as part of a rebuild if the same script copies from the table
+    /// before the drop, fills a table of that name from a query after the drop, or renames a table
+    /// to that name. Any other `DROP TABLE` cascades. [`check_migrations`](Self::check_migrations)
+    /// warns if a rebuild, or the place of a pragma, leads to another result in plain SQLite.
     #[must_use]
     pub fn migrations(mut self, scripts: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.migrations = scripts.into_iter().map(Into::into).collect();
@@ -75,9 +113,14 @@ impl Options {
     /// Declares that the script of migration `number` replaces an earlier one with this `checksum`,
     /// which [`Error::ChangedMigration`] prints. Call this once for each earlier script.
     ///
-    /// A database in which the earlier script has succeeded runs nothing again. Any other one gets
-    /// the new script, also after the restore of an older backup. Later migrations and commands
-    /// must therefore work with the results of both.
+    /// A database in which the earlier script has succeeded runs nothing again, and keeps the old
+    /// checksum in its history. Any other one gets the new script, also after the restore of an
+    /// older backup. Later migrations and commands must therefore work with the results of both.
+    ///
+    /// You can also withdraw a script in the middle of a rollout, because a migration waits while
+    /// the members have different scripts. Deploy the correction to the remaining servers first. If
+    /// a member with different scripts goes offline, the migration keeps waiting until that member
+    /// returns or is removed. A script that is already in the log always runs as it was logged.
     ///
     /// ```
     /// let options = kontiki_sqlite::Options::new("data/shop.db")
@@ -91,7 +134,10 @@ impl Options {
     }
 
     /// Sets the free disk space that migration `number` needs, instead of kontiki's estimate. The
-    /// migration waits while a server has less. With 0, it does not wait.
+    /// migration waits while a reachable server has less. With 0, it does not wait.
+    ///
+    /// The estimate considers the tables that the script names, but not the effects of triggers and
+    /// cascades. An `UPDATE` or a `DELETE` may also keep the old pages in a temporary file.
     ///
     /// [`check_migrations`](Self::check_migrations) measures the real need. The setting of any one
     /// server can start the migration, and if it is too low, commands wait until there is space.
@@ -113,10 +159,30 @@ impl Options {
 
     /// Sets a function that prepares each new connection, for example with functions, collations
     /// or `PRAGMA cache_size`. Some connections are read-only. `PRAGMA optimize`, an exclusive
-    /// `locking_mode`, and any `journal_mode` but WAL are ignored.
+    /// `locking_mode`, and any `journal_mode` but WAL are ignored. So is `max_page_count`, because
+    /// the servers would not reach it at the same command.
     ///
     /// It must do the same on all servers, and must not change the database. Its functions must be
     /// deterministic.
+    ///
+    /// # Changing functions between releases
+    ///
+    /// The cluster records which functions commands may use, so that a server with a newer release
+    /// does not apply a command that the others have rejected. A function is identified by its name
+    /// and its number of arguments. Reads can use all functions of their server. The servers
+    /// exchange the names in a message of 32 KiB, which permits about 1,500 functions.
+    ///
+    /// - **Adding a function.** Commands that use it are rejected until all running members have
+    ///   it.
+    /// - **Removing a function.** Remove all its uses one release earlier. A server without the
+    ///   function stops at a command that uses it, and does not start if the schema needs it. Once
+    ///   a quorum lacks the function, such commands are rejected.
+    /// - **Replacing a built-in function.** `like`, `lower` and `upper` switch to the replacement
+    ///   when all running members have it. For any other built-in function, an upgraded server
+    ///   stops at a command that uses the function before then.
+    /// - **Changing the results of a function, or adding a tokenizer.** The cluster cannot see
+    ///   this, and its servers may diverge. Give the new function another name, and use a tokenizer
+    ///   only in a later release.
     #[must_use]
     pub fn on_connect(
         mut self,
@@ -148,6 +214,12 @@ impl Options {
 
     /// Sets the size of the write-ahead log (WAL) above which reads and stalled backups are
     /// cancelled, because they prevent checkpoints. Default: 1 GiB. Minimum: 1 MiB.
+    ///
+    /// SQLite cannot reset the WAL while reads keep overlapping. When the WAL exceeds 64 MiB, the
+    /// server therefore first delays new reads for up to a second.
+    ///
+    /// The server cannot end another process's transaction, or a read closure that waits between
+    /// its queries. In those cases, it logs a warning, and the WAL grows beyond this limit.
     #[must_use]
     pub fn max_wal_bytes(mut self, bytes: u64) -> Self {
         self.max_wal_bytes = bytes.max(1 << 20);

@@ -114,7 +114,9 @@ impl HostBuilder {
     /// a crash, the function is called again.
     ///
     /// A `Host` that has [joined again](crate::recovery::join_again()) also calls it for its old
-    /// replicas, before it deletes their logs.
+    /// replicas, before it deletes their logs. It does not know the replicas whose log is lost,
+    /// hidden beneath a mount point, or in a directory `old-N`. You must find and delete their
+    /// databases yourself.
     #[must_use]
     pub fn on_deleted(mut self, delete: impl Fn(NodeId) + Send + Sync + 'static) -> Self {
         self.on_deleted = Arc::new(delete);

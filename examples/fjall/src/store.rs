@@ -6,12 +6,16 @@
 //!
 //! | keyspace | content |
 //! |---|---|
-//! | `data` | the keys and values, which may be from before kontiki |
+//! | `data` | the keys and values, including those of an existing database |
 //! | `kontiki-index` | `v KEY` has version and deadline; `t DEADLINE KEY` orders the deadlines |
 //! | `kontiki` | the position, the owner and the generation |
 //!
 //! A batch of fjall must fit in memory. So `restore` fills new keyspaces, such as `data#1`, and
 //! then switches to this *generation* in one batch.
+//!
+//! **Never delete the newest keyspace.** After a restart, fjall 3.1.13 can give its id to a new
+//! keyspace, and erase that keyspace at the following restart. The keyspaces of an interrupted
+//! restore therefore stay until the next restore has created newer ones.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -59,7 +63,7 @@ pub struct Entry {
     pub key: String,
     /// `None` if the key was deleted, or has expired.
     pub value: Option<String>,
-    /// The position of the last change, or 1 for a key from before kontiki.
+    /// The position of the last change, or 1 for a key of the existing database.
     pub version: u64,
 }
 

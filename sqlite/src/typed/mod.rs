@@ -32,6 +32,28 @@ use crate::{Database, Error, Options, response, version};
 ///
 /// Each release must decode the commands of all earlier ones, and do the same for them, because a
 /// server may still have to apply them.
+///
+/// # SQL in commands
+///
+/// Existing schemas work with their triggers, views, full-text indexes and R-trees. The server
+/// warns of a default value that commands cannot evaluate, such as the local time.
+///
+/// - **Time.** `CURRENT_TIMESTAMP` and `'now'` return the time at which the command was proposed,
+///   by the clock of the proposing server. So a later command may have an earlier time. As in plain
+///   SQLite, `'now'` is rejected in indexes, `CHECK` constraints and generated columns.
+/// - **Random values.** `random()` and `randomblob()` return the same values on all servers. The
+///   generator is `ChaCha20`, seeded for each command by the proposer's operating system, so the
+///   values are suitable for tokens. The seed is stored in the log.
+/// - **Foreign keys** are [enforced](Options::foreign_keys). `PRAGMA foreign_keys = OFF` suspends
+///   them within a command, but the command is rejected if it leaves a violation behind.
+/// - **Values that differ between servers** must not be used: `Connection::total_changes`,
+///   `sqlite_schema.rootpage`, and the tables of Litestream.
+/// - **Rejected SQL.** The server rejects, with an explanation: `'localtime'` and `'utc'`, `BEGIN`
+///   and `COMMIT`, `ATTACH`, `VACUUM`, temporary tables, pragmas and tables that concern the file
+///   or the connection, and the rowid 2⁶³−1.
+/// - **Slow SQL.** A change of the schema, `ANALYZE`, a savepoint, and the pragmas
+///   `defer_foreign_keys`, `legacy_alter_table` and `recursive_triggers` make the server reload the
+///   schema. These pragmas last only until the end of the command.
 pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
     /// What [`apply`](Self::apply) returns to the proposer.
     type Response: Serialize + DeserializeOwned;
@@ -43,13 +65,28 @@ pub trait Command: Serialize + DeserializeOwned + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// An error of SQL or [`Error::rejected`] undoes the command, and is returned to the proposer.
-    /// Pass on all errors of the database with `?`: an error of the disk is no result.
+    /// Propagate all errors of the database with `?`. A failing command must not make the servers
+    /// diverge, so the server treats an error according to its cause:
+    ///
+    /// - **Deterministic:** a violated constraint, invalid SQL, or [`Error::rejected`]. The server
+    ///   undoes the command, and the proposer receives the error.
+    /// - **A full disk, or no free file descriptor.** The server undoes the command, and retries
+    ///   it.
+    /// - **Local to this server:** an I/O error, a corrupt page, or a lack of memory. The server
+    ///   stops, with advice for this cause. The others continue.
+    /// - **Ambiguous:** a missing function, a full-text index that does not match its table, an
+    ///   interrupt, or an undecodable command. The server queries the others. If a quorum has the
+    ///   same error, all reject the command. If another server has applied the command, the server
+    ///   with the error stops. Until either is known, the server waits. A two-node cluster with a
+    ///   witness therefore needs both servers to get past such an error.
     fn apply(self, db: &Transaction<'_>) -> Result<Self::Response, Error>;
 
     /// Returns the number of the [migration](Options::migrations) that this command needs. The
-    /// command is not proposed until that migration has run, and never runs on an older schema,
-    /// even if an older backup is restored at the same time. The default is 0.
+    /// default is 0.
+    ///
+    /// The command is not proposed until that migration has run, and never runs on an older schema.
+    /// If an older backup is restored while the command is in flight, all servers reject the
+    /// command, and [`Sqlite::propose`] submits it again after the migration.
     ///
     /// A release that adds a command must add a migration, if necessary an empty one, and return
     /// its number here. Servers with the previous release could not decode the command.

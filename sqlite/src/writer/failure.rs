@@ -116,7 +116,10 @@ pub(super) fn classify(error: Error, rules: &Rules, effects: &Effects) -> Result
             ))
         }
         // Either the disk is full (local), or an `AUTOINCREMENT` counter is exhausted
-        // (deterministic). The writer tells them apart later.
+        // (deterministic). The writer tells them apart later. It can err if temporary files have
+        // filled the disks of a quorum, because SQLite deletes them before the space is measured. A
+        // command that changes `sqlite_sequence`, or meets an exhausted counter, is then rejected
+        // instead of waiting.
         ffi::SQLITE_FULL => {
             Ok(Failure::Full { error, has_changed_sequence: effects.changes_autoincrement })
         }
