@@ -1,5 +1,5 @@
 # Alerts for Prometheus. `group` is the Raft group. All servers of a cluster have the same `job`.
-# README.md explains the alerts for servers with many groups (`Host`), whose names begin with RaftGroups.
+# docs/guide/monitoring.md says what to do about each alert.
 #
 # The names are those of `metrics-exporter-prometheus` with its default settings. With
 # `with_recommended_naming(true)`, the names of counters end in `_total`, and the alerts that use them never fire.

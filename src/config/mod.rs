@@ -42,7 +42,7 @@ pub struct Config {
     /// The id is stored with the log. Keep the default, except in tests. A server that has lost its
     /// log must not return with its old id, because it could vote against entries that it has
     /// forgotten. A server with a fixed id needs a new token each time it [forms a
-    /// cluster](crate::Raft::bootstrap).
+    /// cluster](crate::Raft::bootstrap), and cannot rejoin under that id after it has lost its log.
     pub id: Option<NodeId>,
     /// A human-readable name, which appears in logs and in the operator API. Default: empty. The
     /// [builder](crate::Builder) uses the address if there is no name.
@@ -54,6 +54,7 @@ pub struct Config {
     /// applies to [`name`](Self::name) and [`metadata`](Self::metadata), unless they are empty.
     pub address: String,
     /// Data for the application that all servers see in [`Member::metadata`]. Default: empty.
+    /// [`Raft::configure`](crate::Raft::configure) changes it while the server runs.
     pub metadata: BTreeMap<String, String>,
     /// The newest version of the application's commands that this release of the application
     /// supports. Default: 1.
@@ -76,7 +77,7 @@ pub struct Config {
     ///
     /// Start all of these servers with the same list. At their first start, they form a cluster. A
     /// server that is started later joins the cluster that it finds at one of the addresses. Once a
-    /// server is part of a cluster, it uses the list only to find members that have moved, so a
+    /// server is part of a cluster, it uses the list only to find members that have moved, so an
     /// application can always pass it.
     ///
     /// To correct a list before the cluster exists, restart each server that has a wrong one.
@@ -197,6 +198,11 @@ pub struct Config {
     /// When the limit is reached, new commands fail with
     /// [`ProposeError::Overloaded`](crate::ProposeError::Overloaded). A leader also accepts
     /// no commands while it has this many bytes that are not durable yet.
+    ///
+    /// A low limit can cause unknown outcomes on a congested link. A follower may apply a forwarded
+    /// command before it learns the command's position. It keeps recent responses for that case,
+    /// but only up to half of this limit. Clients that retry the lost ones can keep the link
+    /// congested, so keep the default, or let the clients back off.
     pub max_pending_bytes: usize,
     /// The maximum number of pending requests, of pending reads, and of requests to other servers
     /// without a response. Default: 65,536.
@@ -207,7 +213,8 @@ pub struct Config {
     /// The maximum size of recent entries that are kept in memory. Default: 64 MiB.
     pub max_log_cache_bytes: u64,
     /// The number of applied commands after which a snapshot is taken. Default: 8,192. With 0, the
-    /// number and the size of the commands cause no snapshots.
+    /// number and the size of the commands cause no snapshots, and neither does a disk that fills
+    /// up: take a snapshot on each server after you have deleted data.
     ///
     /// The default is only a minimum, because each snapshot writes the whole state. A state of more
     /// than 1 MiB also waits until the commands since its last snapshot

@@ -21,6 +21,42 @@ impl Raft {
     /// Every server can write a backup, and continues to serve requests. The server first takes a
     /// [`snapshot`](Self::snapshot). The format is that of HashiCorp Nomad.
     ///
+    /// ```no_run
+    /// use futures::io::AllowStdIo;
+    /// use kontiki::Raft;
+    ///
+    /// /// Writes a backup to a new file, which gets its name when it is complete.
+    /// async fn back_up(raft: &Raft, path: &str) -> Result<(), kontiki::Error> {
+    ///     let unfinished = format!("{path}.unfinished");
+    ///     let mut options = std::fs::File::options();
+    ///     // A backup contains the whole state, so other users must not read it.
+    ///     #[cfg(unix)]
+    ///     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    ///     let file = options.write(true).create_new(true).open(&unfinished)?;
+    ///
+    ///     let write = async {
+    ///         raft.backup(&mut AllowStdIo::new(&file)).await?;
+    ///         file.sync_all()?;
+    ///         std::fs::rename(&unfinished, path)?;
+    ///         // The new name survives a power failure only after an fsync of its directory.
+    ///         #[cfg(unix)]
+    ///         std::fs::File::open(std::path::Path::new(path).with_file_name("."))?.sync_all()?;
+    ///         Ok(())
+    ///     };
+    ///     // Otherwise, a full disk would stay full.
+    ///     write.await.inspect_err(|_| drop(std::fs::remove_file(&unfinished)))
+    /// }
+    /// ```
+    ///
+    /// `AllowStdIo` blocks its thread while it writes. On tokio, pass `&mut file.compat_write()`
+    /// instead, with a `tokio::fs::File` and the trait `TokioAsyncWriteCompatExt` of `tokio-util`
+    /// (feature `compat`).
+    ///
+    /// To take backups on a schedule, call `back_up` from a timer loop in
+    /// [`spawn_while_leading`](Self::spawn_while_leading). A leader change cancels the task, which
+    /// can leave an `.unfinished` file, and starts the task on the new leader. The two tasks may
+    /// overlap briefly, so use unique file names.
+    ///
     /// # Errors
     ///
     /// See [`BackupError`]. What was written is then incomplete.

@@ -178,7 +178,7 @@ impl<H> Builder<H> {
 
     /// Forms a cluster of this server alone at its first start, for example for development and
     /// tests. It needs no known address, and leads when [`start`](Self::start) returns. After a
-    /// restart, it leads after three heartbeat intervals.
+    /// restart, it leads after three heartbeat intervals, or an election timeout with lease reads.
     ///
     /// The server accepts no other members, because it would form a second cluster after the loss
     /// of its disk. To let the cluster grow, restart the server with a [`cluster`](Self::cluster)
@@ -207,6 +207,10 @@ impl<H> Builder<H> {
 
     /// Gives a cluster of two servers a [witness](crate::guide::witness), so that one of them can
     /// continue alone. New commands are then on one disk only.
+    ///
+    /// A server with a custom log store also needs a [data directory](Self::data_dir). Otherwise,
+    /// it forgets the number of the witness's newest record when it stops, and can accept an old
+    /// copy of that record. It warns about this at its start.
     ///
     /// ```
     /// # use kontiki::{Builder, witness::SharedFolder};

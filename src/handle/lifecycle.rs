@@ -139,10 +139,32 @@ impl Raft {
 
     /// Forms a new cluster of `members`, which must include this server. The stores must be empty.
     ///
-    /// Usually, one server forms a cluster of itself, and the others [`join`](Self::join);
-    /// [`Builder::single_server`](crate::Builder::single_server) does this at the start. Several
-    /// servers can also form a cluster together: call `bootstrap` on each of them, with the same
-    /// members and the same `token`.
+    /// Use this instead of [`Builder::cluster`](crate::Builder::cluster) if the first addresses are
+    /// not known in advance. Usually, one server forms a cluster of itself, and the others
+    /// [`join`](Self::join):
+    ///
+    /// ```no_run
+    /// use kontiki::{JoinError, Member, Raft};
+    ///
+    /// async fn enter_cluster(raft: &Raft, members: &[String]) -> Result<(), kontiki::Error> {
+    ///     if !raft.status().cluster.is_nil() {
+    ///         return Ok(()); // This is a restart.
+    ///     }
+    ///     if members.is_empty() {
+    ///         let own = Member::voter(raft.id(), raft.address());
+    ///         raft.bootstrap(vec![own], "").await?;
+    ///         return Ok(());
+    ///     }
+    ///     match raft.join(members).await {
+    ///         Err(JoinError::CatchingUp) => Ok(()), // The server continues to receive the state.
+    ///         result => Ok(result?),
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// Start exactly one server with an empty `members`, because each such server forms a cluster
+    /// of its own. Several servers can also form a cluster together: call `bootstrap` on each of
+    /// them, with the same members and the same `token`.
     ///
     /// The token is any text, for example the current date and time. It may be empty if the library
     /// chose the id of this server. It is required with a fixed [`Config::id`].
@@ -284,7 +306,8 @@ impl Raft {
 
     /// Stops the node. It finishes the current write and releases its stores and its transport.
     /// Returns when another node can use them, also if the node is stopping already.
-    /// Unlike [`run_until`](Self::run_until), it does not wait for pending commands.
+    /// Unlike [`run_until`](Self::run_until), it does not wait for pending commands, which return
+    /// `Stopped` (not applied) or `Unknown` (may still be applied). It takes no snapshot.
     ///
     /// A leader first transfers its leadership to another voter, which takes at most
     /// [`Config::election_timeout`]. Then pending calls return an error. The remaining steps take

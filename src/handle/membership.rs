@@ -13,6 +13,18 @@ impl Raft {
     /// A change of the voters returns when a quorum of the new voters knows it. A removed server
     /// can then be deleted, and also after [`MembershipError::NotFound`] for a repeated removal.
     ///
+    /// ```no_run
+    /// use kontiki::{Change, MembershipError, NodeId, Raft};
+    ///
+    /// /// `raft.status().membership` lists the ids, names and addresses of the members.
+    /// async fn remove(raft: &Raft, id: NodeId) -> Result<(), MembershipError> {
+    ///     match raft.change_membership(Change::Remove(id)).await {
+    ///         Ok(_) | Err(MembershipError::NotFound { .. }) => Ok(()),
+    ///         Err(error) => Err(error),
+    ///     }
+    /// }
+    /// ```
+    ///
     /// # Errors
     ///
     /// The membership was not changed, unless the error is [`MembershipError::Unknown`] or

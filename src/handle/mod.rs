@@ -143,7 +143,8 @@ impl Raft {
     }
 
     /// Returns the events of the node, such as elections and rejected servers, with their reasons.
-    /// Begins with the latest ones, and then waits for others.
+    /// Begins with the latest ones, and then waits for others. A slow reader does not block the
+    /// node, but misses the oldest events once it is 256 behind.
     ///
     /// ```
     /// # async fn example(raft: kontiki::Raft) {

@@ -73,7 +73,7 @@ impl Raft {
     }
 
     /// Returns the progress and the health of all members, as the leader knows them. Every server
-    /// supports this call.
+    /// supports this call. Only a member's own status shows how much of its log it has applied.
     ///
     /// # Errors
     ///

@@ -29,6 +29,31 @@ pub struct LostDisk {
 
 /// What a server that has lost its disk waits for. Except in [`Vacant`](Self::Vacant) and
 /// [`KeepsOldData`](Self::KeepsOldData), the server runs without data at the address of its old id.
+///
+/// The leader removes the old member only when all of these conditions hold:
+///
+/// - The leader reaches the new server at the old member's address, and the names match. Another
+///   machine may have received the address by mistake.
+/// - For [`replace_lost_after`](crate::Config::replace_lost_after), the old member has not
+///   responded, and the new server has kept asking to join. The old disk may yet be mounted. The
+///   timer restarts after a leader change, or if the new server stops asking for 30 s.
+/// - No reachable voter has heard from the old member during that time. It may be running, and only
+///   cut off from the leader.
+/// - A quorum responds without the old member. That quorum commits the removal, and then has every
+///   acknowledged command.
+/// - No other voter is [being replaced](Membership::vacant_place). A faulty script that wipes every
+///   server must not remove one voter after another.
+/// - No operator's change of several members is pending, and the new server is eligible to become a
+///   voter. The removal could cancel that change, or leave the cluster with one voter fewer.
+/// - On a [`Host`](crate::Host), no replica is moving, and every group has a quorum without the old
+///   member. A removed id can never rejoin, and each group needs its quorum to add a new replica.
+///
+/// A learner that has lost its disk is replaced at once. On a `Host`, the leader first waits until
+/// each group with a replica on that learner has stopped moving, and has a quorum without it.
+///
+/// To decide whether the groups have a quorum, a `Host` counts a server only if all replicas that
+/// it shares with the lost server run and have a leader. One broken replica can therefore delay the
+/// replacement.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum LostDiskStep {

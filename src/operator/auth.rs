@@ -75,6 +75,30 @@ impl Authorizer for AllowAll {
 /// A list of tokens, which can be replaced while the server runs.
 ///
 /// Only the SHA-256 digests of the tokens are stored. They are compared in constant time.
+/// An empty list allows no request that needs a [`Permission`].
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use kontiki::Raft;
+/// use kontiki::operator::{ApiConfig, OperatorApi, Permission, TokenList};
+///
+/// fn operator_api(raft: Raft) -> std::io::Result<(OperatorApi, Arc<TokenList>)> {
+///     let tokens = Arc::new(TokenList::new(None::<String>));
+///     load_tokens(&tokens)?;
+///     let api = OperatorApi::new(raft, tokens.clone(), ApiConfig::default());
+///     Ok((api, tokens))
+/// }
+///
+/// /// Call this again to change the tokens while the server runs.
+/// fn load_tokens(tokens: &TokenList) -> std::io::Result<()> {
+///     tokens.replace([
+///         (kontiki::read_text("/etc/flags/operator-token")?, Permission::Management),
+///         (kontiki::read_text("/etc/flags/backup-token")?, Permission::SnapshotSave),
+///     ]);
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug)]
 pub struct TokenList(RwLock<Vec<TokenEntry>>);
 

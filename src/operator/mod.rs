@@ -94,6 +94,35 @@ impl OperatorApi {
     ///
     /// `render` returns the metrics that the exporter of the application has collected. See the
     /// feature `metrics`. The API omits the gauges of other servers that have no value any more.
+    /// Install the exporter before you start the node:
+    ///
+    /// ```no_run
+    /// use std::sync::Arc;
+    ///
+    /// use kontiki::operator::{ApiConfig, OperatorApi, TokenList};
+    /// use kontiki::{BoxError, Builder, Node, State};
+    /// use metrics_exporter_prometheus::PrometheusBuilder;
+    ///
+    /// async fn start<S: State>(
+    ///     builder: Builder<Node<S>>,
+    ///     tokens: TokenList,
+    /// ) -> Result<(Node<S>, OperatorApi), BoxError> {
+    ///     let exporter = PrometheusBuilder::new().install_recorder()?;
+    ///     let node = builder.start().await?;
+    ///     let api = OperatorApi::new(node.raft().clone(), Arc::new(tokens), ApiConfig::default());
+    ///     let operator = api.with_prometheus(move || exporter.render());
+    ///     Ok((node, operator))
+    /// }
+    /// ```
+    ///
+    /// Call `run_upkeep` of the exporter every few minutes if nothing requests the metrics.
+    /// Otherwise, the exporter keeps every histogram sample in memory.
+    ///
+    /// Without this API, return `exporter.render()` from a route of your own, with the header
+    /// `Content-Type: text/plain; version=0.0.4`. The crate `metrics` cannot remove a gauge, so
+    /// that of an unreachable or removed server is then `NaN`. To remove those gauges, call
+    /// `idle_timeout(MetricKindMask::GAUGE, Some(Duration::from_secs(60)))` of the
+    /// `PrometheusBuilder`.
     #[must_use]
     pub fn with_prometheus(self, render: impl Fn() -> String + Send + Sync + 'static) -> Self {
         Self { prometheus: Some(Box::new(render)), ..self }

@@ -133,9 +133,11 @@ pub(crate) enum SettingsError {
 ///
 /// Each option is also an environment variable and a key in the file of settings: --drain-seconds
 /// is FLAGS_DRAIN_SECONDS and drain_seconds. Options override variables, which override the file.
+/// An empty variable counts as missing. An unknown key or an empty path in the file is an error.
 ///
 /// Secrets are not options, because other users can see the arguments of a process. Name their
 /// files, or set FLAGS_SECRET, FLAGS_OPERATOR_TOKEN, FLAGS_JOIN_SECRET and FLAGS_WITNESS_TOKEN.
+/// A token file contains one token, without a comment.
 #[derive(Default, Deserialize, Parser)]
 #[serde(deny_unknown_fields)]
 struct Options {
@@ -161,7 +163,8 @@ struct Options {
     /// The address on which to listen for other servers [default: 127.0.0.1:4647]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
-    /// The address at which other servers reach this one [default: that of --listen]
+    /// The address at which other servers reach this one. Required if --listen is 0.0.0.0
+    /// [default: that of --listen]
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<String>,
     /// The advertised addresses of all servers, separated by commas
@@ -196,7 +199,8 @@ struct Options {
     /// How long open requests may delay a shutdown [default: 10]
     #[arg(long, value_name = "SECONDS")]
     drain_seconds: Option<u64>,
-    /// off, error, warn, info, debug or trace [default: info]
+    /// The level of the log on standard error: off, error, warn, info, debug or trace
+    /// [default: info]
     #[arg(long, value_name = "LEVEL")]
     log: Option<String>,
 }

@@ -23,14 +23,35 @@ impl Raft {
     /// log from which the new state is in force.
     ///
     /// This server first receives and verifies the whole backup, if its disk has space for three
-    /// copies of the state. Then the backup passes through the log, so all servers replace their
-    /// state at the same position. During that second step, they serve reads from the old state,
-    /// and reject commands with [`ProposeError::StateReplaced`]. The members and the version of the
-    /// cluster stay the same. [`Status::restore`](crate::Status::restore) shows the current step.
+    /// copies of the state, and its snapshot store can read back what it writes, which the one in
+    /// memory cannot. Then the backup passes through the log, so all servers replace their state at
+    /// the same position. During that second step, they serve reads from the old state, and reject
+    /// commands with [`ProposeError::StateReplaced`]. The members and the version of the cluster
+    /// stay the same. [`Status::restore`](crate::Status::restore) shows the current step.
+    ///
+    /// A custom [`StateMachine`](crate::StateMachine) should implement
+    /// [`check`](crate::StateMachine::check), because all servers stop if they cannot restore the
+    /// state. Without [`restore_checked`](crate::StateMachine::restore_checked), it then loads the
+    /// state a second time, and linearizable reads wait until then.
     ///
     /// The call takes as long as this server needs to read and load the state.
     /// [`Config::request_timeout`](crate::Config::request_timeout) limits only the time until the
     /// cluster accepts each part.
+    ///
+    /// ```no_run
+    /// use futures::io::AllowStdIo;
+    /// use kontiki::Raft;
+    ///
+    /// async fn restore(raft: &Raft, path: &str) -> Result<(), kontiki::Error> {
+    ///     let at = raft.restore(Box::pin(AllowStdIo::new(std::fs::File::open(path)?))).await?;
+    ///     println!("restored at {at}");
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// `AllowStdIo` blocks its thread while it reads. On tokio, pass `Box::pin(file.compat())`
+    /// instead, with a `tokio::fs::File` and the trait `TokioAsyncReadCompatExt` of `tokio-util`
+    /// (feature `compat`).
     ///
     /// # Errors
     ///

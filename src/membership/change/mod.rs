@@ -33,7 +33,7 @@ pub enum Change {
     /// The leader adds a voter as a learner first and promotes it after it has caught up. Has no
     /// effect if the same member already exists.
     Add(Member),
-    /// Makes a voter a learner.
+    /// Makes a voter a learner. A leader first transfers its leadership.
     Demote(NodeId),
     /// Pins the [active version](Membership::version), which stops its automatic upgrade. `false`
     /// unpins it.
@@ -43,6 +43,8 @@ pub enum Change {
     #[doc(alias("downgrade", "pin", "rollback"))]
     HoldVersion(bool),
     /// Makes a learner a voter. The learner must have acknowledged entries of the current leader.
+    /// The change does not wait until the learner has caught up, so check
+    /// [`Raft::progress`](crate::Raft::progress) first.
     Promote(NodeId),
     /// Makes the newest version that all members support the [active
     /// version](Membership::version). Servers cannot return to a release that does not support it.
@@ -87,6 +89,9 @@ pub enum Change {
     /// reached, no other learner is promoted. If you
     /// [remove](Self::Remove) such a server, or if no voter of the target is left, the target is
     /// cancelled, and no member leaves. To keep a single marked member, [add](Self::Add) it again.
+    ///
+    /// [`Raft::preview_membership_change`](crate::Raft::preview_membership_change) has an example.
+    /// [`Membership::member_at`] finds the servers that have already joined as learners.
     SetTarget(Vec<Member>),
     /// Changes the name, the address and the metadata of the member with the same id. The role
     /// stays the same.
