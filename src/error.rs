@@ -28,6 +28,22 @@ pub enum StopReason {
     /// or it has met another leader of its own term (split brain). The text says which. The node
     /// deletes nothing, and does not start again until an operator has [reset or recovered
     /// it](crate::guide::quorum_loss).
+    ///
+    /// The node detects a loss by comparing the terms of its entries with the leader's. A loss or
+    /// a split brain can go unnoticed in these cases, which mostly follow a start from disk images:
+    ///
+    /// - The leader's snapshot is already beyond the server's log. The server may then take the
+    ///   state of the leader.
+    /// - The new leader reuses a term that an election had already used between the times of two
+    ///   images. A [comparison of the states](crate::guide::divergence) finds such a server.
+    /// - Two servers have led in the same term, but a later term begins before they meet. One may
+    ///   then follow the other although their entries differ, which only a comparison finds.
+    /// - *All* voters of an earlier membership are restored, and elect a leader before they meet
+    ///   the current one. They do so at once, unless their `cluster` lists a later server, or
+    ///   `fast_elections` is off.
+    /// - A server is the only voter in its image. Before it elects itself, it asks the servers in
+    ///   its list for their membership, and waits for a leader if one has a newer membership.
+    ///   Servers that do not respond delay the election by only three election timeouts.
     #[error("acknowledged data was lost: {0}")]
     DataLoss(String),
     /// The consensus engine returned an error or panicked. This is a bug.

@@ -326,7 +326,8 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
     let leader = server.find_leader(&*runtime, transport, TIMEOUT).await;
     match leader.map_err(|error| format!("{error}; {HANDSHAKE_ADVICE}"))? {
         Some(member) => Err(format!(
-            "the cluster has a leader, which {} has confirmed; it needs no recovery",
+            "the cluster has a leader, which {} has confirmed; it needs no recovery; replace the \
+             failed servers instead",
             describe(&member)
         )
         .into()),

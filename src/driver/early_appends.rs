@@ -106,6 +106,6 @@ impl EarlyAppends {
     }
 }
 
-/// The limits for the waiting appends. `docs/guide/transports.md` contains them.
+/// The limits for the waiting appends.
 const MAX_APPENDS: usize = 64;
 const MAX_BYTES: usize = 1 << 20;

@@ -24,19 +24,65 @@ use crate::storage::{
 /// learner. **Start it with a builder that has this data directory**:
 /// [`Raft::start`](crate::Raft::start) does not look for `replaced`.
 ///
+/// The disk must have space for both copies while `replaced` exists. A `Host` deletes it only when
+/// all groups have their replicas. The call does not move custom stores, so empty them yourself.
+///
 /// After a crash, the next start or call completes the move. If the server is removed again before
 /// it votes, another call deletes the unfinished new data. On a `Host`, the call renames the
 /// earlier `replaced` to `old-N` instead, because the new replicas of its groups may have voted.
 ///
+/// If the other servers are lost in the meantime, move `log` and `snapshots` from `replaced` to an
+/// empty directory, and [recover](crate::guide::quorum_loss) the cluster from that directory.
+///
+/// # Example
+///
+/// A server that was replaced, or removed by autopilot, learns of its removal when it starts with
+/// its old data and the cluster has a leader. This loop lets it rejoin as a new member:
+///
 /// ```no_run
-/// # async fn example(raft: kontiki::Raft) -> Result<(), kontiki::Error> {
-/// if raft.status().removed.is_some_and(|removed| removed.by_autopilot) {
-///     raft.shutdown().await?;
-///     kontiki::recovery::join_again("/var/lib/flags").await?;
+/// use std::time::Duration;
+///
+/// use kontiki::recovery::{self, RecoveryError};
+/// use kontiki::storage::StorageError;
+/// use kontiki::{Error, Raft, Status};
+///
+/// async fn run(
+///     start: impl AsyncFn() -> Result<Raft, Error>,
+///     sleep: impl AsyncFn(Duration),
+/// ) -> Result<(), Error> {
+///     // A server that an operator has removed stays out.
+///     let is_replaced = |status: &Status| status.removed.is_some_and(|it| it.by_autopilot);
+///     loop {
+///         let raft = start().await?;
+///         raft.wait_until(Duration::MAX, is_replaced).await?;
+///         raft.shutdown().await?;
+///         while let Err(error) = recovery::join_again("/var/lib/flags").await {
+///             // A snapshot that takes longer than the shutdown still uses the stores.
+///             let RecoveryError::Storage(StorageError::Busy { .. }) = error else {
+///                 return Err(error.into());
+///             };
+///             sleep(Duration::from_secs(1)).await;
+///         }
+///     }
 /// }
-/// # Ok(())
-/// # }
 /// ```
+///
+/// # With a database
+///
+/// The loop also works if the state is in a [database](crate::guide::sqlite), even on a different
+/// disk than the log. **`replaced` contains no copy of the database**, and the database is
+/// overwritten before the server becomes a voter. From then on, the old log is useless. For
+/// disaster recovery, use the data directory itself, with its new log.
+///
+/// If only the log's disk is mounted late, the server may already have joined with a new id and
+/// overwritten the database. After the restart, the log then belongs to the old id, and the
+/// database to the new id. The starting node therefore asks the other servers, for at most five
+/// election timeouts, whether the old id was removed. If so, the node only reports the removal: it
+/// does not vote, serve requests or use the database. If no server confirms the removal, the start
+/// fails, and the supervisor must retry it.
+///
+/// A `Host` calls `HostBuilder::on_deleted` for its old replicas before it deletes `replaced`, so
+/// that you can delete their databases.
 ///
 /// # Errors
 ///
@@ -45,8 +91,7 @@ use crate::storage::{
 /// member. The data is unchanged in these cases, and if a log is corrupt.
 ///
 /// A state machine that is still writing or reading a snapshot keeps the directory busy after the
-/// [shutdown](crate::Raft::shutdown). Repeat the call then, as in
-/// [the guide](crate::guide::lost_disks).
+/// [shutdown](crate::Raft::shutdown). Repeat the call then, as in the example.
 pub async fn join_again(data_dir: impl AsRef<Path>) -> Result<(), RecoveryError> {
     let open = |path: &Path| Ok(Arc::new(OsFiles::new(path)?.keep_owner()?) as Arc<dyn Files>);
     prepare_rejoin(&DataDir::new(data_dir.as_ref(), open)?).await

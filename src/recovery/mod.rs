@@ -2,8 +2,8 @@
 //!
 //! This is necessary if the quorum is lost permanently, or if a command stops every server that
 //! applies it ([`StoppedServer::skip`]). The command `kontiki data` of the crate `kontiki-cli` does
-//! both from the command line. The guide has a page about each (`tasks::recover` and
-//! `tasks::skip_command`).
+//! both from the command line. The guide has the steps for
+//! [quorum loss](crate::guide::quorum_loss) and for [skipping](crate::guide::skip_command).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -106,7 +106,10 @@ pub enum RecoveryError {
         limit: u64,
     },
     /// There is no data of a server that was part of a cluster.
-    #[error("there is no data of a server that was part of a cluster")]
+    #[error(
+        "there is no data of a server that was part of a cluster; check the path of the data \
+         directory"
+    )]
     Uninitialized,
     /// The data cannot be read or written.
     #[error(transparent)]

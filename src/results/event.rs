@@ -397,7 +397,11 @@ impl fmt::Display for EventKind {
                 write!(f, "removing {id}, which has not responded for too long")
             }
             Self::RequestRejected { from } => {
-                write!(f, "rejected a request of {from}, which is not a member")
+                write!(
+                    f,
+                    "rejected a request of {from}, which is not a member; stop that server, or \
+                     let it join as a new one"
+                )
             }
             Self::Restore(step) => write!(f, "{step}"),
             Self::SnapshotFailed { reason } => write!(f, "a snapshot failed: {reason}"),

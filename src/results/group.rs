@@ -8,7 +8,7 @@ use crate::results::operations::{ProposeError, ReadError};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
-    /// This server has no replica of the group.
+    /// This server has no replica of the group. Forward the request to the first of the `servers`.
     #[error("group {group} is on other servers: {}", names(servers))]
     Elsewhere {
         /// The group.
@@ -17,7 +17,8 @@ pub enum GroupError {
         /// application.
         servers: Vec<Member>,
     },
-    /// There already is a group with this number.
+    /// There already is a group with this number. Another server or an earlier start may have
+    /// created it, so an application can usually treat this as success.
     #[error("group {group} exists already")]
     Exists {
         /// The group.
@@ -29,14 +30,16 @@ pub enum GroupError {
         /// The reason.
         reason: String,
     },
-    /// There is no such group, as far as this server knows.
+    /// There is no such group, as far as this server knows. If another server has just created it,
+    /// retry after `ensure_linearizable` on [`Host::raft`](crate::Host::raft).
     #[error("there is no group {group}")]
     NotFound {
         /// The group.
         group: GroupId,
     },
     /// The replica of this server does not run. After a start, this is also the error for unknown
-    /// groups, until the server has read the current list of groups.
+    /// groups, until the server has read the current list of groups. Wait for
+    /// [`Host::ready`](crate::Host::ready) then.
     #[error("group {group} is not open on this server: {reason}")]
     NotOpen {
         /// The group.
@@ -48,7 +51,7 @@ pub enum GroupError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The group did not reach the requested state in time. The servers continue to work on it.
-    #[error("the change of group {group} is still in progress")]
+    #[error("the change of group {group} is still in progress; `kontiki groups` shows it")]
     Pending {
         /// The group.
         group: GroupId,
@@ -57,7 +60,9 @@ pub enum GroupError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// No kind with this name was passed to [`HostBuilder::kind`](crate::host::HostBuilder::kind).
-    #[error("there is no kind of groups with the name {kind:?}")]
+    #[error(
+        "there is no kind of groups with the name {kind:?}; register the same kinds on all servers"
+    )]
     UnknownKind {
         /// The name.
         kind: String,

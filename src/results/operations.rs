@@ -184,7 +184,9 @@ pub enum JoinError {
     /// The cluster accepted this server, which has not received the cluster's state yet. It
     /// continues to catch up; do not join again. It is ready when
     /// [`Status::membership`](crate::Status::membership) contains its id.
-    #[error("the cluster accepted this server, which is still catching up")]
+    #[error(
+        "the cluster accepted this server, which is still catching up; wait, and do not join again"
+    )]
     CatchingUp,
     /// The servers of [`Config::cluster`](crate::Config::cluster) have not formed a cluster yet.
     #[error(transparent)]
@@ -206,7 +208,10 @@ pub enum JoinError {
     },
     /// The approval callback of the cluster's [join policy](crate::JoinPolicy) rejected this
     /// server.
-    #[error("the join policy of the cluster does not approve this server")]
+    #[error(
+        "the join policy of the cluster does not approve this server; check its name, and the \
+         approval function"
+    )]
     NotApproved,
     /// The cluster has no leader.
     #[error(transparent)]
@@ -306,7 +311,8 @@ pub enum Outcome {
 /// [`Node::propose`]: crate::Node::propose
 #[derive(Clone, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
-#[doc(alias("ClientWriteError", "ErrLeadershipLost", "ErrNotLeader", "ForwardToLeader"))]
+#[doc(alias("ClientWriteError", "ErrEnqueueTimeout", "ErrLeadershipLost"))]
+#[doc(alias("ErrNotLeader", "ForwardToLeader"))]
 pub enum ProposeError {
     /// The command of a [session](crate::Raft::propose_once) was applied before, but its response
     /// is not stored any more.
@@ -325,7 +331,10 @@ pub enum ProposeError {
     },
     /// The state machine called its own node while it applied a command, and would have waited for
     /// itself.
-    #[error("a state machine cannot send requests to its own node while it applies a command")]
+    #[error(
+        "a state machine cannot send requests to its own node while it applies a command; use its \
+         own state, or send the request from another task"
+    )]
     InsideApply,
     /// No snapshot can be taken, and the log since the last one has reached
     /// [`Config::max_log_bytes`](crate::Config::max_log_bytes). Reads continue.
@@ -408,7 +417,10 @@ pub enum ProposeError {
     #[error("superseded by another leader's entry")]
     Superseded,
     /// The command exceeds the maximum size.
-    #[error("command is at least {bytes} bytes long, the limit is {max_bytes}")]
+    #[error(
+        "command is at least {bytes} bytes long, the limit is {max_bytes}; split it, or raise \
+         max_command_bytes on all servers"
+    )]
     TooLarge {
         /// The size of the command. A typed command is encoded only until it exceeds the limit.
         bytes: usize,
@@ -529,7 +541,10 @@ pub enum ReadError {
     Diverged,
     /// The state machine called its own node while it applied a command, and would have waited for
     /// itself.
-    #[error("a state machine cannot send requests to its own node while it applies a command")]
+    #[error(
+        "a state machine cannot send requests to its own node while it applies a command; use its \
+         own state, or send the request from another task"
+    )]
     InsideApply,
     /// No leader was found, or none could confirm its leadership, before the timeout.
     #[error(transparent)]
@@ -642,7 +657,7 @@ pub enum TransferError {
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// The target was not elected within an election timeout.
-    #[error("the target was not elected in time")]
+    #[error("the target was not elected in time; choose a voter that is up to date")]
     TimedOut,
     /// The outcome is unknown. [`Status::leader`](crate::Status::leader) shows the current leader.
     #[error("the outcome of the leadership transfer is unknown")]

@@ -52,8 +52,15 @@ pub(crate) use self::permit::{PERMIT, PermitFile};
 /// first failure is final: the node stops and retries neither the write nor the fsync. The returned
 /// futures must not block the executor. A store that uses files runs file operations on another
 /// thread.
+///
+/// The node [manages disk space](crate::guide::full_disk#how-the-space-is-divided) only for the
+/// built-in file store, and for a wrapper that forwards its [`maintenance`](Self::maintenance).
+/// Another store can only report that it [is full](Self::is_full).
+///
+/// Pass a store to [`Builder::log_store`](crate::Builder::log_store). `examples/custom_log_store`
+/// has one, and `kontiki_conformance::log_store_tests!` tests this contract.
 #[async_trait]
-#[doc(alias("ILogDB", "RaftLogReader", "RaftLogStorage", "StableStore"))]
+#[doc(alias("ILogDB", "RaftLogReader", "RaftLogStorage", "RaftStorage", "StableStore"))]
 pub trait LogStore: Send + 'static {
     /// Returns the stored state. Called once, before any other method.
     async fn recover(&mut self) -> Result<Recovered, StorageError>;
@@ -404,7 +411,7 @@ pub enum StorageError {
     DataOfNode,
     /// The data directory is no mount point, although
     /// [`Builder::require_mount`](crate::Builder::require_mount) demands this. Nothing was changed.
-    #[error("no disk is mounted there")]
+    #[error("no disk is mounted there; mount it, or omit require_mount")]
     NotMounted,
     /// The directory of a running node was deleted, or a disk was mounted over it.
     #[error(

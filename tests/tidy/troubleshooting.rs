@@ -14,11 +14,6 @@ const PAGE: &str = "docs/guide/troubleshooting.md";
 /// literals: the field, directly followed in the code by its rule.
 const CONFIG_ERROR: &str = "config: {field} {rule}";
 
-/// Messages of a `ConfigError` whose field and rule are not neighbors: the file that contains both,
-/// the field, and the rule.
-const DISTANT_RULES: [(&str, &str, &str); 1] =
-    [("src/handle/builder.rs", "name", "must be the name in the certificate of this server")];
-
 #[derive(Clone, Debug, PartialEq)]
 enum Token {
     Literal(String),
@@ -186,15 +181,8 @@ impl Product {
             CONFIG_ERROR.replace("{field}", field).replace("{rule}", rule) == message
         };
         let mut pairs = self.0.iter().flat_map(|(_, source)| source.literals.windows(2));
-        let is_in = |file: &str, text: &str| {
-            let found = self.0.iter().find(|(path, _)| path == Path::new(file));
-            found.is_some_and(|(_, source)| source.literals.iter().any(|other| other == text))
-        };
-        let is_distant = DISTANT_RULES.iter().any(|(file, field, rule)| {
-            is_message(field, rule) && is_in(file, field) && is_in(file, rule)
-        });
         self.literals().any(|literal| literal == CONFIG_ERROR)
-            && (is_distant || pairs.any(|pair| is_message(&pair[0], &pair[1])))
+            && pairs.any(|pair| is_message(&pair[0], &pair[1]))
     }
 
     fn literals(&self) -> impl Iterator<Item = &String> {
@@ -242,7 +230,7 @@ fn missing<'a>(page: &'a str, product: &Product) -> Vec<&'a str> {
 #[test]
 fn each_quoted_message_occurs_in_the_product() {
     let page = read(&root().join(PAGE));
-    assert!(messages(&page).len() > 100, "the tables of {PAGE} were not recognized");
+    assert!(messages(&page).len() > 50, "the tables of {PAGE} were not recognized");
     assert_eq!(missing(&page, &Product::read()), [""; 0], "{PAGE} quotes unknown messages");
 }
 

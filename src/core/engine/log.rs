@@ -152,8 +152,7 @@ impl LogCache {
     /// The limit is lower for entries up to `last_unneeded`, which nothing has to read any more.
     ///
     /// A larger tail would not fit into the CPU caches, so each entry would be written to main
-    /// memory and read from there. With 1,024 clients in memory, the lower limit saves 7 % of the
-    /// CPU time, and with 64 groups about a third.
+    /// memory and read from there. That costs CPU time, especially with many groups.
     pub(super) fn evict(&mut self, last_stable: u64, last_unneeded: u64) {
         let part = self.max_bytes / UNNEEDED_PART;
         let max_unneeded_bytes = part.max(MIN_UNNEEDED_BYTES).min(self.max_bytes);

@@ -1,10 +1,48 @@
 //! The one model of health: whether each member responds, stores, applies or is leaving, and when
-//! it was last heard from. `docs/architecture.md` lists which decision needs which property.
+//! it was last heard from.
 //!
 //! A leader knows all members, and a follower usually only its leader. The engine feeds the model
 //! with the messages of Raft, and `src/driver/features/health` with the reports of the members.
 //! `storing.rs` compares the disks, `space.rs` knows the full ones, `silence.rs` finds lasting
 //! silence for operators, and `survey.rs` collects evidence for checks that permit something.
+//!
+//! | property | meaning |
+//! |---|---|
+//! | heard from | any message has arrived |
+//! | responds | a round trip has ended within an election timeout |
+//! | stores | it *acknowledges* new entries, not much more slowly than a quorum, and has *space* |
+//! | applies | its state machine neither hangs nor is far behind the others |
+//! | leaving | it has announced its shutdown |
+//!
+//! A member is **healthy** (it *works*, in the names of this module) if it responds, stores and
+//! applies, and is not leaving. Followers and their leader exchange reports twice in each election
+//! timeout, unless their group sleeps. In an idle cluster, a hung disk or a broken link could go
+//! unnoticed. A check that permits a risky step therefore runs a **survey**, in which the members
+//! test their disks and links.
+//!
+//! # What each decision needs
+//!
+//! - `may_stop`, and a change of the voters (`src/core/guard.rs`): a survey shows that a quorum of
+//!   the remaining voters is healthy. To replace an unhealthy voter while no quorum is healthy, the
+//!   remaining voters need only respond and acknowledge.
+//! - The tolerated failures in the status: a survey shows that the member is healthy.
+//! - `/ready` and `raft.isReady`: the leader responds, and this server acknowledges and applies
+//!   about as fast as the others.
+//! - A successor of the leader: the member responds, is not leaving, and has no hung disk. A
+//!   healthy one is preferred.
+//! - A preferred leader: the member is healthy.
+//! - A leader steps down because of its disk: its write or read is stalled, and a quorum of the
+//!   others stores four times as fast. `src/driver/leadership/step_down.rs` lists all reasons.
+//! - Log compaction, sleep, `Status::silent`, `raft.peer.isSilent` and Nomad's `Healthy`: the
+//!   member responds.
+//! - Automatic removals and replacements: the member is not heard from, and the check for a change
+//!   of the voters passes.
+//! - Nomad's `LastContact` and `SerfStatus`, and addresses that have moved: the member is heard
+//!   from.
+//!
+//! A pair with a witness judges the other server by stricter rules (`src/core/witness/partner.rs`).
+//! Sleeping groups exchange no reports, so their `Host` tracks which servers it has heard from
+//! (`src/host/link/servers.rs`). `/live` concerns only the local process.
 
 use std::cmp::Reverse;
 use std::time::Duration;

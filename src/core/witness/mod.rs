@@ -10,7 +10,11 @@
 //!   servers. It votes for either server whose log reaches the `end` of the record.
 //! - **Solo** is the degraded state, for one server. The witness acknowledges the entries on that
 //!   server's disk, which stands in for its log, and votes for no other server. A vote of the
-//!   witness also makes the record solo. A **resync** returns to the normal state.
+//!   witness also makes the record solo.
+//!
+//! The leader writes a solo record when the other server fails or lags. When that server keeps up
+//! again, a **resync** returns to the normal state: the proxy stops acknowledging entries, and the
+//! leader writes an in-sync record once the other server has all that the witness has acknowledged.
 //!
 //! A write is **confirmed** if the store has returned `true` for the last compare-and-swap of this
 //! process, or if a later read returns exactly the record that it wrote.

@@ -324,8 +324,8 @@ fn max_read_rounds(node: &NodeContext) -> usize {
     if is_for_lease { 1 } else { MAX_READ_ROUNDS }
 }
 
-/// With one round at a time, a read would wait for the end of the round before its own. With 64
-/// clients on tokio, several rounds raise the throughput by 15 %.
+/// With one round at a time, a read would wait for the end of the round before its own. Several
+/// rounds therefore raise the throughput.
 const MAX_READ_ROUNDS: usize = 4;
 /// The number of additional request timeouts for which a read waits for a held state. The
 /// documentation of `StateMachine::membership_changed` contains the total.

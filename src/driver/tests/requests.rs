@@ -102,9 +102,8 @@ fn duplicate_for_earlier_leader_has_no_effect() {
     assert_eq!(server.responses(), [Response { id: old.id, result: Err(Rejection::NotLeader) }]);
 }
 
-/// Found by the simulator: the response to the first copy was lost, and the leader restarted. It
-/// then rejected the second copy, so the caller of an applied command received an error that
-/// guarantees the opposite.
+/// The response to the first copy is lost, and the restarted leader rejects the second copy. The
+/// command was applied, so its caller must not receive an error that guarantees the opposite.
 #[test]
 fn restarted_leader_responds_unknown_to_duplicates() {
     let snapshots = Arc::new(MemorySnapshotStore::new());

@@ -11,8 +11,10 @@ pub struct FileStoreConfig {
     /// The size of a segment in bytes, from 4 KiB to 1 GiB. Defaults to 64 MiB. A larger batch gets
     /// a larger segment.
     ///
-    /// Below 128 KiB, the log [reserves](crate::guide::sizing#when-the-disk-is-full) too little for
-    /// the membership changes on a full disk, and logs a warning. Such sizes are for tests.
+    /// The log [reserves](crate::guide::full_disk#how-the-space-is-divided) a 16th of a segment for
+    /// a full disk, and at most 1 MiB. A `Host` keeps at least 16 KiB, or a quarter of a segment if
+    /// that is less. With segments below 128 KiB, the reserve is too small for membership changes,
+    /// and the log warns of that. Such sizes are for tests.
     pub segment_bytes: u64,
 }
 

@@ -22,7 +22,7 @@ fn data_is_deleted_after_a_wasted_allowance() {
         cluster.fill().await;
 
         let [status, backup] = commands("First steps");
-        assert!(cluster.run(status).await.unwrap_err().contains("tasks::full_disk"));
+        assert!(cluster.run(status).await.unwrap_err().contains("guide::full_disk"));
         cluster.run(backup).await.unwrap();
 
         // A forgotten writer takes the first allowance.

@@ -134,7 +134,11 @@ impl Autopilot {
         let warn_at = *self.next_warning.get_or_insert(now + WARNING_INTERVAL);
         if now >= warn_at {
             self.next_warning = Some(now + WARNING_INTERVAL);
-            tracing::warn!(?waiting, "these servers do not catch up, so they are not promoted yet");
+            tracing::warn!(
+                ?waiting,
+                "these servers do not catch up, so they are not promoted yet; check their logs, \
+                 and raise max_trailing_bytes if they receive one snapshot after another"
+            );
         }
     }
 

@@ -4,6 +4,10 @@
 //! machine only counts while this server hears from a quorum. Otherwise, the whole network may have
 //! failed, and the leader should stay if it returns soon.
 //!
+//! A test begins when a heartbeat is missing or the connection is lost. The TCP transport makes
+//! eight attempts to connect, and waits for a tenth of the election timeout plus three times the
+//! second longest of its last 16 round trips. The result counts for half an election timeout.
+//!
 //! Its other parts:
 //!
 //! - `src/core/engine/failover.rs` shares the evidence between the voters, and decides which of

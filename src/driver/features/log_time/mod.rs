@@ -160,7 +160,7 @@ impl LogClock {
 /// The interval between two entries is this part of the time until the deadline. A new leader does
 /// not know the time since the last one, so the deadline is late by as much.
 const STEPS: u32 = 10;
-/// The minimum of this interval. `docs/guide/time.md` contains this number and the others here.
+/// The minimum of this interval. The documentation of `LogTime` states the numbers here.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum of this interval when a leader begins to count.
 const FIRST_INTERVAL: Duration = Duration::from_secs(10);

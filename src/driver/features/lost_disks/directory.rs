@@ -230,7 +230,7 @@ async fn delete_old_data(
     Ok(Deletion::Done)
 }
 
-/// The time between two checks. `docs/guide/lost_disks.md` states this number.
+/// The time between two checks. `docs/guide/deployment.md` states this number.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed or postponed deletion is retried.
 const DELETION_RETRY_DELAY: Duration = Duration::from_secs(60);

@@ -377,7 +377,7 @@ impl Inbox for ResponseInbox {
 const DATABASE_NOT_USED: &str = "the cluster has removed this server, and its database belongs to \
                                  another server; the database is not used";
 /// The number of election timeouts for which the start waits for responses.
-/// `docs/guide/lost_disks.md` states this number.
+/// The documentation of `join_again` states this number.
 const MAX_DISCOVERY_ROUNDS: u32 = 5;
 /// The time between two checks whether the data directory was replaced, and the timeout of each.
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

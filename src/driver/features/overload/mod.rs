@@ -6,6 +6,22 @@
 //! may wait there. These files only compute: this one takes their `measurements.rs`, and applies
 //! their decisions to the queue.
 //!
+//! With the default `request_timeout` of 10 s, with which all times scale, the rules are:
+//!
+//! - A server admits about a second of work to the log. Busy servers get equal shares. Without a
+//!   backlog, a command is admitted however slow it is.
+//! - A link or a disk can be the bottleneck, too. A server therefore limits its commands in flight
+//!   to about as many as the cluster has recently completed for it in 2.5 s. It admits fewer if
+//!   they take more than half of that time.
+//! - If commands keep missing their deadline in the queue, the server sheds load: it rejects each
+//!   command that has waited for 0.3 s. This ends when no work is left, or when the server has
+//!   rejected nothing for 2 s.
+//! - If a caller drops its future, and the queue has not been empty for 0.5 s, its command is
+//!   discarded, unless it is in the log already.
+//! - If most callers give up before their commands have been applied, the server sheds load. It
+//!   also cuts the backlog in the log and the wait in the queue to a quarter, so that responses
+//!   arrive sooner.
+//!
 //! Its other parts:
 //!
 //! - `src/driver/shared/load.rs` and `src/handle/commands/prepare.rs` let a handle reject a call

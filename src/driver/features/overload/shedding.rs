@@ -158,8 +158,8 @@ impl Shedding {
     }
 }
 
-/// A job should take this part of the request timeout. `docs/guide/overload.md` has the numbers of
-/// this file and of `admission.rs`.
+/// A job should take this part of the request timeout. The comment of `mod.rs` has the times that
+/// follow from the numbers of this file and of `admission.rs`.
 const JOB_PART: u32 = 16;
 /// Replaces [`JOB_PART`] if callers do not wait that long. Such jobs are less efficient.
 const SHORT_JOB_PART: u32 = 64;

@@ -446,8 +446,8 @@ impl SpareRequest {
 /// half full.
 const FILL_BYTES_PER_WRITE: u64 = 256 << 10;
 /// The next segment is extended without zeros while batches are at least this large. The disk
-/// would otherwise write twice the bytes of the log. With 64 clients and commands of 64 KiB, this
-/// raises the throughput by 20 %, and the p99 latency falls from 100 ms to 32 ms.
+/// would otherwise write twice the bytes of the log, which lowers the throughput, and raises the
+/// tail latency.
 const MIN_UNFILLED_BYTES: u64 = 512 << 10;
 /// The number of bytes by which the current segment grows if no other one can be created.
 const EXTEND_BYTES: u64 = 1 << 20;
