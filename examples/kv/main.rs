@@ -110,7 +110,8 @@ struct Options {
     /// Beyond loopback, a server needs this, `--tls` or `--trust-network`.
     #[arg(long)]
     secret_file: Option<PathBuf>,
-    /// Use neither a secret nor certificates, because no other host can reach the peer port.
+    /// Use neither a secret nor certificates, because no other host can reach the peer port. With
+    /// `--transport http`, permits plain HTTP.
     #[arg(long)]
     trust_network: bool,
     /// A file with the secret that servers need to join. It is the same on all servers.
@@ -286,6 +287,7 @@ fn transport(options: &Options, tls: Option<Tls>, front: &Front) -> Result<Box<d
             front.serve_peers(http.handler());
             match &options.tls {
                 Some(directory) if options.https => Box::new(http.https(directory.join("ca.crt"))),
+                _ if options.trust_network => Box::new(http.trust_network()),
                 _ => Box::new(http),
             }
         }

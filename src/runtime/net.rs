@@ -93,7 +93,7 @@ pub trait Net: Debug + Send + Sync + 'static {
         false
     }
 
-    /// Returns whether only the servers of the cluster can connect. Not part of the API.
+    /// Returns whether only the servers of the cluster can connect and read. Not part of the API.
     #[doc(hidden)]
     fn authenticates_peers(&self) -> bool {
         false

@@ -488,7 +488,8 @@ pub enum TransportError {
     /// An address is beyond loopback, and nothing protects the connections between the servers.
     #[error(
         "{address:?} is not a loopback address, so the peer port needs a decision: a shared \
-         `secret`, certificates (`tls`), or `trust_network` if no other host can reach the port"
+         `secret`, certificates (`tls`), or `trust_network` if no other host can reach the port; \
+         the HTTP transport needs `https` or `trust_network` besides its secret"
     )]
     Unprotected {
         /// The address.

@@ -96,8 +96,9 @@ impl Net for HttpNet {
         self.open(address, stream).await
     }
 
+    /// The secret authenticates the peers, but only HTTPS keeps others from reading along.
     fn authenticates_peers(&self) -> bool {
-        true
+        self.settings.https.is_some()
     }
 
     fn needs_host_and_port(&self) -> bool {

@@ -4,7 +4,8 @@
 //!
 //! The application mounts a [`Handler`] next to its own routes. All servers share a secret, which
 //! authenticates each request and each response. It works where a proxy terminates TLS, and is
-//! never sent. It does not encrypt anything: use [`Http::https`] if others can read the traffic.
+//! never sent. It does not encrypt anything, so beyond loopback, a server starts only with
+//! [`Http::https`] or [`Http::trust_network`].
 //!
 //! ```no_run
 //! # async fn example(state: kontiki::Parts) -> Result<(), Box<dyn std::error::Error>> {
@@ -12,7 +13,7 @@
 //!
 //! // At least 16 bytes, the same on all servers.
 //! let secret = kontiki::read_text("/etc/flags/secret")?;
-//! let http = Http::new(secret).advertise("db-1.example.com:8080");
+//! let http = Http::new(secret).advertise("db-1.example.com:8080").trust_network();
 //! let peers = http.handler(); // Serve it at `/raft`, then pass `http` to the builder of the node.
 //! # Ok(())
 //! # }
@@ -83,6 +84,7 @@ pub struct Http {
     path: String,
     https: Option<PathBuf>,
     config: TcpConfig,
+    trusts_network: bool,
     secret: Secret,
     sessions: Arc<Sessions>,
 }
@@ -97,6 +99,7 @@ impl Http {
             path: "/raft".to_owned(),
             https: None,
             config: TcpConfig::default(),
+            trusts_network: false,
             sessions: Arc::new(Sessions::new(secret.clone())),
             secret,
         }
@@ -121,6 +124,15 @@ impl Http {
     #[must_use]
     pub fn https(self, ca: impl Into<PathBuf>) -> Self {
         Self { https: Some(ca.into()), ..self }
+    }
+
+    /// Permits plain HTTP beyond loopback.
+    ///
+    /// **Everyone who can read the traffic then sees all commands and snapshots.** The secret still
+    /// keeps them from changing anything.
+    #[must_use]
+    pub fn trust_network(self) -> Self {
+        Self { trusts_network: true, ..self }
     }
 
     /// Sets limits and timeouts.
@@ -150,7 +162,8 @@ impl Http {
         };
         let net = HttpNet { runtime: Arc::clone(&runtime), net, settings: self.clone() };
 
-        let config = self.config.clone();
+        let mut config = self.config.clone();
+        config.trust_network |= self.trusts_network;
         let transport = TcpTransport::bind(runtime, Arc::new(net), &self.address, config).await?;
         Ok(Bound::new(transport, &self.address))
     }

@@ -3,16 +3,37 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use kontiki::http::{Body, Handler as _, Server, ServerConfig};
 use kontiki::runtime::sim::{Sim, SimProcess};
-use kontiki::runtime::{BoxStream, Connector, Listener as _, Net as _, Runtime as _};
+use kontiki::runtime::{BoxStream, Connector, Listener as _, Net as _, Runtime as _, Smol};
+use kontiki::transport::Bind as _;
 
 use crate::Http;
 use crate::client::HttpNet;
 use crate::protocol::Secret;
 use crate::server::{Peers, Sessions};
+
+#[test]
+fn plain_http_beyond_loopback_needs_a_decision() {
+    let bind = |http: Http| {
+        let runtime = Arc::new(Smol::new());
+        // The transport opens no socket of its own, so the binding never waits.
+        let bound = Box::new(http).bind(runtime.clone(), runtime).now_or_never();
+        bound.expect("nothing is awaited").map_err(|error| error.source.to_string())
+    };
+    let at = |address| Http::new("a secret of the servers").advertise(address);
+
+    let error = bind(at("192.0.2.1:80")).err().unwrap();
+    assert!(error.contains("`https` or `trust_network`"), "{error}");
+    assert!(bind(at("192.0.2.1:80").trust_network()).is_ok());
+
+    let local = bind(at("127.0.0.1:80")).unwrap();
+    assert!(local.transport.check("127.0.0.1:81", 0).is_ok());
+    assert!(local.transport.check("192.0.2.2:80", 0).is_err());
+}
 
 #[test]
 fn lost_address_and_slow_lookup_only_delay_a_session() {

@@ -87,7 +87,7 @@ impl Transport {
                 Self::Http => {
                     // One port serves clients and other servers.
                     server.http.clone_from(&server.peer);
-                    vec!["--transport", "http", "--secret-file", &secret]
+                    vec!["--transport", "http", "--secret-file", &secret, "--trust-network"]
                 }
                 Self::Quic => vec!["--transport", "quic", "--tls", &files],
                 Self::Secret => vec!["--secret-file", &secret],
