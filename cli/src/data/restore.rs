@@ -18,8 +18,8 @@ use crate::{backup_source, output};
 /// The server is the only voter of a new cluster. Start it with this data directory. Other servers
 /// can then join.
 ///
-/// If the new cluster replaces one with a witness, set --witness. Omit it if the old cluster must
-/// continue.
+/// If the new cluster replaces one with a witness, set --witness. Set --skip-witness if the old
+/// cluster must continue.
 #[derive(Args)]
 pub(crate) struct Restore {
     /// The backup, or - for the standard input.
@@ -34,6 +34,10 @@ pub(crate) struct Restore {
     /// for the witness of the servers in the backup.
     #[arg(long, value_name = "NAME", requires = "witness")]
     witness_object: Option<String>,
+    /// Restore although the old data has a witness that is not retired. An old server can then
+    /// accept writes beside the new cluster (split brain).
+    #[arg(long, conflicts_with = "witness")]
+    skip_witness: bool,
 }
 
 /// Creates the data directory of a new cluster from a backup.
@@ -56,6 +60,9 @@ pub(super) async fn run(options: &Restore) -> Result<(), Box<dyn Error>> {
     }
 
     let old_witness = options.store.old_witness()?;
+    if old_object_name.is_some() && old_witness.is_none() && !options.skip_witness {
+        return Err("the old cluster has a witness; set --witness or --skip-witness".into());
+    }
     let (log, snapshots) = recovery::open_stores(directory).await?;
 
     // Without `--witness`, only restore the data.

@@ -51,13 +51,16 @@ impl Pair {
 }
 
 #[test]
-fn reset_and_restore_warn_but_leave_the_witness_alone() {
+fn restore_leaves_a_known_witness_alone_only_on_request() {
     let pair = Pair::new();
     assert!(run(&["inspect", &pair.data]).contains(OBJECT));
     assert!(run(&["reset", &pair.data]).contains("pass --witness"));
-    for directory in [&pair.data, &pair.directory("empty")] {
-        assert!(run(&["restore", &pair.backup, directory]).contains("no witness was retired"));
-    }
+    let restore = ["restore", &pair.backup, &pair.data, "--skip-witness"];
+    assert!(fail(&restore[..3]).contains("set --witness or --skip-witness"));
+    assert!(run(&restore).contains("no witness was retired"));
+    // Without old data, nothing shows whether there is a witness.
+    let text = run(&["restore", &pair.backup, &pair.directory("empty")]);
+    assert!(text.contains("no witness was retired"), "{text}");
     assert!(!pair.is_retired());
 
     let three = pair.directory("three");
