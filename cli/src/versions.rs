@@ -87,10 +87,7 @@ fn print_versions(versions: Versions) {
     let kontiki = version_text(versions.active_kontiki_version);
     println!("Active version: application {}, kontiki {kontiki}", versions.active_version);
     println!("State: {}", versions.note().unwrap_or("all servers support the active version"));
-    println!(
-        "\"kontiki\" is the data version. Servers announce 6 only with a witness, and 7 or higher \
-         only with a companion (SQLite)."
-    );
+    println!("\"kontiki\" is the data version. Servers with SQLite announce a higher one.");
     println!();
 
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];

@@ -193,7 +193,8 @@ impl Server {
             if !has_warned {
                 has_warned = true;
                 let database = self.options.path.display();
-                tracing::warn!(%database, "another program has locked the database; waiting");
+                let text = "another program has locked the database; waiting for its transaction";
+                tracing::warn!(%database, "{text}");
             }
             #[expect(
                 clippy::disallowed_methods,

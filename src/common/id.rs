@@ -176,6 +176,7 @@ uuids!(ClusterId, NodeId, SessionId);
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 #[cfg_attr(feature = "typed", derive(serde::Deserialize, serde::Serialize), serde(transparent))]
 #[expect(clippy::exhaustive_structs, reason = "a number with a name")]
+#[doc(alias("ShardID"))]
 pub struct GroupId(pub u64);
 
 impl fmt::Display for GroupId {

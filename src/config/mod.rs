@@ -162,6 +162,7 @@ pub struct Config {
     ///
     /// Before you switch it off on a server or lower its election timeout, stop the server for at
     /// least the old election timeout.
+    #[doc(alias("LeaseRead"))]
     pub lease_reads: bool,
     /// Whether [`propose`](crate::Raft::propose) and
     /// [`propose_many`](crate::Raft::propose_many) retry commands themselves until their outcome is
@@ -586,7 +587,8 @@ impl Config {
         if self.election_timeout < self.heartbeat_interval.saturating_add(two_ticks) {
             return invalid(
                 "election_timeout",
-                "must be at least two ticks more than heartbeat_interval",
+                "must be at least two ticks more than heartbeat_interval; \
+                 Builder::election_timeout sets both",
             );
         }
         if self.election_timeout.as_secs() > 60 * 60 {

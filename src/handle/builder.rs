@@ -244,6 +244,7 @@ impl<H> Builder<H> {
 
     /// Sets the name of this server, which appears in logs and in the operator API.
     #[must_use]
+    #[doc(alias("LocalID"))]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.options.config.name = name.into();
         self

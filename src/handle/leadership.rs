@@ -20,7 +20,8 @@ impl Raft {
     /// # Errors
     ///
     /// See [`TransferError`].
-    #[doc(alias("LeadershipTransfer", "RequestLeaderTransfer", "transfer_leader"))]
+    #[doc(alias("LeadershipTransfer", "LeadershipTransferToServer"))]
+    #[doc(alias("RequestLeaderTransfer", "transfer_leader"))]
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), TransferError> {
         let call = |responder, deadline| Call::Transfer { to, responder, deadline };
         self.call_leader(call, TransferError::retry, TransferError::Unknown).await

@@ -45,7 +45,7 @@ impl Raft {
     ///
     /// Returns [`MembershipError::Superseded`] if the membership has changed, and the errors of
     /// [`change_membership`](Self::change_membership).
-    #[doc(alias("change_membership_if"))]
+    #[doc(alias("change_membership_if", "prevIndex"))]
     pub async fn change_membership_from(
         &self,
         planned_on: u64,

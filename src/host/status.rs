@@ -45,6 +45,7 @@ pub enum ReplicaState {
     Running(Health),
     /// The group is idle and sleeps (is quiesced), so it sends no heartbeats. Every request wakes
     /// it.
+    #[doc(alias("Quiesce"))]
     Sleeping,
 }
 

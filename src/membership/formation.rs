@@ -137,7 +137,10 @@ pub enum FormationProblem {
         addresses: Vec<String>,
     },
     /// One server responded at more than one address. List each server once.
-    #[error("the same server responds at several addresses: {addresses:?}")]
+    #[error(
+        "the same server responds at several addresses: {addresses:?}; list each server once, and \
+         no load balancer"
+    )]
     DuplicateServer {
         /// The addresses.
         addresses: Vec<String>,

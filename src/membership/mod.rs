@@ -354,6 +354,7 @@ impl Membership {
 /// ```
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[expect(clippy::exhaustive_structs, reason = "users change members with the update syntax")]
+#[doc(alias("BasicNode"))]
 pub struct Member {
     /// The id of the server.
     pub id: NodeId,

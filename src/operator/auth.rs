@@ -194,7 +194,8 @@ fn is_cross_origin(head: &Parts) -> bool {
     origin != [b"http://", host].concat() && origin != [b"https://", host].concat()
 }
 
-pub(crate) const FORGED: &str = "requests from pages of other sites are rejected";
+pub(crate) const FORGED: &str =
+    "requests from pages of other sites are rejected; a proxy must pass the header Host on";
 
 #[cfg(test)]
 mod tests {

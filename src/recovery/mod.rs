@@ -386,7 +386,7 @@ impl StoppedServer {
     /// Returns an error if this server is not a member, if a group of a `Host` [needs no
     /// recovery](Self::ensure_majority_lost), if it [needs the witness](Self::needs_witness), or if
     /// the write fails.
-    #[doc(alias("ImportSnapshot", "RecoverCluster", "disaster recovery"))]
+    #[doc(alias("ImportSnapshot", "RecoverCluster", "disaster recovery", "peers.json"))]
     pub async fn recover(self, cluster: ClusterId) -> Result<(), RecoveryError> {
         self.ensure_majority_lost()?;
         if self.needs_witness() {

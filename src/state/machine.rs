@@ -51,7 +51,7 @@ pub type BoxResult<T> = Result<T, BoxError>;
 /// A state machine that wraps another one must forward all methods, also those with a default.
 /// Implement [`Wrapper`](crate::wrapper::Wrapper) instead, which does that for you.
 #[async_trait]
-#[doc(alias("BatchingFSM", "IConcurrentStateMachine", "RaftStateMachine"))]
+#[doc(alias("BatchingFSM", "IConcurrentStateMachine", "RaftStateMachine", "RaftStorage"))]
 pub trait StateMachine: Send + 'static {
     /// Receives the runtime of the node before any async method is called. The default
     /// implementation ignores it.

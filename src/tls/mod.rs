@@ -190,7 +190,8 @@ impl Tls {
             (Err(error), Some(current)) if error.is_temporary => Ok(current.loaded.clone()),
             (Err(error), Some(current)) => {
                 // Perhaps only some of the files have been replaced yet.
-                let text = "new certificates are invalid; the previous ones stay in use";
+                let text = "new certificates are invalid; the previous ones stay in use; correct \
+                            the files before those expire";
                 tracing::warn!(%error, "{text}");
                 Ok(current.loaded.clone())
             }

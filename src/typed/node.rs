@@ -105,7 +105,7 @@ impl<S: State> Node<S> {
     /// # Errors
     ///
     /// See [`ProposeError`], which states for each error whether the command may have been applied.
-    #[doc(alias("apply", "client_write", "SyncPropose"))]
+    #[doc(alias("apply", "ApplyFuture", "client_write", "SyncPropose"))]
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ProposeError> {
         let command = self.encode(command).await?;
         let applied = self.raft.propose(command).await?;

@@ -132,7 +132,7 @@ fn waiting_message(index: u64, reason: &str, needs_all: bool) -> String {
          the function"
     } else {
         "this server waits until a quorum has the same error, or another server has applied the \
-         command"
+         command; start the other servers"
     };
     format!("the command {index} has failed ({reason}); {consequence}")
 }

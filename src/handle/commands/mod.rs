@@ -41,7 +41,7 @@ impl Raft {
     ///
     /// See [`ProposeError`], which states for each error whether the command may have been applied.
     /// The call ends within [`Config::request_timeout`](crate::Config::request_timeout) and one
-    /// tick.
+    /// tick after the node's task has received it. A blocked executor can delay that.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied, ProposeError> {
         let mut command = command.into();
         let prepared = match self.prepare(self.command_kind(), slice::from_mut(&mut command)) {
