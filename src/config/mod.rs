@@ -230,7 +230,7 @@ pub struct Config {
     /// pause that finds no smaller state, the next one needs twice as many commands.
     ///
     /// Any other value is obeyed, whatever a snapshot costs. Unless it is 0, a node also takes a
-    /// snapshot before its log [fills the disk](crate::guide::sizing#when-the-disk-is-full).
+    /// snapshot before its log [fills the disk](crate::guide::full_disk#how-the-space-is-divided).
     pub snapshot_after_entries: u64,
     /// The size of applied entries after which a snapshot is taken. Default: 256 MiB. Each entry
     /// counts 128 bytes more than its commands. With 0, only

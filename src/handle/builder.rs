@@ -349,7 +349,7 @@ impl<H> Builder<H> {
     /// was dropped needs a moment to stop. [`Raft::shutdown`] returns when the directory is free.
     ///
     /// If the database of the state machine belongs to another server, the call first asks the
-    /// cluster whether it has [removed this server](crate::guide::lost_disks#with-a-database).
+    /// cluster whether it has [removed this server](crate::recovery::join_again).
     ///
     /// # Errors
     ///

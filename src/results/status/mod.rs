@@ -296,7 +296,7 @@ pub(crate) enum Impairment {
 }
 
 /// How much space is left on the disk of the log; see
-/// [the guide](crate::guide::sizing#when-the-disk-is-full).
+/// [the guide](crate::guide::full_disk#how-the-space-is-divided).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum DiskSpace {
