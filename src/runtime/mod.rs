@@ -161,6 +161,9 @@
 //!
 //! Implement `Fixture::run` only if your runtime must poll the tests itself. If futures can be
 //! polled both inside and outside your runtime, create the tests once for each case.
+//!
+//! The tests run 1,000 tasks at once. If your executor starts a thread for each task, the limits on
+//! threads (`ulimit -u`, `pids.max` of a container) must permit that.
 
 use std::fmt::Debug;
 use std::future::poll_fn;

@@ -162,6 +162,9 @@ pub trait Listener: Send {
     /// The caller runs the future in the task of the connection, with a timeout, and counts the
     /// connection for its limits. A listener that wraps another one must call its `handshake`
     /// first. The default implementation returns `stream`.
+    ///
+    /// In the TCP transport, the timeout is `handshake_timeout`, and the limits are those for
+    /// unidentified connections.
     fn handshake(&self, stream: BoxStream) -> BoxFuture<'static, io::Result<BoxStream>> {
         Box::pin(std::future::ready(Ok(stream)))
     }

@@ -88,8 +88,9 @@ pub use crate::error::DecodeError;
 /// - Messages may be lost, delayed, duplicated and reordered, but must not be corrupted.
 ///
 /// A slight reordering costs nothing, because a follower keeps an append that has overtaken another
-/// one for one [`tick`](crate::Config::tick). If an append is lost or comes later, the leader
-/// resends all appends after it, and keeps fewer of them in flight for a while.
+/// one for one [`tick`](crate::Config::tick). It keeps at most 64 such appends, with 1 MiB in all.
+/// If an append is lost or comes later, the leader resends all appends after it, and keeps fewer of
+/// them in flight for a while.
 #[async_trait]
 #[doc(alias("ITransport", "NetworkTransport", "RaftNetwork", "RaftNetworkFactory"))]
 #[doc(alias("RaftNetworkV2"))]

@@ -30,6 +30,8 @@ use self::recorder::Recorder;
 /// Each fixture represents one network, without servers at first. The tests wait for the timeouts
 /// of the transport. Short timeouts make them fast, but expire by accident on a busy machine,
 /// unless the transport runs in the simulator or on a [`TestRuntime`](crate::TestRuntime).
+/// There, half a second suits `handshake_timeout` and `stall_timeout`, and five seconds suit
+/// `snapshot_ack_timeout`.
 #[async_trait]
 pub trait TransportFixture: Fixture {
     /// Returns a runtime for the tasks and timeouts of the tests.
