@@ -313,7 +313,8 @@ pub struct Config {
     ///
     /// Each pass begins at a random time in the second half of the interval, and reads at most
     /// 16 MiB per second. The node replaces [corrupt files](crate::EventKind::CorruptionFound) by
-    /// a snapshot of its state. It does not verify the database of a state machine.
+    /// a snapshot of its state. It does not verify the database of a state machine. An older
+    /// snapshot whose metadata is corrupt is only logged.
     #[doc(alias("bit rot", "scrubbing"))]
     pub scrub_every: Duration,
     /// The seed of all random decisions of the node. Default: `None`, which takes it from the
