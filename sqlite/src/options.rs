@@ -176,7 +176,8 @@ impl Options {
     ///   it.
     /// - **Removing a function.** Remove all its uses one release earlier. A server without the
     ///   function stops at a command that uses it, and does not start if the schema needs it. Once
-    ///   a quorum lacks the function, such commands are rejected.
+    ///   a quorum lacks the function, such commands are rejected. While a member is offline,
+    ///   they wait instead, because it may still have the function.
     /// - **Replacing a built-in function.** `like`, `lower` and `upper` switch to the replacement
     ///   when all running members have it. For any other built-in function, an upgraded server
     ///   stops at a command that uses the function before then.

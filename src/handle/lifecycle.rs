@@ -127,7 +127,8 @@ impl Raft {
     /// # }
     /// ```
     ///
-    /// Other fields of [`Config`] take effect after a restart.
+    /// The change applies only to this server, until it restarts. Other fields of [`Config`] take
+    /// effect after a restart.
     ///
     /// # Errors
     ///
