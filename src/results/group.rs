@@ -47,7 +47,8 @@ pub enum GroupError {
         /// The reason, for example that it is still being opened.
         reason: String,
     },
-    /// The change of the catalog failed.
+    /// The change of the catalog failed. Retry after [`ProposeError::StateReplaced`], which occurs
+    /// while a moving group that has lost all its new replicas is placed again.
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The group did not reach the requested state in time. The servers continue to work on it.
