@@ -2,7 +2,8 @@
 //! console, probes and metrics on one port.
 //!
 //! It needs no web framework, and works on every runtime. The [tutorial](crate::guide::tutorial)
-//! has a complete program on smol.
+//! has a complete program on smol, and
+//! [Runtimes and HTTP](crate::guide::runtimes_and_http#the-built-in-http-service) lists the paths.
 //!
 //! ```no_run
 //! # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]

@@ -1,4 +1,26 @@
-//! A reservation service on smol. `docs/guide/runtimes_and_http.md` in kontiki's repository explains it.
+//! A reservation service on smol. Clients hold a seat, and the hold expires unless they book it in
+//! time. A long poll waits for a free seat. `apply` only records that a confirmation is due, and a
+//! task of the leader sends it.
+//!
+//! Start three servers, each in its own terminal, with `N` set to 1, 2 and 3:
+//!
+//! ```sh
+//! OPERATOR_TOKEN=secret cargo run --package seats -- --data-dir target/seats/$N \
+//!     --http 127.0.0.1:800$N --peer-listen 127.0.0.1:700$N \
+//!     --cluster 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+//! ```
+//!
+//! ```sh
+//! curl -d '["ann", 10]' 127.0.0.1:8001/seats/7/hold   # for ten seconds
+//! curl 127.0.0.1:8002/seats/7                         # {"Held":{"seconds_left":9}}
+//! curl 127.0.0.1:8003/seats/7/free                    # true, when the hold has expired
+//! curl -d '["bob", 600]' 127.0.0.1:8003/seats/7/hold
+//! curl -d '"bob"' 127.0.0.1:8001/seats/7/book         # the leader prints the confirmation
+//! ```
+//!
+//! To start your own service from this one, copy the directory, and change the paths in its
+//! `Cargo.toml` to your clone of kontiki. `tests/seats.rs` runs the state through the conformance
+//! tests and the simulator, with one function for random commands.
 
 mod state;
 

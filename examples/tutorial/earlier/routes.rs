@@ -1,7 +1,15 @@
 use kontiki::Node;
 use kontiki::service::{HttpError, HttpResult, Request, StatusCode, json, read_json};
+use serde::{Deserialize, Serialize};
 
 use crate::state::{Command, Leases};
+
+/// A lease in requests and responses.
+#[derive(Deserialize, Serialize)]
+struct LeaseJson {
+    holder: String,
+    seconds: u64,
+}
 
 pub async fn routes(node: Node<Leases>, request: Request) -> HttpResult {
     let name = request.uri().path().strip_prefix("/leases/");
@@ -10,7 +18,7 @@ pub async fn routes(node: Node<Leases>, request: Request) -> HttpResult {
     let command = match request.method().as_str() {
         "GET" => return show(&node, &name).await,
         "PUT" => {
-            let (holder, seconds) = read_json(request).await?;
+            let LeaseJson { holder, seconds } = read_json(request).await?;
             Command::Acquire { name, holder, seconds }
         }
         _ => return Err(HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")),
@@ -25,6 +33,6 @@ pub async fn routes(node: Node<Leases>, request: Request) -> HttpResult {
 async fn show(node: &Node<Leases>, name: &str) -> HttpResult {
     let lease = node.read(|leases| leases.get(name)).await?;
     let lease = lease.ok_or_else(HttpError::not_found)?;
-    let time_left = lease.expires.saturating_duration_since(node.log_time());
-    json(&(lease.holder, time_left.as_secs()))
+    let seconds = lease.expires.saturating_duration_since(node.log_time()).as_secs();
+    json(&LeaseJson { holder: lease.holder, seconds })
 }

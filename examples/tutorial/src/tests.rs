@@ -24,7 +24,9 @@ async fn scenario(sim: Sim) -> Result<(), Error> {
 
     // Halfway through the lease, the leader's machine loses its power.
     sleep(&sim, 30).await;
-    let leader = nodes.iter().position(|node| node.status().can_serve).ok_or("no leader")?;
+    let leader_id = nodes[0].status().leader;
+    let leader = nodes.iter().position(|node| Some(node.status().id) == leader_id);
+    let leader = leader.ok_or("no leader")?;
     sim.kill(leader as u64 + 1);
     let survivor = &nodes[(leader + 1) % 3];
 

@@ -1,7 +1,7 @@
 //! Follows the tutorial as a reader does: edits the files, starts the servers, and runs the
 //! commands. The code must be that of this package, and the output must be that of the page.
 //!
-//! The commands need `sh` and `curl`.
+//! The commands need `sh`, `curl` and `openssl`.
 
 #![cfg(unix)]
 
@@ -13,7 +13,7 @@ mod terminals;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use self::page::{Block, apply_diff, blocks, steps};
+use self::page::{Block, Step, apply_diff, blocks, steps};
 use self::terminals::Terminals;
 
 #[test]
@@ -21,9 +21,12 @@ fn tutorial_works_as_written() {
     with_timeout(async {
         let mut files = Files::new();
         let mut terminals = Terminals::new();
-        for Block { language, file, text } in blocks(TUTORIAL) {
+        for Block { language, file, prose, text } in blocks(TUTORIAL) {
+            if prose.contains("Stop the server") || prose.contains("Stop all servers") {
+                terminals.stop_all().await;
+            }
             match language {
-                "rs" => _ = files.insert(file, text.to_owned()),
+                "rs" | "sh" => _ = files.insert(file, text.to_owned()),
                 "diff" => _ = files.insert(file, apply_diff(&files[file], text)),
                 "console" => follow(text, &files, &mut terminals).await,
                 _ => {}
@@ -37,11 +40,13 @@ fn tutorial_works_as_written() {
 fn axum_serves_the_requests_of_its_page() {
     with_timeout(async {
         let mut terminals = Terminals::new();
-        let consoles = blocks(STACK).into_iter().filter(|block| block.language == "console");
+        let consoles = blocks(RUNTIMES).into_iter().filter(|block| block.language == "console");
         let steps: Vec<_> = consoles.flat_map(|block| steps(block.text)).collect();
         assert!(!steps.is_empty());
+        let script = blocks(TUTORIAL).into_iter().find(|block| block.file == SCRIPT).unwrap();
         for step in steps {
-            if step.command.contains("cargo run") {
+            if step.command.starts_with("sh server.sh") {
+                let step = expand_script(script.text, step);
                 terminals.start(env!("CARGO_BIN_EXE_leases-axum"), &step).await;
             } else {
                 terminals.run(&step).await;
@@ -70,15 +75,32 @@ async fn follow(block: &str, files: &Files, terminals: &mut Terminals) {
         match step.command.as_str() {
             "" => terminals.wait_for_log(&step.output).await,
             "cargo test" => check_test(files, &step.output),
-            command if command.contains("cargo run") => {
+            "cargo install --path ../kontiki/cli" => {
+                terminals.install("kontiki", env!("CARGO_BIN_EXE_leases-cli"));
+            }
+            command if command.starts_with("cargo run --package leases --") => {
+                terminals.start(env!("CARGO_BIN_EXE_leases"), &step).await;
+            }
+            command if command.starts_with("cargo run --") => {
                 terminals.start(program(files), &step).await;
             }
+            command if command.starts_with("sh server.sh") => {
+                terminals.start(program(files), &expand_script(&files[SCRIPT], step)).await;
+            }
+            command if command.starts_with("export ") => terminals.export(&step),
             command if command.starts_with("kill -9") => terminals.kill(&step).await,
             // The next command is repeated until it prints what the page shows.
             command if command.starts_with("sleep") => {}
             _ => terminals.run(&step).await,
         }
     }
+}
+
+/// Replaces `sh server.sh NUMBER` by the command in that script.
+fn expand_script(script: &str, step: Step) -> Step {
+    let number = step.command.rsplit(' ').next().unwrap();
+    let command = script.trim().replace("\\\n", "").replace("$1", number);
+    Step { command, output: step.output }
 }
 
 /// Checks that the page shows the unit test of this package, which Cargo runs.
@@ -109,25 +131,31 @@ fn with_timeout(test: impl Future<Output = ()>) {
 /// The reader's files, by path.
 type Files = BTreeMap<&'static str, String>;
 
-const TUTORIAL: &str = include_str!("../../../../docs/guide/tutorial.md");
-const STACK: &str = include_str!("../../../../docs/guide/runtimes_and_http.md");
+const SCRIPT: &str = "server.sh";
 
-const FIRST_ROUTES: &str = include_str!("../../earlier/routes.rs");
-const FIRST_STATE: &str = include_str!("../../earlier/state.rs");
+const TUTORIAL: &str = include_str!("../../../../docs/guide/tutorial.md");
+const RUNTIMES: &str = include_str!("../../../../docs/guide/runtimes_and_http.md");
+
+const EARLIER_ROUTES: &str = include_str!("../../earlier/routes.rs");
+const EARLIER_STATE: &str = include_str!("../../earlier/state.rs");
 
 /// Each executable with its `main.rs`, `routes.rs` and `state.rs`.
 const STAGES: [(&str, [&str; 3]); 4] = [
     (
+        env!("CARGO_BIN_EXE_leases-first"),
+        [
+            include_str!("../../earlier/first/main.rs"),
+            include_str!("../../earlier/first/routes.rs"),
+            include_str!("../../earlier/first/state.rs"),
+        ],
+    ),
+    (
         env!("CARGO_BIN_EXE_leases-step-1"),
-        [include_str!("../../earlier/step_1.rs"), FIRST_ROUTES, FIRST_STATE],
+        [include_str!("../../earlier/step_1.rs"), EARLIER_ROUTES, EARLIER_STATE],
     ),
     (
         env!("CARGO_BIN_EXE_leases-step-2"),
-        [include_str!("../../earlier/step_2.rs"), FIRST_ROUTES, FIRST_STATE],
-    ),
-    (
-        env!("CARGO_BIN_EXE_leases-step-4"),
-        [include_str!("../../earlier/step_4.rs"), FIRST_ROUTES, FIRST_STATE],
+        [include_str!("../../earlier/step_2.rs"), EARLIER_ROUTES, EARLIER_STATE],
     ),
     (
         env!("CARGO_BIN_EXE_leases"),

@@ -3,8 +3,10 @@
 /// A code block.
 pub struct Block {
     pub language: &'static str,
-    /// The last file in `src` that the text before this block names.
+    /// The last of the reader's files that `prose` names.
     pub file: &'static str,
+    /// The text between the previous block and this one.
+    pub prose: &'static str,
     pub text: &'static str,
 }
 
@@ -19,9 +21,10 @@ pub fn blocks(page: &'static str) -> Vec<Block> {
     let parts: Vec<&str> = page.split("```").collect();
     let mut blocks = Vec::new();
     for [prose, code] in parts.as_chunks().0 {
-        let file = prose.rsplit('`').find(|word| word.starts_with("src/")).unwrap_or_default();
+        let is_file = |word: &&str| word.starts_with("src/") || word.ends_with(".sh");
+        let file = prose.rsplit('`').find(is_file).unwrap_or_default();
         let (language, text) = code.split_once('\n').unwrap();
-        blocks.push(Block { language, file, text });
+        blocks.push(Block { language, file, prose, text });
     }
     blocks
 }
@@ -60,8 +63,8 @@ pub fn apply_diff(file: &str, diff: &str) -> String {
 
 /// Returns whether `actual` is the output that the page shows, where `…` stands for any text.
 pub fn is_shown(expected: &str, actual: &str) -> bool {
-    let expected = mask(expected.trim());
-    let actual = mask(actual.trim());
+    let expected = mask(&without_layout(expected));
+    let actual = mask(&without_layout(actual));
 
     // A line with only `…` stands for any number of lines, or for none.
     let expected = expected.replace("\n…\n", "…");
@@ -76,6 +79,19 @@ pub fn is_shown(expected: &str, actual: &str) -> bool {
     rest.ends_with(last)
 }
 
+/// Removes empty lines and the padding of tables, whose widths depend on the ports. Sorts the rows
+/// of servers, whose order depends on their random ids.
+fn without_layout(text: &str) -> String {
+    let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+    // `kontiki status` has this line only once the servers have compared their states.
+    let is_kept = |line: &String| !line.is_empty() && !line.starts_with("States last compared");
+    let mut lines: Vec<String> = lines.filter(is_kept).collect();
+    for rows in lines.split_mut(|line| !line.starts_with("server-")) {
+        rows.sort();
+    }
+    lines.join("\n")
+}
+
 /// Hides what differs between runs: ids, terms, who leads, and long numbers other than ports.
 fn mask(text: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
@@ -85,7 +101,9 @@ fn mask(text: &str) -> String {
         let is_number = !word.is_empty() && word.chars().all(|c| c.is_ascii_hexdigit());
         let is_port = masked.ends_with("127.0.0.1:");
         let varies = word.len() >= 4 || masked.ends_with("term ") || masked.ends_with("process ");
-        let is_role = masked.ends_with(r#""Leader": "#);
+        let follows_address = masked.rsplit(' ').nth(1).is_some_and(|at| at.starts_with("127."));
+        let is_role = masked.ends_with("Leader: server-")
+            || (follows_address && matches!(word, "leader" | "voter"));
         masked += if is_role || (is_number && varies && !is_port) { "#" } else { word };
         masked += &piece[word.len()..];
     }
@@ -99,5 +117,7 @@ fn only_ids_and_omitted_text_may_differ() {
     assert!(!is_shown("raft{…}: 3 voters…", "raft{node=1}: 2 voters, 1 learner"));
     assert!(!is_shown("127.0.0.1:7001", "127.0.0.1:7002"));
     assert!(!is_shown(r#"["ann",3599]"#, r#"["bob",3599]"#));
+    assert!(is_shown("127.0.0.1:7001  leader  responds", "127.0.0.1:7001   voter responds"));
+    assert!(!is_shown("127.0.0.1:7001  voter  responds", "127.0.0.1:7001  learner  responds"));
     assert!(!is_shown("", "not found"));
 }

@@ -1,7 +1,9 @@
 //! The reader's terminals: one for each server, and one for other commands.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::fs::{self, File};
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,6 +18,8 @@ pub struct Terminals {
     servers: BTreeMap<String, Server>,
     /// Each address on the page, and the free one that replaces it.
     addresses: Vec<(String, String)>,
+    /// The `export` commands so far, which each new shell repeats.
+    exports: String,
     directory: TempDir,
 }
 
@@ -28,20 +32,31 @@ struct Server {
 
 impl Terminals {
     pub fn new() -> Self {
-        let ports = [7001, 7002, 7003, 8001, 8002, 8003];
+        let ports = [7001, 7002, 7003, 8001, 8002, 8003, 8004];
         let pair = |port| (format!("127.0.0.1:{port}"), reserve_address().unwrap());
         let directory = tempfile::tempdir().unwrap();
-        Self { servers: BTreeMap::new(), addresses: ports.map(pair).into(), directory }
+        let addresses = ports.map(pair).into();
+        Self { servers: BTreeMap::new(), addresses, exports: String::new(), directory }
+    }
+
+    /// Makes `program` available to later commands as `name`.
+    pub fn install(&self, name: &str, program: &str) {
+        symlink(program, self.directory.path().join(name)).unwrap();
+    }
+
+    /// Keeps the variables of an `export` command for later commands.
+    pub fn export(&mut self, step: &Step) {
+        self.exports += &format!("{}; ", step.command);
     }
 
     /// Runs `program` instead of `cargo run`. If the server is running, first presses Ctrl-C.
     pub async fn start(&mut self, program: &str, step: &Step) {
-        let (variables, arguments) = step.command.split_once("cargo run -- ").unwrap();
-        let data_dir = arguments.split(' ').next().unwrap();
-        if let Some(mut old) = self.servers.remove(data_dir) {
-            let interrupt = format!("kill -INT {}", old.process.id());
-            assert!(self.shell(&interrupt).status().await.unwrap().success());
-            assert!(old.process.status().await.unwrap().success(), "the shutdown is clean");
+        let (variables, arguments) = step.command.split_once("cargo run").unwrap();
+        let (_, arguments) = arguments.split_once(" -- ").unwrap();
+        let data_dir = arguments.split(' ').skip_while(|word| *word != "--data-dir").nth(1);
+        let data_dir = data_dir.expect("the command names a data directory");
+        if let Some(old) = self.servers.remove(data_dir) {
+            self.interrupt(old).await;
         }
 
         let log = self.directory.path().join(data_dir.replace('/', "-") + ".log");
@@ -50,10 +65,25 @@ impl Terminals {
         let server = Server { process, log, shown: step.output.clone() };
 
         println!("$ {}\n{}", step.command, step.output);
-        while !self.has_printed(&server, &step.output) {
+        // The page may omit this line. Before it, Ctrl-C would not shut the server down cleanly.
+        let expected = format!("{}process … serves …", step.output);
+        while !self.has_printed(&server, &expected) {
             smol::Timer::after(RETRY_INTERVAL).await;
         }
         self.servers.insert(data_dir.to_owned(), server);
+    }
+
+    /// Presses Ctrl-C in the terminal of each server.
+    pub async fn stop_all(&mut self) {
+        while let Some((_, server)) = self.servers.pop_first() {
+            self.interrupt(server).await;
+        }
+    }
+
+    async fn interrupt(&self, mut server: Server) {
+        let interrupt = format!("kill -INT {}", server.process.id());
+        assert!(self.shell(&interrupt).status().await.unwrap().success());
+        assert!(server.process.status().await.unwrap().success(), "the shutdown is clean");
     }
 
     /// Kills the server that has printed the process id in the command.
@@ -71,9 +101,12 @@ impl Terminals {
     /// on a busy machine, the leader can change at any time.
     pub async fn run(&self, step: &Step) {
         println!("$ {}", step.command);
+        // A reader also sees the warnings of the CLI. curl shows its progress only in a pipe.
+        let redirect = if step.command.starts_with("kontiki") { " 2>&1" } else { "" };
+        let line = format!("{}{redirect}", step.command);
         let mut previous = None;
         loop {
-            let output = self.shell(&step.command).output().await.unwrap();
+            let output = self.shell(&line).output().await.unwrap();
             assert_ne!(output.status.code(), Some(127), "the program is not installed");
             let printed = self.as_on_page(&String::from_utf8_lossy(&output.stdout));
             if previous.as_ref() != Some(&printed) {
@@ -104,10 +137,12 @@ impl Terminals {
 
     fn shell(&self, line: &str) -> Command {
         let replace = |line: String, (shown, free): &(String, String)| line.replace(shown, free);
-        let line = self.addresses.iter().fold(line.to_owned(), replace);
+        let line = self.addresses.iter().fold(format!("{}{line}", self.exports), replace);
+        let path = format!("{}:{}", self.directory.path().display(), env::var("PATH").unwrap());
         let mut command = Command::new("sh");
         command.args(["-c", &line]).current_dir(&self.directory).kill_on_drop(true);
-        command.env("NO_COLOR", "1").env("no_proxy", "*").env_remove("RUST_LOG");
+        // Variables such as `RUST_LOG`, `NOMAD_REGION` or a proxy would change the results.
+        command.env_clear().env("PATH", path).env("NO_COLOR", "1").env("no_proxy", "*");
         command
     }
 
