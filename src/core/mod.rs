@@ -5,7 +5,8 @@
 //!
 //! Inputs are `handle_*` methods. They never fail: after an invariant violation,
 //! [`stop_reason`](Core::stop_reason) returns the reason and the core ignores all further inputs.
-//! Their effects collect in one [`Output`](output::Output), which the driver empties after any number of inputs.
+//! Their effects collect in one [`Output`](output::Output), which the driver empties after any
+//! number of inputs.
 //!
 //! Inside this module, numbers and `LogId`s are entries of the log. The methods for the driver take
 //! and return positions, except for [`EntryIndex`] (`src/common/position.rs`). [`Core`]

@@ -1,8 +1,8 @@
 //! Limits what a leader sends to a follower that does not acknowledge entries.
 //!
-//! After each heartbeat response, the engine sends such a follower a *trial* append, because earlier
-//! ones may be lost. raft-rs calls this state `Probe`. Read requests cause heartbeats too, and a
-//! connection that recovers delivers many at once.
+//! After each heartbeat response, the engine sends such a follower a *trial* append, because
+//! earlier ones may be lost. raft-rs calls this state `Probe`. Read requests cause heartbeats too,
+//! and a connection that recovers delivers many at once.
 
 use std::collections::BTreeMap;
 

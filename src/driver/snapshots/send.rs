@@ -275,7 +275,8 @@ impl Sender {
     pub(super) async fn run(self, shared: &SharedNode) -> bool {
         match self.send().await {
             Ok(()) => {
-                tracing::info!(to = self.peer.address, at = %self.meta.log_id, "a snapshot was sent");
+                let at = self.meta.log_id;
+                tracing::info!(to = self.peer.address, %at, "a snapshot was sent");
                 true
             }
             Err(SendError::Transport(TransportError::Rejected(StreamRejected::NotNeeded))) => true,

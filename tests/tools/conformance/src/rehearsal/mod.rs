@@ -35,10 +35,9 @@ pub use self::reverse::ReverseRehearsal;
 ///
 /// # A dry run in both directions
 ///
-/// Add these functions to both releases, with `kontiki-conformance` as a dev-dependency. Mark each
-/// of the last four as a test with `#[test]` and `#[ignore]`. The state and its responses need
-/// `Debug` and `PartialEq`. With tokio, use `#[tokio::test]` and `Tokio::current()` instead of
-/// smol.
+/// Add these functions to both releases, with `kontiki-conformance` as a dev-dependency. Give each
+/// of the last four the attributes `test` and `ignore`. The state and its responses need `Debug`
+/// and `PartialEq`. With tokio, use `tokio::test` and `Tokio::current()` instead of smol.
 ///
 /// ```no_run
 /// use kontiki_conformance::{Rehearsal, RehearsalError, ReverseRehearsal};
