@@ -66,7 +66,6 @@ enum Command {
 }
 
 /// Runs the tool with the arguments of the process.
-#[must_use]
 pub fn main() -> ExitCode {
     let arguments = go_flags::convert(std::env::args_os(), &Options::command());
     let options = match Options::try_parse_from(&arguments) {
