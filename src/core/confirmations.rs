@@ -63,7 +63,8 @@ impl Core {
     }
 
     /// Returns whether a member has stored the commit of a membership. This server always counts,
-    /// so the caller must also check [`Self::is_membership_durable`].
+    /// so the caller must also check
+    /// [`is_membership_durable`](super::Engine::is_membership_durable).
     fn has_confirmed(&self, id: RaftId, membership_index: u64) -> bool {
         let Confirmations { index, members, .. } = &self.confirmations;
         id == self.raft_id() || (*index == membership_index && members.contains(&id))

@@ -4,7 +4,7 @@
 //! besides: positions, jobs for the state machine, compaction, rules for members, leases and sleep.
 //!
 //! Inputs are `handle_*` methods. They never fail: after an invariant violation,
-//! [`stop_reason`](Core::stop_reason) returns the reason and the core ignores all further inputs.
+//! [`stop_reason`](Engine::stop_reason) returns the reason and the core ignores all further inputs.
 //! Their effects collect in one [`Output`](output::Output), which the driver empties after any
 //! number of inputs.
 //!

@@ -201,7 +201,7 @@ impl Engine {
     }
 
     /// Frees the memory that only a node with traffic needs. The core must be
-    /// [settled](Self::is_settled).
+    /// [settled](crate::core::Core::is_settled).
     pub(crate) fn free_memory(&mut self) {
         self.raw.mut_store().free_memory();
         let raft = &mut self.raw.raft;

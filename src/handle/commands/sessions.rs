@@ -35,7 +35,7 @@ impl Raft {
         }
     }
 
-    /// Registers a session for a call that has passed [`admit`](Self::admit).
+    /// Registers a session for a call that has passed [`begin_call`](Self::begin_call).
     pub(super) async fn register_with_pass(&self) -> Result<SessionId, ProposeError> {
         let runtime = self.runtime();
         let session = SessionId::from_random(runtime.random(), runtime.random());

@@ -1,4 +1,4 @@
-//! Renames the segments that [replace the end of a log](super::replacement), also after a crash.
+//! Renames the segments that [replace the end of a log](super::new_end), also after a crash.
 
 use super::segment;
 use crate::runtime::{FileOp, Files};
