@@ -13,7 +13,7 @@ fn lack_of_descriptors_is_named_instead_of_a_lost_quorum() {
         let cluster = cut_off_first_server(&sim).await;
 
         let (message, is_lasting) = failure(&cluster).await;
-        assert!(message.contains(CAUSE) && !message.contains("recover"), "{message}");
+        assert!(message.contains(CAUSE) && !message.contains("quorum_loss"), "{message}");
         assert!(!is_lasting);
         for path in ["/ready", "/v1/kontiki/status"] {
             let body = cluster.request(1, "GET", path).await.body;
@@ -28,7 +28,7 @@ fn lack_of_descriptors_is_named_instead_of_a_lost_quorum() {
 
         cluster.pause(50_000).await;
         let (message, is_lasting) = failure(&cluster).await;
-        assert!(message.contains("recover") && is_lasting, "{message}");
+        assert!(message.contains("quorum_loss") && is_lasting, "{message}");
     });
 }
 
