@@ -12,6 +12,7 @@ use super::auth::Permission;
 use super::call::ApiReply;
 use super::contacts::PeerContacts;
 use super::nomad::ApiError;
+use super::timestamp::rfc3339;
 use super::{OperatorApi, comparison, leader_address};
 use crate::common::error_chain::Chain;
 use crate::common::id::{InvalidId, NodeId};
@@ -220,7 +221,7 @@ impl OperatorApi {
         let events: Vec<Event> = std::iter::from_fn(|| receiver.try_next()).collect();
 
         let describe = |event: &Event| {
-            let time = humantime::format_rfc3339_seconds(event.at).to_string();
+            let time = rfc3339(event.at);
             let text = self.with_names(event.to_string());
             json!({ "Number": event.number, "Text": text, "Time": time })
         };
@@ -434,9 +435,7 @@ fn witness(status: &Status) -> Option<Value> {
         WitnessStatus::Waits { .. } => "waits",
     };
 
-    // `humantime` panics at times before the Unix epoch.
-    let since = status.alone_since.map(|time| time.max(std::time::UNIX_EPOCH));
-    let since = since.map(|time| humantime::format_rfc3339_seconds(time).to_string());
+    let since = status.alone_since.map(rfc3339);
     let text = match (&since, witness) {
         (None, _) => witness.to_string(),
         (Some(since), WitnessStatus::Alone) => format!("{witness}, since {since}"),

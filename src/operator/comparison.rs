@@ -1,12 +1,11 @@
 //! Shows the last comparison of the members' states, and begins one on request.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use serde_json::{Value, json};
 
 use super::OperatorApi;
 use super::call::ApiReply;
 use super::nomad::ApiError;
+use super::timestamp::rfc3339;
 use crate::common::id::NodeId;
 use crate::http::public_text;
 use crate::membership::Membership;
@@ -39,13 +38,11 @@ pub(super) fn describe(comparison: &Comparison, membership: &Membership) -> Valu
         })
         .collect();
 
-    // The time comes from another server, and the formatter panics for one far in the future.
-    let began = comparison.began.min(UNIX_EPOCH + LATEST_TIME);
     json!({
         "Difference": comparison.describe_difference(membership),
         "Index": comparison.at,
         "Servers": servers,
-        "Time": humantime::format_rfc3339_seconds(began).to_string(),
+        "Time": rfc3339(comparison.began),
     })
 }
 
@@ -66,6 +63,3 @@ fn result_of(id: NodeId, comparison: &Comparison) -> Option<&'static str> {
     // The others may have another application version, or none has taken part.
     Some(if equal > 1 { "equal" } else { "not compared" })
 }
-
-/// The end of the year 9999, as the time since 1970.
-const LATEST_TIME: Duration = Duration::from_secs(253_402_300_799);

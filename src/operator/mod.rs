@@ -29,6 +29,7 @@ mod health_routes;
 mod may_stop;
 mod nomad;
 mod selection;
+mod timestamp;
 
 pub use self::auth::{AllowAll, Authorizer, Permission, TokenList};
 use self::call::{ApiCall, ApiReply, Operation, Selector};

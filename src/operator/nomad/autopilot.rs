@@ -17,6 +17,7 @@ use crate::membership::{
 };
 use crate::operator::OperatorApi;
 use crate::operator::call::ApiReply;
+use crate::operator::timestamp::rfc3339;
 use crate::results::status::{Health, Progress, Status};
 
 /// The settings, with the keys and their order as in Nomad.
@@ -274,7 +275,7 @@ impl OperatorApi {
             last_index: progress.matched,
             healthy: progress.health == ServerHealth::Healthy,
             voter: member.role == Role::Voter,
-            stable_since: humantime::format_rfc3339_seconds(stable_since).to_string(),
+            stable_since: rfc3339(stable_since),
             health: progress.health.to_string(),
         })
     }

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use crate::membership::{Member, Role};
 use crate::operator::call::ApiReply;
+use crate::operator::timestamp::rfc3339;
 use crate::operator::{OperatorApi, leader_address};
 use crate::results::status::names::IS_SILENT;
 use crate::results::status::{Health, RaftRole};
@@ -178,7 +179,7 @@ impl OperatorApi {
             gauges.push(json!({ "Labels": labels, "Name": IS_SILENT, "Value": value }));
         }
 
-        let now = humantime::format_rfc3339_seconds(self.raft.runtime().wall_clock()).to_string();
+        let now = rfc3339(self.raft.runtime().wall_clock());
         ApiReply::Json(json!({
             "Counters": [],
             "Gauges": gauges,
