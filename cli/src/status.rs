@@ -200,8 +200,10 @@ fn print_text(status: &Status) {
     println!("Servers that may still fail: {tolerated}");
     println!();
 
+    let mut servers = Vec::from_iter(&status.servers);
+    servers.sort_by_key(|server| server.title());
     let mut rows = vec![["Name", "Address", "Role", "State", "Log", "ID"].map(str::to_owned)];
-    rows.extend(status.servers.iter().map(|server| server.row(status)));
+    rows.extend(servers.iter().map(|server| server.row(status)));
     print_table(&rows);
 }
 

@@ -79,17 +79,12 @@ pub fn is_shown(expected: &str, actual: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// Removes empty lines and the padding of tables, whose widths depend on the ports. Sorts the rows
-/// of servers, whose order depends on their random ids.
+/// Removes empty lines and the padding of tables, whose widths depend on the ports.
 fn without_layout(text: &str) -> String {
     let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
     // `kontiki status` has this line only once the servers have compared their states.
     let is_kept = |line: &String| !line.is_empty() && !line.starts_with("States last compared");
-    let mut lines: Vec<String> = lines.filter(is_kept).collect();
-    for rows in lines.split_mut(|line| !line.starts_with("server-")) {
-        rows.sort();
-    }
-    lines.join("\n")
+    lines.filter(is_kept).collect::<Vec<_>>().join("\n")
 }
 
 /// Hides what differs between runs: ids, terms, who leads, and long numbers other than ports.
