@@ -62,8 +62,9 @@ impl NodeContext {
         let is_removed = self.shared.check_member().is_err();
         let events = self.core.take_health_events(is_removed, self.witness_vote);
         let silent: Vec<NodeId> = self.core.health().silent().collect();
-        self.report_transport_errors(&silent, !events.is_empty());
+        let is_any_silent = !silent.is_empty();
         self.shared.show_quietly(|status| status.silent = silent);
+        self.report_transport_errors(is_any_silent, !events.is_empty());
 
         // On a `Host`, the catalog reports a failed server once for all groups.
         if self.env.server.is_group() {
@@ -86,9 +87,9 @@ impl NodeContext {
         }
     }
 
-    /// Shows the errors of the transport that explain the `silent` members, or a missing leader.
+    /// Shows the errors of the transport that explain the silent members, or a missing leader.
     /// They are updated once per election timeout, and if the silent members have changed.
-    fn report_transport_errors(&mut self, silent: &[NodeId], has_silence_changed: bool) {
+    fn report_transport_errors(&mut self, is_any_silent: bool, has_silence_changed: bool) {
         let ticks = self.core.now() - Tick::START;
         let timeout = self.env.ticks.election as u64;
         if !ticks.is_multiple_of(timeout) && !has_silence_changed {
@@ -96,10 +97,12 @@ impl NodeContext {
         }
 
         self.network.expire_errors();
-        let has_problem = !silent.is_empty() || self.core.leader().is_none();
+        let has_problem = is_any_silent || self.core.leader().is_none();
         let errors = if has_problem { self.network.errors() } else { Default::default() };
-        let text = errors.describe(self.core.membership(), silent);
-        self.shared.show_quietly(|status| status.transport_error = text);
+        let membership = self.core.membership();
+        self.shared.show_quietly(|status| {
+            status.transport_error = errors.describe(membership, &status.silent_without_cause());
+        });
     }
 
     /// Publishes the progress of the members, the durations and the metrics. Called at every tick.

@@ -243,6 +243,13 @@ impl Status {
         self.membership.member(self.id)
     }
 
+    /// Returns the [`silent`](Self::silent) members, except those that have lost their disks. The
+    /// empty server at such an address rejects connections, which is no fault of the transport.
+    pub(crate) fn silent_without_cause(&self) -> Vec<NodeId> {
+        let has_lost_disk = |id| self.lost_disks.iter().any(|lost| lost.old_id == Some(id));
+        self.silent.iter().copied().filter(|&id| !has_lost_disk(id)).collect()
+    }
+
     /// Returns why this server has not finished joining, if the reason is known.
     fn join_problem(&self) -> Option<JoinError> {
         let is_accepted = !self.cluster.is_nil();

@@ -3,9 +3,10 @@
 use futures::future::join_all;
 use kontiki::witness::MemoryWitness;
 use kontiki::{Chain, WitnessStatus};
+use kontiki_transport_tcp::Tcp;
 
 use crate::harness::Journal;
-use crate::machines::{LIMIT, SECOND, run, start};
+use crate::machines::{LIMIT, SECOND, leader, run, start};
 
 #[test]
 fn server_that_waits_for_its_place_says_that_no_action_is_needed() {
@@ -16,6 +17,29 @@ fn server_that_waits_for_its_place_says_that_no_action_is_needed() {
         machines.pause(10 * SECOND).await;
         let health = new.status().health().to_string();
         assert!(health.contains("no action is needed") && !health.contains("remove"), "{health}");
+    });
+}
+
+#[test]
+fn empty_server_that_rejects_connections_is_no_fault_of_the_transport() {
+    run(|machines| async move {
+        let port = |n| format!("10.0.0.{n}:4647");
+        let builder = |n| {
+            let transport = Tcp::listen(port(n)).trust_network();
+            machines.builder(n, Journal::default()).transport(transport).cluster((1..=3).map(port))
+        };
+        let nodes = join_all((1..=3).map(|n| start(builder(n)))).await;
+        let lost = leader(&nodes) % 3 + 1;
+        let leader = &nodes[leader(&nodes) as usize - 1];
+
+        machines.erase(lost);
+        machines.pause(10 * SECOND).await;
+        assert!(leader.status().transport_error.is_some());
+
+        let _empty = builder(lost).start().await.unwrap();
+        machines.pause(30 * SECOND).await;
+        assert_eq!(leader.status().lost_disks.len(), 1);
+        assert_eq!(leader.status().transport_error, None);
     });
 }
 
