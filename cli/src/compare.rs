@@ -73,11 +73,12 @@ async fn request(connection: &Connection) -> Result<Value, Box<dyn Error>> {
 }
 
 impl Comparison {
-    /// Returns the time of the comparison, and each server with its result.
-    pub(crate) fn summary(&self) -> String {
+    /// Returns the time of the comparison, and each server with its result. After a restore
+    /// into a new cluster, none of its servers is a member, and there is no summary.
+    pub(crate) fn summary(&self) -> Option<String> {
         let result = |server: &Server| format!("{} {}", server.name, server.result);
         let results: Vec<String> = self.servers.iter().map(result).collect();
-        format!("{} ({})", self.time, results.join(", "))
+        (!results.is_empty()).then(|| format!("{} ({})", self.time, results.join(", ")))
     }
 
     fn failure(&self) -> Option<String> {

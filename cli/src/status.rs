@@ -16,8 +16,8 @@ use crate::versions::Versions;
 
 /// Show the leader of a running cluster, the unhealthy servers, and how many more may fail.
 ///
-/// Exits with 1 if the server reaches no leader or no quorum of the voters, if nothing can
-/// commit, while a restore rejects commands, or if the states of the servers differ.
+/// Exits with 1 if the server was removed, or reaches no leader or no quorum of the voters, if
+/// nothing can commit, while a restore rejects commands, or if the states of the servers differ.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -40,6 +40,8 @@ struct Status {
     outage: Option<String>,
     overloaded: bool,
     ready: bool,
+    #[serde(default)]
+    removed: bool,
     restore: Option<Restore>,
     servers: Vec<Server>,
     snapshot_error: Option<String>,
@@ -190,8 +192,8 @@ fn print_text(status: &Status) {
     let leader = status.servers.iter().find(|server| server.leader);
     let leader_title = leader.map_or("none", Server::title);
     println!("Leader: {leader_title} (term {})", status.term);
-    if let Some(comparison) = &status.comparison {
-        println!("States last compared: {}", comparison.summary());
+    if let Some(summary) = status.comparison.as_ref().and_then(Comparison::summary) {
+        println!("States last compared: {summary}");
     }
     let tolerated = match status.tolerated_failures {
         Some(count) => count.to_string(),
@@ -210,6 +212,9 @@ fn print_text(status: &Status) {
 impl Status {
     /// Returns why the cluster is unavailable to this server, or may give wrong results.
     fn failure(&self) -> Option<String> {
+        if self.removed {
+            return Some("this server is no longer a member, so ask another one".to_owned());
+        }
         if self.outage.is_some() {
             return self.outage.clone();
         }

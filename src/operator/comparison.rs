@@ -25,8 +25,11 @@ impl OperatorApi {
 
 /// Describes a comparison, with a row for each member that it concerns.
 pub(super) fn describe(comparison: &Comparison, membership: &Membership) -> Value {
-    let servers: Vec<Value> = membership
-        .members()
+    let mut members = Vec::from_iter(membership.members());
+    members.sort_by_key(|member| member.label());
+
+    let servers: Vec<Value> = members
+        .into_iter()
         .filter_map(|member| {
             let fingerprint = comparison.fingerprints.get(&member.id);
             Some(json!({

@@ -1,11 +1,11 @@
-//! `kontiki compare`, and `kontiki status` while states differ.
+//! `kontiki compare`, and the failures of `kontiki status`, with two servers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki::http::{Server, ServerConfig};
 use kontiki::operator::{ApiConfig, OperatorApi, TokenList};
-use kontiki::{LogId, Member, Node, State};
+use kontiki::{Change, LogId, Member, Node, State};
 use kontiki_conformance::TestRuntime;
 use kontiki_transport_tcp::Tcp;
 
@@ -48,16 +48,37 @@ async fn start_pair(runtime: &TestRuntime) -> Vec<Node<Sum>> {
     nodes
 }
 
+async fn serve(runtime: &TestRuntime, node: &Node<Sum>) -> Server {
+    let tokens = Arc::new(TokenList::new(["secret"]));
+    let api = Arc::new(OperatorApi::new(node.raft().clone(), tokens, ApiConfig::default()));
+    let shared = Arc::new(runtime.clone());
+    Server::bind(shared.clone(), shared, "127.0.0.1:0", api, ServerConfig::default()).await.unwrap()
+}
+
+#[test]
+fn status_of_a_removed_server_advises_another_one() {
+    with_runtime(async |runtime| {
+        let nodes = start_pair(runtime).await;
+        let server = serve(runtime, &nodes[0]).await;
+        let removed = nodes[0].raft();
+        nodes[1].raft().change_membership(Change::Remove(removed.id())).await.unwrap();
+        removed.wait_until(Duration::from_secs(30), |it| it.removed.is_some()).await.unwrap();
+
+        let (code, text) = run(server.local_address(), "status -token secret").await;
+        assert!(code == 1 && text.contains("so ask another one"), "{text}");
+
+        server.shutdown().await;
+        for node in nodes {
+            node.shutdown().await.unwrap();
+        }
+    });
+}
+
 #[test]
 fn compare_and_status_name_the_servers_that_differ() {
     with_runtime(async |runtime| {
         let nodes = start_pair(runtime).await;
-        let tokens = Arc::new(TokenList::new(["secret"]));
-        let api = Arc::new(OperatorApi::new(nodes[0].raft().clone(), tokens, ApiConfig::default()));
-        let shared = Arc::new(runtime.clone());
-        let server =
-            Server::bind(shared.clone(), shared, "127.0.0.1:0", api, ServerConfig::default());
-        let server = server.await.unwrap();
+        let server = serve(runtime, &nodes[0]).await;
         let address = server.local_address();
 
         let (code, text) = run(address, "compare").await;
@@ -65,7 +86,7 @@ fn compare_and_status_name_the_servers_that_differ() {
         let (code, text) = run(address, "compare -token secret").await;
         assert!(code == 0 && text.matches("equal").count() == 2, "{text}");
         let (code, text) = run(address, "status -token secret").await;
-        assert!(code == 0 && text.contains("States last compared: "), "{text}");
+        assert!(code == 0 && text.contains("Z (one equal, two equal)"), "{text}");
 
         nodes[0].propose(&5).await.unwrap();
         for command in ["compare -token secret", "status -token secret"] {
