@@ -83,13 +83,14 @@ pub(crate) async fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn print_versions(versions: Versions) {
+fn print_versions(mut versions: Versions) {
     let kontiki = version_text(versions.active_kontiki_version);
     println!("Active version: application {}, kontiki {kontiki}", versions.active_version);
-    println!("State: {}", versions.note().unwrap_or("all servers support the active version"));
+    println!("State: {}", versions.state());
     println!("\"kontiki\" is the data version. Servers with SQLite announce a higher one.");
     println!();
 
+    versions.servers.sort_by_key(|server| (server.name.clone(), server.address.clone()));
     let mut rows = vec![["Name", "Address", "Application", "kontiki"].map(str::to_owned)];
     for Server { address, kontiki_version, name, version } in versions.servers {
         rows.push([name, address, version_text(version), version_text(kontiki_version)]);
@@ -107,6 +108,19 @@ async fn change(connection: &Connection, action: Action) -> Result<Value, Box<dy
 }
 
 impl Versions {
+    fn state(&self) -> &'static str {
+        let has_newer_application = |server: &Server| server.version > self.active_version.max(1);
+        let has_newer_kontiki =
+            |server: &Server| server.kontiki_version > self.active_kontiki_version;
+        let is_upgraded = self.servers.iter().all(has_newer_application)
+            || self.servers.iter().all(has_newer_kontiki);
+
+        if is_upgraded && !self.version_held && !self.servers.is_empty() {
+            return "all servers support a newer version, which is about to become active";
+        }
+        self.note().unwrap_or("all servers support the active version")
+    }
+
     /// Describes an upgrade that is in progress.
     pub(crate) fn note(&self) -> Option<&'static str> {
         let has_newer_application =
@@ -133,3 +147,28 @@ fn version_text(version: u32) -> String {
 }
 
 const MAX_BYTES: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the state of a cluster with data version 5, whose servers support these versions.
+    fn state(supported: [u32; 2], version_held: bool) -> &'static str {
+        let server = |kontiki_version| Server {
+            address: String::new(),
+            kontiki_version,
+            name: String::new(),
+            version: 1,
+        };
+        let servers = supported.map(server).into();
+        Versions { active_kontiki_version: 5, active_version: 1, servers, version_held }.state()
+    }
+
+    #[test]
+    fn state_follows_an_upgrade() {
+        assert_eq!(state([5, 5], false), "all servers support the active version");
+        assert!(state([5, 10], false).contains("rises when all servers support a newer one"));
+        assert!(state([10, 10], true).contains("is pinned"));
+        assert!(state([10, 10], false).contains("about to become active"));
+    }
+}
