@@ -294,8 +294,7 @@ async fn check_leader(options: &Recover, server: &StoppedServer) -> Result<(), B
         return Err("this server is not a member of its cluster".into());
     };
     let own_address = own_member.address.as_str();
-    let read = |file| kontiki::read_text(file).map_err(|e| format!("{}: {e}", Path::display(file)));
-    let secret = options.secret_file.as_deref().map(read).transpose()?;
+    let secret = options.secret_file.as_deref().map(kontiki::read_text).transpose()?;
 
     // Listen for the responses of the members at the first address that can be bound.
     let runtime = Arc::new(Smol::new());

@@ -208,7 +208,7 @@ fn print_loss(loss: RecoveryLoss, verb: &str) {
 }
 
 fn read_token(file: &Path) -> Result<String, String> {
-    let token = kontiki::read_text(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    let token = kontiki::read_text(file).map_err(|error| error.to_string())?;
     let is_word = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_word || token.starts_with('#') {
         let rule = "the token must be one word of ASCII characters, without a comment";

@@ -45,7 +45,7 @@ impl Access {
 }
 
 fn read_tokens(path: &Path) -> Result<TokenList, Failure> {
-    let text = kontiki::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let text = kontiki::read_text(path)?;
     if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
         // Without a token, the cluster could not be managed. This is probably a mistake.
         return Err(format!("{} contains no token", path.display()).into());

@@ -363,12 +363,12 @@ where
 
 fn read_secret(file: Option<&Path>) -> Result<Option<String>, Failure> {
     let Some(path) = file else { return Ok(None) };
-    let secret = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    let secret = kontiki::read_text(path)?;
     Ok(Some(secret))
 }
 
 fn witness_token(path: &Path) -> Result<String, Failure> {
-    let token = kontiki::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    let token = kontiki::read_text(path)?;
     let is_word = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_word || token.starts_with('#') {
         let rule = "the token must be one word of ASCII characters, without a comment";

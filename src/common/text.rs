@@ -15,9 +15,17 @@ use std::path::Path;
 ///
 /// # Errors
 ///
-/// Returns an error if the file cannot be read. If it has another encoding or contains NUL, the
-/// error has the kind [`InvalidData`](io::ErrorKind::InvalidData).
+/// Returns an error with the path if the file cannot be read. If it has another encoding or
+/// contains NUL, the error has the kind [`InvalidData`](io::ErrorKind::InvalidData).
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
+    let path = path.as_ref();
+    read_and_decode(path).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+    })
+}
+
+/// Like [`read_text`], but returns the errors of the system unchanged.
+pub(crate) fn read_and_decode(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
     let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
     if is_malformed || text.contains('\0') {
@@ -38,7 +46,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("file");
         std::fs::write(&file, bytes).unwrap();
-        read_text(file).map_err(|error| error.to_string())
+        read_and_decode(&file).map_err(|error| error.to_string())
     }
 
     fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -59,6 +67,13 @@ mod tests {
         }
         assert_eq!(read(b""), Ok(String::new()));
         assert_eq!(read("\u{feff}a\n\u{feff}b".as_bytes()), Ok("a\nb".to_owned()));
+    }
+
+    #[test]
+    fn error_names_the_file() {
+        let error = read_text("missing/secret").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
+        assert!(error.to_string().starts_with("cannot read missing/secret: "), "{error}");
     }
 
     #[test]

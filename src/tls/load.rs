@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use super::TlsError;
 use super::names::DnsNames;
 use super::verify::{ServerVerifier, node_name};
-use crate::common::text::read_text;
+use crate::common::text::read_and_decode;
 use crate::runtime::is_out_of_files;
 
 /// Valid certificates, ready for new connections.
@@ -171,7 +171,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 fn read(path: &Path) -> Result<String, TlsError> {
-    read_text(path).map_err(|error| TlsError {
+    read_and_decode(path).map_err(|error| TlsError {
         is_temporary: is_out_of_files(&error),
         ..TlsError::new(path, error)
     })

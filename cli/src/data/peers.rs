@@ -18,7 +18,7 @@ pub(super) struct ListedPeer {
 pub(super) fn others_in(file: &Path, id: NodeId) -> Result<Vec<ListedPeer>, String> {
     let name = file.display();
     let form = format!(r#"expected [{{"id": "{id}", "address": "HOST:PORT"}}]"#);
-    let text = kontiki::read_text(file).map_err(|error| format!("{name}: {error}"))?;
+    let text = kontiki::read_text(file).map_err(|error| error.to_string())?;
     let peers: Vec<ListedPeer> = serde_json::from_str(&text)
         .map_err(|error| format!("{name} is no list of protocol 3 ({error}); {form}"))?;
 

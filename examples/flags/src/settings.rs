@@ -123,8 +123,8 @@ pub(crate) enum SettingsError {
     NoData,
     #[error("other machines can reach {http}: set --operator-token-file or FLAGS_OPERATOR_TOKEN")]
     NoToken { http: String },
-    #[error("cannot read {}", path.display())]
-    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Read(io::Error),
     #[error("{} is invalid", path.display())]
     Syntax { path: PathBuf, source: Box<toml::de::Error> },
 }
@@ -293,5 +293,5 @@ fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> Result<T, Settings
 
 /// Reads a file without its byte-order mark and its last line break.
 fn read(path: &Path) -> Result<String, SettingsError> {
-    kontiki::read_text(path).map_err(|source| SettingsError::Read { path: path.into(), source })
+    kontiki::read_text(path).map_err(SettingsError::Read)
 }

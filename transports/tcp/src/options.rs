@@ -194,14 +194,12 @@ impl ServerOptions {
         let witness = HttpWitness::http(Client::new(runtime, net), url)?;
         let Some(path) = &self.witness_token_file else { return Ok(witness) };
 
-        let failed = |kind, reason: &dyn std::fmt::Display| {
-            io::Error::new(kind, format!("{}: {reason}", path.display()))
-        };
-        let token = kontiki::read_text(path).map_err(|error| failed(error.kind(), &error))?;
+        let token = kontiki::read_text(path)?;
         let is_word = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_word || token.starts_with('#') {
             let rule = "the token must be one word of ASCII characters, without a comment";
-            return Err(failed(io::ErrorKind::InvalidData, &rule));
+            let reason = format!("{}: {rule}", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
 
         Ok(witness.with_token(token))

@@ -152,10 +152,7 @@ impl Tcp {
     fn read_secret(&self) -> io::Result<Option<Secret>> {
         #[cfg(feature = "options")]
         if let (None, Some(path)) = (&self.secret, &self.secret_file) {
-            let text = kontiki::read_text(path).map_err(|error| {
-                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-            })?;
-            return Ok(Some(Secret::new(text)));
+            return Ok(Some(Secret::new(kontiki::read_text(path)?)));
         }
         Ok(self.secret.clone())
     }
