@@ -21,7 +21,7 @@ use crate::{number, run};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tools/released/data");
 /// The data sets whose fourth migration has failed.
-const FAILED_MIGRATIONS: [&str; 2] = ["3420978-sqlite", "882b85ef-sqlite"];
+const FAILED_MIGRATIONS: [&str; 3] = ["3420978-sqlite", "882b85ef-sqlite", "version-11-sqlite"];
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// A command is a JSON array with one string of SQL, which contains no escapes.
@@ -254,6 +254,20 @@ fn released_server_replays_a_new_function_and_a_failed_migration() {
             shut_down(servers).await;
         });
     }
+}
+
+#[test]
+fn stored_comparison_is_read_from_a_checkpoint() {
+    run(async |runtime| {
+        let data = DataSet::with_failed_migration(runtime, "version-11-sqlite");
+        let server = data.start(1).await.unwrap();
+
+        let comparison = server.raft().status().comparison.unwrap();
+        let fingerprints = Value::from_iter(comparison.fingerprints.into_values());
+        assert_eq!(comparison.at, data.expected["comparison"]["at"]);
+        assert_eq!(fingerprints, data.expected["comparison"]["fingerprints"]);
+        shut_down(vec![server]).await;
+    });
 }
 
 #[test]

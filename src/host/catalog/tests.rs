@@ -294,6 +294,19 @@ fn format_is_stable() {
     assert_eq!(Catalog::decode::<Catalog>(snapshot).unwrap(), catalog);
 }
 
+/// Logs of data version 10 contain this text.
+#[test]
+fn format_of_a_repair_is_stable() {
+    let text = concat!(
+        r#"{"Repair":{"group":7,"placed_at":5,"#,
+        r#""place":{"Place":{"group":7,"token":"t","replicas":[],"size":3}}}}"#,
+    );
+    let repair = CatalogCommand::Repair { group: 7, placed_at: 5, place: Box::new(place(7, &[])) };
+
+    assert_eq!(serde_json::to_string(&repair).unwrap(), text);
+    assert_eq!(serde_json::from_str::<CatalogCommand>(text).unwrap(), repair);
+}
+
 /// The id of the group's cluster follows from them.
 #[test]
 fn first_members_do_not_change() {
