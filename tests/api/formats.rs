@@ -44,6 +44,7 @@ async fn encoded(node: &Node<Value>) -> Bytes {
     node.raft().propose(r#""Empty""#).await.unwrap().response
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn first_commands_of_a_cluster_keep_their_values() {
     run(|machines| async move {
@@ -63,6 +64,7 @@ fn first_commands_of_a_cluster_keep_their_values() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn older_formats_are_written_while_a_server_reads_nothing_else() {
     run(|machines| async move {

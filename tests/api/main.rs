@@ -3,7 +3,7 @@
 //! example `custom_transport`. Some tests also run over HTTP and QUIC.
 
 // Some helpers have users only in the second tier.
-#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports))]
+#![cfg_attr(not(feature = "slow-tests"), allow(dead_code, unused_imports, unused_macros))]
 
 #[path = "../../examples/custom_transport/local_network.rs"]
 mod local_network;
@@ -56,6 +56,7 @@ mod like_real;
 mod logs;
 mod lost_disks;
 mod machines;
+#[cfg(feature = "slow-tests")]
 mod may_stop;
 mod membership;
 mod metrics;
@@ -68,6 +69,7 @@ mod overload;
 mod peer_port;
 mod proposals;
 mod reads;
+#[cfg(feature = "slow-tests")]
 mod recovered_server;
 mod recovery;
 #[cfg(feature = "slow-tests")]
@@ -112,6 +114,7 @@ macro_rules! tests {
 macro_rules! on_every_runtime {
     ($($tests:tt)*) => {
         mod smol { tests!(on_smol: $($tests)*); }
+        #[cfg(feature = "slow-tests")]
         mod async_std { tests!(on_async_std: $($tests)*); }
         mod tokio { tests!(on_tokio: $($tests)*); }
         #[cfg(feature = "slow-tests")]

@@ -135,6 +135,7 @@ fn invalid_witness_prevents_the_start() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn secret_file_and_name_are_options() {
     let files = [SECRET.to_owned(), format!("\u{feff}\r\n{SECRET}\r\n\r\n"), SECRET.repeat(2)];

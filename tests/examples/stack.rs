@@ -37,6 +37,7 @@ fn kv_serves_with_a_small_stack_on_each_runtime() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn examples_with_databases_run_with_a_small_stack() {
     let run = async |(name, expected): (&str, &str)| {

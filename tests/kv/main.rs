@@ -8,6 +8,7 @@ mod backups;
 mod blocking;
 mod outcomes;
 mod released;
+#[cfg(feature = "slow-tests")]
 mod released_groups;
 mod released_witness;
 mod table;

@@ -401,6 +401,7 @@ fn failed_sync_stops_the_node_until_a_restart() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn states_are_not_compared_without_a_promise() {
     run(|machines| async move {

@@ -2,8 +2,10 @@
 
 #![expect(clippy::disallowed_types, reason = "the order of a hash map must have no effect")]
 
+#[cfg(feature = "slow-tests")]
 mod fingerprints;
 mod healing;
+#[cfg(feature = "slow-tests")]
 mod schedule;
 
 use std::collections::HashMap;

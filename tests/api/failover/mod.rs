@@ -10,6 +10,7 @@ use kontiki::{Builder, Config, GroupId, Node, ProposeError};
 use kontiki_transport_tcp::Tcp;
 
 mod proxy;
+#[cfg(feature = "slow-tests")]
 mod vanished;
 
 use self::proxy::proxied;

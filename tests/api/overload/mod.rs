@@ -19,10 +19,12 @@ use kontiki::{
 use crate::harness::{Cluster, id, member};
 use crate::network::TestNetwork;
 
+#[cfg(feature = "slow-tests")]
 mod bursts;
 mod outages;
 #[cfg(feature = "slow-tests")]
 mod slow_links;
+#[cfg(feature = "slow-tests")]
 mod spikes;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);

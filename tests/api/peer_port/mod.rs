@@ -12,6 +12,7 @@ use crate::machines::Machines;
 mod addresses;
 mod decision;
 mod permit;
+#[cfg(feature = "slow-tests")]
 mod shutdown;
 mod single_server;
 mod transports;

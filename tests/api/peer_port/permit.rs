@@ -108,6 +108,7 @@ fn new_server_needs_no_permit_and_deletes_one() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn member_deletes_a_permit_at_its_start_and_while_it_runs() {
     run(|machines| async move {
@@ -124,6 +125,7 @@ fn member_deletes_a_permit_at_its_start_and_while_it_runs() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn permits_on_all_servers_form_one_cluster_despite_a_power_failure() {
     for seed in seeds(40) {

@@ -17,6 +17,7 @@ use kontiki_transport_tcp::Tcp;
 use crate::like_real::LikeReal;
 use crate::secrets::Settings;
 
+#[cfg(feature = "slow-tests")]
 mod tcp {
     crate::secrets::secret_tests!(super::open_tcp);
 }
