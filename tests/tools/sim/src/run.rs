@@ -438,6 +438,7 @@ impl Run {
 
         cluster.observe_status(&cluster);
         cluster.release_files_on_short_volumes();
+        cluster.lend_space_for_corrupt_snapshots();
         self.readmit_failed_servers();
         for plugin in self.plugins.clone() {
             (plugin.check)(self);

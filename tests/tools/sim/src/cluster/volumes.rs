@@ -5,6 +5,7 @@ use kontiki::runtime::Files as _;
 use kontiki::{DiskSpace, Status};
 
 use super::Cluster;
+use crate::checker::Invariant;
 
 /// What decides the space that the stores of a server have on their volume.
 #[derive(Clone, Copy, Default)]
@@ -14,6 +15,8 @@ pub(super) struct Space {
     database_bytes: u64,
     /// The files of other programs.
     foreign_bytes: u64,
+    /// The space that an operator has added until a corrupt snapshot is replaced.
+    lent_bytes: u64,
     /// A state is growing beyond the size of the volume.
     is_outgrown: bool,
 }
@@ -45,6 +48,35 @@ impl Cluster {
         self.limit_volume(n);
     }
 
+    /// Adds the space for one snapshot while older snapshots leave a server no room to replace a
+    /// corrupt one. The guide demands this of the operator ("Limits" of a full disk).
+    pub(crate) fn lend_space_for_corrupt_snapshots(&self) {
+        if self.options.snapshots_to_keep == 1 || self.options.volume_bytes().is_none() {
+            return;
+        }
+
+        let snapshot_bytes = self.options.max_snapshot_bytes();
+        for n in self.options.servers() {
+            let Some(status) = self.raft(n).map(|raft| raft.status()) else { continue };
+            let has_lent = self.with(n, |server| server.space.lent_bytes > 0);
+            let lacks_room = || self.free_bytes(n).is_some_and(|free| free < snapshot_bytes);
+            let is_blocked = status.has_corrupt_files && status.snapshot_error.is_some();
+
+            if has_lent && !status.has_corrupt_files {
+                self.set_lent_bytes(n, 0);
+            } else if !has_lent && is_blocked && lacks_room() {
+                let reason = "older snapshots leave no room to replace a corrupt one";
+                self.checker.excuse(Invariant::Progress, reason);
+                self.set_lent_bytes(n, snapshot_bytes);
+            }
+        }
+    }
+
+    fn set_lent_bytes(&self, n: u64, bytes: u64) {
+        self.with(n, |server| server.space.lent_bytes = bytes);
+        self.limit_volume(n);
+    }
+
     pub(crate) fn set_database_bytes(&self, n: u64, bytes: u64) {
         self.with(n, |server| server.space.database_bytes = bytes);
         self.limit_volume(n);
@@ -55,7 +87,7 @@ impl Cluster {
         let size = if self.has_small_volume(n) { small_bytes } else { LARGE_VOLUME_BYTES };
         let space = self.with(n, |server| server.space);
         let taken_bytes = space.database_bytes + space.foreign_bytes;
-        self.sim.set_volume_bytes(n, size.saturating_sub(taken_bytes));
+        self.sim.set_volume_bytes(n, (size + space.lent_bytes).saturating_sub(taken_bytes));
     }
 
     pub(crate) fn has_small_volume(&self, n: u64) -> bool {
