@@ -247,11 +247,6 @@ const PERFORMANCE: &[Command] = &[
         Options("[--write]", instructions::run_command),
     ),
     (
-        "released-benchmark",
-        "Builds the benchmark of the first release, which `bench` runs.",
-        Plain(released::benchmark),
-    ),
-    (
         "soak",
         "Measures time and memory with large states and many connections.",
         Options("[SCENARIO …]", steps::soak),

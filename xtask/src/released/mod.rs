@@ -21,14 +21,6 @@ pub(crate) fn upgrade() -> Result<(), String> {
     run(chaos_command("upgrade-pair")?.arg(servers))
 }
 
-/// Builds the benchmark of the first release, and prints its path. The current benchmark uses this
-/// command, and runs the program.
-pub(crate) fn benchmark() -> Result<(), String> {
-    let program = build(FIRST_RELEASE, "--profile bench --package bench-peers")?;
-    println!("{}", program.join("release/bench-peers").display());
-    Ok(())
-}
-
 /// Returns the dependencies of the released programs, with all features of the release.
 fn libraries_of_programs() -> Result<Vec<Value>, String> {
     let packages = packages()?;
@@ -64,5 +56,3 @@ fn build(release: &str, part: &str) -> Result<PathBuf, String> {
 
 /// The commit of 0.1.5, whose programs must keep working, and from which rolling upgrades work.
 const LAST_RELEASE: &str = "882b85ef";
-/// The commit of 0.1.0, with which the benchmark compares the speed.
-const FIRST_RELEASE: &str = "96d5771";

@@ -2,7 +2,7 @@
 
 use self::Limit::{AtLeast, AtMost, NoGoal};
 use crate::rows::{Quantity, Rows, Spread};
-use crate::{durable, groups, in_memory, network, released};
+use crate::{durable, groups, in_memory, network};
 
 /// A row of the table of goals.
 pub(crate) struct Goal {
@@ -143,7 +143,7 @@ fn cell(values: &[(Spread, Limit)]) -> String {
 }
 
 /// `failover.rs`, `idle_memory.rs`, `groups/idle.rs` and `build_cost.rs` contain the other goals.
-const COMPARISONS: [Comparison; 15] = [
+const COMPARISONS: [Comparison; 13] = [
     Comparison {
         name: "in memory, 1 client: throughput ÷ openraft",
         quantity: |run| run.rate,
@@ -206,14 +206,6 @@ const COMPARISONS: [Comparison; 15] = [
         limits: [&[(1, AtMost(1.4))]; 2],
     },
     Comparison {
-        name: "the same with files in memory: median latency ÷ that of 96d5771",
-        quantity: |run| run.p50_us,
-        systems: released::KONTIKI,
-        others: released::FIRST_RELEASE,
-        bytes: durable::COMMAND_BYTES,
-        limits: [&[(1, AtMost(0.65))]; 2],
-    },
-    Comparison {
         name: "durable, 64 clients, commands of 64 KiB after 1 GiB: MB/s ÷ disk alone",
         quantity: |run| run.rate,
         systems: durable::KONTIKI,
@@ -262,15 +254,7 @@ const COMPARISONS: [Comparison; 15] = [
         limits: [&[(groups::MANY_CLIENTS, AtMost(3.0))], &[]],
     },
     Comparison {
-        name: "writes to 64 groups, 256 clients: throughput ÷ one group of 96d5771",
-        quantity: |run| run.rate,
-        systems: [groups::MANY; 2],
-        others: [groups::FIRST_RELEASE; 2],
-        bytes: durable::COMMAND_BYTES,
-        limits: [&[(groups::CLIENTS, AtLeast(0.8))], &[]],
-    },
-    Comparison {
-        name: "the same clients: disk syncs per second ÷ those with one group",
+        name: "writes to 64 groups, 256 clients: disk syncs per second ÷ one group",
         // The number of syncs is the same multiple of this value in both systems.
         quantity: |run| run.rate / run.commands_per_write,
         systems: [groups::MANY; 2],

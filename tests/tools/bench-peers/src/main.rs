@@ -5,7 +5,6 @@
 //! compared systems take turns for several rounds, so that load from other processes affects all of
 //! them equally.
 
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -38,7 +37,6 @@ mod overload;
 #[path = "../../../examples/ports.rs"]
 mod ports;
 mod process;
-mod released;
 mod requests;
 mod rows;
 #[path = "../../sim/src/stateless.rs"]
@@ -55,23 +53,17 @@ struct Options {
     /// Selects the rows whose name contains this text, for example `durable`, or `durable, kontiki
     /// on tokio, 64 clients`. `|` separates alternatives.
     row: String,
-    /// A directory on a file system in memory, with 400 MB of free space.
-    tmpfs: PathBuf,
 }
 
 impl Options {
     fn parse(mut words: Vec<String>) -> Self {
-        let mut value_of = |name: &str| {
-            let at = words.iter().position(|word| word == name)?;
-            assert!(at + 1 < words.len(), "{name} requires a value");
-            words.drain(at..=at + 1).nth(1)
-        };
-        let mut options = Self {
-            rounds: 7,
-            time: Duration::from_secs(2),
-            row: value_of("--row").unwrap_or_default(),
-            tmpfs: value_of("--tmpfs").map_or_else(|| "/dev/shm".into(), PathBuf::from),
-        };
+        let row = words.iter().position(|word| word == "--row").map(|at| {
+            assert!(at + 1 < words.len(), "--row requires a value");
+            words.remove(at);
+            words.remove(at)
+        });
+        let mut options =
+            Self { rounds: 7, time: Duration::from_secs(2), row: row.unwrap_or_default() };
         if let Some(rounds) = words.first() {
             options.rounds = rounds.parse().expect("the number of rounds is an integer");
         }
@@ -114,7 +106,6 @@ fn main() {
     }
     let options = Options::parse(words);
     println!("{}\n", description());
-    let first_release = released::build(&options);
     let (mut rows, mut loads) = (Rows::default(), Vec::new());
     for round in 1..=options.rounds {
         loads.push(load_average());
@@ -122,10 +113,7 @@ fn main() {
         in_memory::run(&mut rows, &options);
         durable::run(&mut rows, &options);
         network::run(&mut rows, &options);
-        if let Some(program) = &first_release {
-            released::run(&mut rows, &options, program);
-        }
-        groups::run(&mut rows, &options, first_release.as_deref());
+        groups::run(&mut rows, &options);
     }
     rows.print();
     println!("\nLoad average before each round: {}", loads.join(", "));

@@ -149,7 +149,6 @@ pub(crate) fn median(mut values: Vec<f64>) -> f64 {
 }
 
 const MAX_TRIES: usize = 10;
-/// `released.rs` reads the first eight columns, which the first release also prints.
 const COLUMNS: [&str; 10] = [
     "system",
     "clients",

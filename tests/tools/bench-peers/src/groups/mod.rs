@@ -1,28 +1,19 @@
 //! Many groups on each server. The rows compare writes to many groups with writes to one of them.
 
-use std::path::Path;
-
 use kontiki::host::Kind;
 
 use crate::load::Load;
 use crate::requests::stateless;
 use crate::rows::Rows;
-use crate::{Options, durable, go, released};
+use crate::{Options, durable, go};
 
 pub(crate) mod idle;
 mod rate;
 pub(crate) mod server;
 mod syncs;
 
-/// Measures the rows. `first_release` is the benchmark of the first release.
-pub(crate) fn run(rows: &mut Rows, options: &Options, first_release: Option<&Path>) {
+pub(crate) fn run(rows: &mut Rows, options: &Options) {
     let load = Load { clients: CLIENTS, bytes: durable::COMMAND_BYTES, time: options.time };
-    let [kontiki, _] = durable::KONTIKI;
-    if let Some(program) = first_release {
-        let directory = std::env::temp_dir();
-        let run = || released::run_program(program, &directory, kontiki, load);
-        rows.measure(options, FIRST_RELEASE, load, run);
-    }
     go::measure(rows, options, DRAGONBOAT, "dragonboat", load);
     for load in [load, Load { clients: MANY_CLIENTS, ..load }] {
         rows.measure(options, ONE, load, || rate::run_on_smol(load, 1));
@@ -31,15 +22,10 @@ pub(crate) fn run(rows: &mut Rows, options: &Options, first_release: Option<&Pat
     }
 }
 
-pub(crate) fn selects_first_release(options: &Options) -> bool {
-    options.selects(FIRST_RELEASE, CLIENTS, durable::COMMAND_BYTES)
-}
-
 fn kind() -> Kind {
     Kind::state_machine(KIND, |_, _| stateless())
 }
 
-pub(crate) const FIRST_RELEASE: &str = "groups, 96d5771 on smol";
 pub(crate) const ONE: &str = "groups, one on smol";
 pub(crate) const MANY: &str = "groups, 64 on smol";
 pub(crate) const MANY_ON_TOKIO: &str = "groups, 64 on tokio";
